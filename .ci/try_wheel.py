@@ -16,9 +16,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIMIT = 120.0
-FILES = ("cli.py", "py.typed", "server/__init__.py", "proto/transport/__init__.py",
-         "examples/digits.npz", "scheduler/monitoring/page.html",
-         "deploy/slurm/gradsum.sbatch")  # fmt: skip
+FILES = (
+    "cli.py",
+    "py.typed",
+    "server/__init__.py",
+    "proto/transport/__init__.py",
+    "examples/digits.npz",
+    "scheduler/monitoring/page.html",
+    "deploy/slurm/gradsum.sbatch",
+)
 JOB = """
 import torch, gradsum
 gradsum.init()
@@ -33,9 +39,15 @@ def run(*command: str | Path, cwd: Path) -> str:
     """The output of a command; ends this program with that output when the command fails."""
     env = {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "GRADSUM_"))}
     done = subprocess.run(
-        [str(part) for part in command], cwd=cwd, env=env, text=True, timeout=LIMIT,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-    )  # fmt: skip
+        [str(part) for part in command],
+        cwd=cwd,
+        env=env,
+        text=True,
+        timeout=LIMIT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
     if done.returncode:
         raise SystemExit(f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}")
     return done.stdout

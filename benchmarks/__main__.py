@@ -30,9 +30,12 @@ def parse(words: Sequence[str] | None) -> argparse.Namespace:
     running.add_argument("--repeat", type=int, default=1, help="runs per case; prints the median")
     running.add_argument("--rounds", type=int, help="timed rounds per run")
     running.add_argument(
-        "--set", action="append", default=[], metavar="NAME=VALUE[,VALUE]",
+        "--set",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE[,VALUE]",
         help="a setting, such as slice_bytes=64KiB,1MiB; each value is a run of its own",
-    )  # fmt: skip
+    )
     running.add_argument("--out", type=Path, metavar="FILE", help="write all results as JSON")
     running.add_argument("--json", action="store_true", help="print JSON instead of text")
     comparing = commands.add_parser("compare", help="run two cases in turns, compare their times")
@@ -53,8 +56,11 @@ def chosen(args: argparse.Namespace) -> list[Case]:
     cases = [CASES[name] for name in names]
     for setting in args.set:
         name, _, values = setting.partition("=")
-        cases = [case.with_settings(**{name.upper(): value})
-                 for case in cases for value in values.split(",")]  # fmt: skip
+        cases = [
+            case.with_settings(**{name.upper(): value})
+            for case in cases
+            for value in values.split(",")
+        ]
     return cases
 
 
@@ -79,8 +85,11 @@ def run(args: argparse.Namespace) -> int:
                 continue
         runs = []
         for number in range(args.repeat):
-            print(f"{case.name} {dict(case.settings)} run {number + 1} of {args.repeat}",
-                  file=sys.stderr, flush=True)  # fmt: skip
+            print(
+                f"{case.name} {dict(case.settings)} run {number + 1} of {args.repeat}",
+                file=sys.stderr,
+                flush=True,
+            )
             runs.append(report.figures(case, place.measure(case), place.WARMUP))
         found.append(report.merge(runs))
         if not args.json:
@@ -122,14 +131,21 @@ def main(words: Sequence[str] | None = None) -> int:
     try:
         if args.command == "list":
             for case in CASES.values():
-                print(f"{case.name:28} {case.workers} workers, {case.servers} servers, "
-                      f"{case.nbytes / 1e6:g} MB; targets {dict(case.targets)}")  # fmt: skip
+                print(
+                    f"{case.name:28} {case.workers} workers, {case.servers} servers, "
+                    f"{case.nbytes / 1e6:g} MB; targets {dict(case.targets)}"
+                )
             return 0
         if args.command == "clean":
             print("removed:", *remove_dead())
             return 0
-        return {"run": run, "compare": compare, "members": members.run, "costs": costs.run,
-                "short": short.run}[args.command](args)  # fmt: skip
+        return {
+            "run": run,
+            "compare": compare,
+            "members": members.run,
+            "costs": costs.run,
+            "short": short.run,
+        }[args.command](args)
     except (Unavailable, place.Failed) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return SKIPPED if isinstance(error, Unavailable) else 1

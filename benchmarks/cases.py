@@ -108,14 +108,26 @@ class Case:
 
 def _links(n: int, k: int, rate: float, congestion: str, **targets: float) -> Case:
     name = f"links-n{n}-k{k}-{rate:g}-{congestion}"
-    return Case(name, "links", n, k, 32_000_000, rate=rate, congestion=congestion, targets=targets,
-                rounds=6)  # fmt: skip
+    return Case(
+        name, "links", n, k, 32_000_000, rate=rate, congestion=congestion, targets=targets, rounds=6
+    )
 
 
 def _machines(n: int, each: int, k: int, relay: bool, **targets: float) -> Case:
     name = f"machines-{n}x{each}-k{k}-{'relay' if relay else 'flat'}"
-    return Case(name, "links", n * each, k, 16_000_000, rate=50.0, rounds=6, each=each, relay=relay,
-                gloo=relay, targets=targets)  # fmt: skip
+    return Case(
+        name,
+        "links",
+        n * each,
+        k,
+        16_000_000,
+        rate=50.0,
+        rounds=6,
+        each=each,
+        relay=relay,
+        gloo=relay,
+        targets=targets,
+    )
 
 
 _RESNET: Final = 102_228_128  # bytes of ResNet-50's gradients
@@ -128,10 +140,20 @@ def _training(
     policy = "" if contender == "gradsum" else f"-{contender}"
     torchs = contender in ("ddp", "hook", "backend")
     return Case(
-        f"train-{model}-{busy:g}{policy}", "links", 4, 4, nbytes, rate=200.0, model=model,
-        busy=busy, contender=contender if torchs else "gradsum", barrier=barrier,
-        settings={} if torchs else {"SCHEDULE": contender}, rounds=10, targets=targets,
-    )  # fmt: skip
+        f"train-{model}-{busy:g}{policy}",
+        "links",
+        4,
+        4,
+        nbytes,
+        rate=200.0,
+        model=model,
+        busy=busy,
+        contender=contender if torchs else "gradsum",
+        barrier=barrier,
+        settings={} if torchs else {"SCHEDULE": contender},
+        rounds=10,
+        targets=targets,
+    )
 
 
 _SHM: Final = Case("shm-100", "shm", 2, 1, 100_000_000, targets={"ratio": 2.0})
@@ -140,8 +162,16 @@ _SMALL: Final = Case("shm-small", "shm", 2, 1, 4_096_000, tensors=1000, targets=
 _ALL: Final = (
     _SHM,
     replace(_SHM, name="bare-shm-100", gloo=False, targets={}, bare=True),
-    Case("shm-100-gradients", "shm", 2, 1, 100_000_000, form="gradients", targets={"ratio": 3.0},
-         settings={"SHARE_GRADIENTS": "1"}),
+    Case(
+        "shm-100-gradients",
+        "shm",
+        2,
+        1,
+        100_000_000,
+        form="gradients",
+        targets={"ratio": 3.0},
+        settings={"SHARE_GRADIENTS": "1"},
+    ),
     Case("shm-25", "shm", 4, 2, 25_000_000, targets={"ratio": 2.0}),
     _SMALL,
     replace(_SMALL, name="bare-shm-small", gloo=False, targets={}, bare=True),
@@ -161,44 +191,130 @@ _ALL: Final = (
     _links(3, 3, 200, "reno"),
     _links(5, 5, 200, "reno"),
     _links(6, 6, 200, "reno"),
-    *(replace(_links(n, n, 200, "reno"), name=f"keys-n{n}-k{n}-200-reno", gloo=False, targets={},
-              keys=True) for n in (2, 4)),
+    *(
+        replace(
+            _links(n, n, 200, "reno"),
+            name=f"keys-n{n}-k{n}-200-reno",
+            gloo=False,
+            targets={},
+            keys=True,
+        )
+        for n in (2, 4)
+    ),
     replace(_links(2, 2, 200, "reno"), name="bare-n2-k2-200-reno", gloo=False, bare=True),
-    _machines(2, 2, 2, False), _machines(2, 2, 2, True),
-    _machines(2, 4, 2, False), _machines(2, 4, 2, True, ratio=1.6),
+    _machines(2, 2, 2, False),
+    _machines(2, 2, 2, True),
+    _machines(2, 4, 2, False),
+    _machines(2, 4, 2, True, ratio=1.6),
     _machines(4, 2, 4, True),
-    replace(_machines(4, 2, 4, True, share=0.93), name="machines-4x2-k4-resnet50", nbytes=_RESNET,
-            rounds=4, gloo=False),
+    replace(
+        _machines(4, 2, 4, True, share=0.93),
+        name="machines-4x2-k4-resnet50",
+        nbytes=_RESNET,
+        rounds=4,
+        gloo=False,
+    ),
     replace(_links(4, 4, 200, "reno"), name="links-bf16", wire="bf16", gloo=False),
     replace(_links(4, 4, 200, "reno"), name="links-fp16", wire="fp16", gloo=False),
-    replace(_links(4, 4, 200, "reno"), name="links-deterministic", gloo=False,
-            settings={"DETERMINISTIC": "1"}),
-    *(_training(model, busy, optimum=1 / 1.05)
-      for model in MODELS for busy in (0.5, 1.0, 2.0)),
-    *(_training("vgg16", busy, contender)
-      for busy in (1.0, 2.0)
-      for contender in ("fifo", "p3", "bytescheduler", "ddp", "hook", "backend")),
+    replace(
+        _links(4, 4, 200, "reno"),
+        name="links-deterministic",
+        gloo=False,
+        settings={"DETERMINISTIC": "1"},
+    ),
+    *(_training(model, busy, optimum=1 / 1.05) for model in MODELS for busy in (0.5, 1.0, 2.0)),
+    *(
+        _training("vgg16", busy, contender)
+        for busy in (1.0, 2.0)
+        for contender in ("fifo", "p3", "bytescheduler", "ddp", "hook", "backend")
+    ),
     *(_training("vgg16", 0.1, contender, nbytes=4_000_000) for contender in ("gradsum", "fifo")),
-    *(replace(_links(4, k, 500, "reno", placement=0.99), name=f"placement-k{k}", gloo=False,
-              settings={"SLICE_BYTES": "64KiB"})  # from the first round on
-      for k in range(5)),
-    replace(_training("vgg16", 1.0), name="tune", rate=500.0, later=100.0, rounds=60, targets={},
-            settings={"TUNE": "1"}),
-    replace(_training("vgg16", 1.0), name="unequal", later=100.0, slowed=("c3",), rounds=20,
-            targets={}),
-    *(Case(f"stock-{place}-{name}", place, 2, 1, nbytes, rounds=rounds, program="stock")
-      for place in ("shm", "loopback")
-      for name, nbytes, rounds in (("small", 400_000, 60), ("large", 32_000_000, 20))),
-    Case("compressed", "links", 4, 4, 4_000_000, rate=20.0, rounds=5, program="compressed",
-         gloo=False, targets={"int8": 1.5, "topk": 4.0, "smaller": 20.0, "wire": 1.02}),
-    Case("embedding", "links", 2, 2, 12_800_000, rate=20.0, rounds=6, program="embedding",
-         gloo=False, targets={"rows": 5.0, "wire": 1.03}),
-    Case("local-steps", "links", 4, 4, 1_000_000, rate=20.0, rounds=10, program="local_steps",
-         gloo=False, delay=15.0, targets={"faster": 5.0, "as_predicted": 0.9, "waits": 0.02}),
-    Case("urgent", "links", 4, 4, 32_000_000, rate=500.0, rounds=40, program="urgent",
-         targets={"urgent_p99": 0.025}),
-    Case("transformer", "links", 4, 4, 7_315_968, rate=200.0, rounds=30, program="transformer",
-         targets={"as_predicted": 0.9}, settings={"DETERMINISTIC": "1"}),
-)  # fmt: skip
+    *(
+        replace(
+            _links(4, k, 500, "reno", placement=0.99),
+            name=f"placement-k{k}",
+            gloo=False,
+            settings={"SLICE_BYTES": "64KiB"},
+        )  # from the first round on
+        for k in range(5)
+    ),
+    replace(
+        _training("vgg16", 1.0),
+        name="tune",
+        rate=500.0,
+        later=100.0,
+        rounds=60,
+        targets={},
+        settings={"TUNE": "1"},
+    ),
+    replace(
+        _training("vgg16", 1.0), name="unequal", later=100.0, slowed=("c3",), rounds=20, targets={}
+    ),
+    *(
+        Case(f"stock-{place}-{name}", place, 2, 1, nbytes, rounds=rounds, program="stock")
+        for place in ("shm", "loopback")
+        for name, nbytes, rounds in (("small", 400_000, 60), ("large", 32_000_000, 20))
+    ),
+    Case(
+        "compressed",
+        "links",
+        4,
+        4,
+        4_000_000,
+        rate=20.0,
+        rounds=5,
+        program="compressed",
+        gloo=False,
+        targets={"int8": 1.5, "topk": 4.0, "smaller": 20.0, "wire": 1.02},
+    ),
+    Case(
+        "embedding",
+        "links",
+        2,
+        2,
+        12_800_000,
+        rate=20.0,
+        rounds=6,
+        program="embedding",
+        gloo=False,
+        targets={"rows": 5.0, "wire": 1.03},
+    ),
+    Case(
+        "local-steps",
+        "links",
+        4,
+        4,
+        1_000_000,
+        rate=20.0,
+        rounds=10,
+        program="local_steps",
+        gloo=False,
+        delay=15.0,
+        targets={"faster": 5.0, "as_predicted": 0.9, "waits": 0.02},
+    ),
+    Case(
+        "urgent",
+        "links",
+        4,
+        4,
+        32_000_000,
+        rate=500.0,
+        rounds=40,
+        program="urgent",
+        targets={"urgent_p99": 0.025},
+    ),
+    Case(
+        "transformer",
+        "links",
+        4,
+        4,
+        7_315_968,
+        rate=200.0,
+        rounds=30,
+        program="transformer",
+        targets={"as_predicted": 0.9},
+        settings={"DETERMINISTIC": "1"},
+    ),
+)
 
 CASES: Final[Mapping[str, Case]] = MappingProxyType({case.name: case for case in _ALL})

@@ -27,8 +27,15 @@ from gradsum.worker.tensors.compression import require_compressor
 RANKS: Final = 2
 CONTEXT: Final = 48  # characters in a window
 FORMS: Final = (
-    "none", "bf16", "int8", "fp8", "dithering:7", "onebit+ef", "topk:0.01+ef", "randomk:0.1+ef",
-)  # fmt: skip
+    "none",
+    "bf16",
+    "int8",
+    "fp8",
+    "dithering:7",
+    "onebit+ef",
+    "topk:0.01+ef",
+    "randomk:0.1+ef",
+)
 
 Losses = Callable[[int], torch.Tensor]
 
@@ -68,8 +75,9 @@ class Summed:
         coding = form.coding
         pushes = [
             np.frombuffer(coder.encode(each, self._step), np.uint8).reshape(-1, coding.room)
-            for coder, each in zip(self._coders[place], given, strict=True) if coder is not None
-        ]  # fmt: skip
+            for coder, each in zip(self._coders[place], given, strict=True)
+            if coder is not None
+        ]
         total = np.zeros((len(pushes[0]), coding.block), "f4")
         for push in pushes:
             coding.add(push, total)

@@ -53,9 +53,13 @@ def _row(workers: int, slices: str, args: argparse.Namespace) -> dict[str, Any]:
     env = os.environ | {"GRADSUM_SLICE_BYTES": slices, "GRADSUM_TRANSPORT": "tcp"}
     try:
         done = subprocess.run(
-            [*words, str(args.rounds)], stdout=subprocess.PIPE, text=True, env=env, timeout=WITHIN,
+            [*words, str(args.rounds)],
+            stdout=subprocess.PIPE,
+            text=True,
+            env=env,
+            timeout=WITHIN,
             check=True,
-        )  # fmt: skip
+        )
         found: dict[str, Any] = json.loads(done.stdout[done.stdout.index("{") :])
     except (OSError, subprocess.SubprocessError, ValueError) as error:
         raise Failed(f"{workers} workers, {slices}: {error}") from None

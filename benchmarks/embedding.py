@@ -83,8 +83,11 @@ def main() -> None:
             touched.append([len(part.unique()) for part in parts])
             wrong += int((embedding.weight != alone).sum())
         found[name] = {
-            "seconds": seconds, "wrong": wrong, "touched": touched, "sent": sent() - left,
-        }  # fmt: skip
+            "seconds": seconds,
+            "wrong": wrong,
+            "touched": touched,
+            "sent": sent() - left,
+        }
     counters = {"pushed": core.counters["pushed"]}
     publish(args.result, {"contenders": found, "links": session.transports()} | counters)
     api.barrier()

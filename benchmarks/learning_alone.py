@@ -59,9 +59,13 @@ class Run:
             optimizer = wrappers.DistributedOptimizer(optimizer, model=self.model)
         else:
             block = wrappers.DiLoCo(
-                self.model, optimizer, outer(self.model), EVERY, fragments=self.args.fragments,
+                self.model,
+                optimizer,
+                outer(self.model),
+                EVERY,
+                fragments=self.args.fragments,
                 overlap=self.args.overlap,
-            )  # fmt: skip
+            )
         with block:
             for _ in range(self.args.steps):
                 optimizer.param_groups[0]["lr"] = self.rate()

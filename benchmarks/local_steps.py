@@ -37,9 +37,13 @@ def train(how: str, steps: int, waited: Waited) -> tuple[float, float]:
     if how == "lockstep":
         optimizer = wrappers.DistributedOptimizer(optimizer, model=model)
     fragments, overlap = (4, 12) if how == "streaming" else (1, 0)
-    block: Any = nullcontext() if how == "lockstep" else wrappers.DiLoCo(
-        model, optimizer, outer(model), EVERY, fragments=fragments, overlap=overlap
-    )  # fmt: skip
+    block: Any = (
+        nullcontext()
+        if how == "lockstep"
+        else wrappers.DiLoCo(
+            model, optimizer, outer(model), EVERY, fragments=fragments, overlap=overlap
+        )
+    )
     warmup = 4 if how == "lockstep" else EVERY
     with block:
         for step in range(warmup + steps):
@@ -72,9 +76,11 @@ def main() -> None:
         pushed = counters["pushed"]
         seconds, idle = train(how, steps, waited)
         found[how] = {
-            "seconds": [seconds] * (args.warmup + 1), "wrong": 0, "waited": idle,
+            "seconds": [seconds] * (args.warmup + 1),
+            "wrong": 0,
+            "waited": idle,
             "pushed": counters["pushed"] - pushed,
-        }  # fmt: skip
+        }
     layers = [
         {"name": name, "tensors": [p.numel()], "forward": 1, "backward": 2}
         for name, p in CharTransformer(CONTEXT).named_parameters()

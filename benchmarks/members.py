@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
         members = [
             multiprocessing.Process(target=_members, args=(endpoint, *group, started), daemon=True)
             for group in groups
-        ]  # fmt: skip
+        ]
         for each in members:
             each.start()
         while started.value < args.workers:

@@ -101,8 +101,9 @@ def measure(case: Case) -> dict[str, Any]:
                 node: {
                     what: getattr(ended[node], what) - getattr(started[node], what)
                     for what in ("received", "sent", "dropped")
-                } for node in nodes
-            }  # fmt: skip
+                }
+                for node in nodes
+            }
             return found
 
 
@@ -129,11 +130,16 @@ def _members(
     workers = []
     for rank in range(case.workers):
         given = {
-            "LOCAL_RANK": rank % case.each, "LOCAL_WORLD_SIZE": case.each,
+            "LOCAL_RANK": rank % case.each,
+            "LOCAL_WORLD_SIZE": case.each,
             "GRADSUM_LOCAL": "relay" if case.relay else "off",
-            "RANK": rank, "WORLD_SIZE": case.workers, "GRADSUM_COORDINATOR": home,
-            "MASTER_ADDR": lab.address("w0"), "MASTER_PORT": 29500, "GLOO_SOCKET_IFNAME": "eth0",
-        }  # fmt: skip
+            "RANK": rank,
+            "WORLD_SIZE": case.workers,
+            "GRADSUM_COORDINATOR": home,
+            "MASTER_ADDR": lab.address("w0"),
+            "MASTER_PORT": 29500,
+            "GLOO_SOCKET_IFNAME": "eth0",
+        }
         words = ["env", *(f"{k}={v}" for k, v in given.items()), sys.executable]
         words += worker_words(case, result, compute)
         workers.append((lab.command(f"w{rank // case.each}", words), f"worker {rank}"))

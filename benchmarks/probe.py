@@ -45,9 +45,7 @@ def _start(lab: Lab, node: str, program: str, *words: str) -> subprocess.Popen[s
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def streams(
-    lab: Lab, pairs: Sequence[tuple[str, str]], seconds: float = SECONDS
-) -> list[Stream]:
+def streams(lab: Lab, pairs: Sequence[tuple[str, str]], seconds: float = SECONDS) -> list[Stream]:
     """Run a stream for each pair (from, to), all at the same time."""
     receivers = [_start(lab, to, _RECEIVE, lab.address(to)) for _, to in pairs]
     senders: list[subprocess.Popen[str]] = []

@@ -16,9 +16,24 @@ from gradsum.scheduler.simulator.profiles import Profile, parse, profile
 from gradsum.scheduler.simulator.run import simulate
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 
-SHOWN = ("ratio", "ratio_ddp", "share", "optimum", "predicted", "placement", "urgent_p99",
-          "gain", "as_predicted", "int8", "topk", "smaller", "rows", "wire", "faster",
-          "waits")  # fmt: skip
+SHOWN = (
+    "ratio",
+    "ratio_ddp",
+    "share",
+    "optimum",
+    "predicted",
+    "placement",
+    "urgent_p99",
+    "gain",
+    "as_predicted",
+    "int8",
+    "topk",
+    "smaller",
+    "rows",
+    "wire",
+    "faster",
+    "waits",
+)
 SETTLED = 8
 """Number of last steps whose median is the settled time of a step."""
 
@@ -102,9 +117,7 @@ def figures(case: Case, measured: dict[str, Any], warmup: int) -> dict[str, Any]
     return found
 
 
-def _training(
-    case: Case, measured: dict[str, Any], link: float, median: float
-) -> dict[str, Any]:
+def _training(case: Case, measured: dict[str, Any], link: float, median: float) -> dict[str, Any]:
     """Compare the step with the shortest possible one, at the goodput that a bulk transfer in the
     same run has reached."""
     bulk = measured.get("bulk")
@@ -176,8 +189,9 @@ def _placement(case: Case, measured: dict[str, Any], rounds: int) -> float:
     seen = measured["interfaces"]
     worst = max(
         abs(seen[node][way] / nbytes - 1)
-        for node, nbytes in wanted.items() for way in ("received", "sent")
-    )  # fmt: skip
+        for node, nbytes in wanted.items()
+        for way in ("received", "sent")
+    )
     return 1 - float(worst)
 
 
@@ -214,8 +228,9 @@ def line(found: dict[str, Any]) -> str:
     shown = [
         f"{name} {found[name]:.3f}"
         + (f" (target {found['targets'][name]:g})" if name in found["targets"] else "")
-        for name in SHOWN if name in found
-    ]  # fmt: skip
+        for name in SHOWN
+        if name in found
+    ]
     if "settled" in found:
         shown.append("settled " + ", ".join(f"{each * 1e3:.1f} ms" for each in found["settled"]))
     notes = ["" if reached(found) else "NOT REACHED"]

@@ -63,18 +63,46 @@ def measure(jobs: dict[str, int], options: Sequence[str]) -> dict[str, float]:
             stack.callback(process.terminate)
             return process
 
-        start("s", [*gradsum, "coordinator", "--bind", place, "--jobs", "2", "--servers", "1",
-                    "--insecure", *options])  # fmt: skip
-        start("s", [*gradsum, "server", "--coordinator", place, "--bind", lab.address("s"),
-                    "--jobs", "2", "--insecure"])  # fmt: skip
+        start(
+            "s",
+            [
+                *gradsum,
+                "coordinator",
+                "--bind",
+                place,
+                "--jobs",
+                "2",
+                "--servers",
+                "1",
+                "--insecure",
+                *options,
+            ],
+        )
+        start(
+            "s",
+            [
+                *gradsum,
+                "server",
+                "--coordinator",
+                place,
+                "--bind",
+                lab.address("s"),
+                "--jobs",
+                "2",
+                "--insecure",
+            ],
+        )
         workers = {
             (job, rank): start(
-                f"{job}{rank}", [sys.executable, "-m", "benchmarks.shared_link", "work"],
-                GRADSUM_COORDINATOR=place, GRADSUM_JOB=job, RANK=str(rank),
+                f"{job}{rank}",
+                [sys.executable, "-m", "benchmarks.shared_link", "work"],
+                GRADSUM_COORDINATOR=place,
+                GRADSUM_JOB=job,
+                RANK=str(rank),
                 WORLD_SIZE=str(jobs[job]),
             )
             for job, rank in ranks
-        }  # fmt: skip
+        }
         printed = {key: process.communicate()[0] for key, process in workers.items()}
     ends = {job: json.loads(printed[job, 0].splitlines()[-1]) for job in jobs}
     first, last = max(e[0] for e in ends.values()) + WARM, min(e[-1] for e in ends.values())

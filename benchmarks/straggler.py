@@ -43,8 +43,11 @@ def main() -> None:
     api.init()
     found = {slack: rate(slack) for slack in (0, 4)}
     if api.rank() == 0:
-        print(f"{found[0]:.1f} steps/s in lock-step, {found[4]:.1f} with slack=4: "
-              f"{found[4] / found[0]:.2f} times", flush=True)  # fmt: skip
+        print(
+            f"{found[0]:.1f} steps/s in lock-step, {found[4]:.1f} with slack=4: "
+            f"{found[4] / found[0]:.2f} times",
+            flush=True,
+        )
     api.shutdown()
 
 

@@ -106,12 +106,17 @@ def parse() -> argparse.Namespace:
     parser = arguments(__doc__)
     parser.add_argument("--model", required=True)
     parser.add_argument("--bytes", type=int, required=True, help="size to which to scale the model")
-    parser.add_argument("--compute", type=float, required=True,
-                        help="seconds of computation per step")  # fmt: skip
+    parser.add_argument(
+        "--compute", type=float, required=True, help="seconds of computation per step"
+    )
     parser.add_argument("--contender", choices=CONTENDERS, required=True)
     parser.add_argument("--barrier", action="store_true", help="step() waits for all sums")
-    parser.add_argument("--later", type=Path, metavar="FILE", help="after all steps create FILE, "
-                        "and train for as many steps again")  # fmt: skip
+    parser.add_argument(
+        "--later",
+        type=Path,
+        metavar="FILE",
+        help="after all steps create FILE, and train for as many steps again",
+    )
     return parser.parse_args()
 
 

@@ -69,10 +69,14 @@ class Stopwatch:
         """The layers in forward order, in the format of ``gradsum plan --profile``."""
         sizes = {name: [p.numel() for p in parameters] for name, _, parameters in self.layers}
         return [
-            {"name": name, "tensors": sizes[name], "forward": median(spans),
-             "backward": median(self._backward[name])}
+            {
+                "name": name,
+                "tensors": sizes[name],
+                "forward": median(spans),
+                "backward": median(self._backward[name]),
+            }
             for name, spans in self._forward.items()
-        ]  # fmt: skip
+        ]
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -89,9 +93,10 @@ class Run:
         self._random = torch.Generator().manual_seed(100 + api.rank())
         self.model = CharTransformer(CONTEXT, width=args.width, layers=args.layers)
         self.optimizer = wrappers.DistributedOptimizer(
-            torch.optim.AdamW(self.model.parameters(), lr=1e-3), model=self.model,
+            torch.optim.AdamW(self.model.parameters(), lr=1e-3),
+            model=self.model,
             cross_barrier=not barrier,
-        )  # fmt: skip
+        )
         self.watch = Stopwatch(self.model) if barrier else None
         self.losses: list[float] = []
 
@@ -141,11 +146,15 @@ def main() -> None:
     contenders["gradsum"]["wrong"] = int(api.push_pull(wrong, average=False, name="wrong").item())
     watch = runs["barrier"].watch
     assert watch is not None
-    publish(args.result, {
-        "contenders": contenders, "links": default.get().session.transports(),
-        "profile": watch.profile(),
-        "losses": [runs["barrier"].losses[0], runs["barrier"].losses[-1]],
-    })  # fmt: skip
+    publish(
+        args.result,
+        {
+            "contenders": contenders,
+            "links": default.get().session.transports(),
+            "profile": watch.profile(),
+            "losses": [runs["barrier"].losses[0], runs["barrier"].losses[-1]],
+        },
+    )
     api.barrier()
     api.shutdown()
 

@@ -116,11 +116,14 @@ def main() -> None:
         raise error
     mine = torch.tensor([float(wrong + warm.wrong + backlog.wrong)])
     total = api.push_pull(mine, average=False, name="wrong")
-    publish(args.result, {
-        "contenders": {"gradsum": {"seconds": delays, "wrong": int(total.item())}},
-        "links": default.get().session.transports(),
-        "backlog": args.bytes * args.steps / backlog.seconds,
-    })  # fmt: skip
+    publish(
+        args.result,
+        {
+            "contenders": {"gradsum": {"seconds": delays, "wrong": int(total.item())}},
+            "links": default.get().session.transports(),
+            "backlog": args.bytes * args.steps / backlog.seconds,
+        },
+    )
     api.barrier()
     api.shutdown()
 

@@ -124,9 +124,14 @@ def become_reaper() -> None:
 
 
 def spawn(
-    command: Sequence[str], env: Mapping[str, str], *, label: str, name: str, daemon: bool,
+    command: Sequence[str],
+    env: Mapping[str, str],
+    *,
+    label: str,
+    name: str,
+    daemon: bool,
     listens: bool = False,
-) -> Child:  # fmt: skip
+) -> Child:
     """Start a process in a session of its own, with its output in pipes. Raises OSError.
 
     listens: it gets the launcher's standard input, if that can be read.

@@ -46,9 +46,12 @@ def offsets(reference: str, walls: Mapping[str, float], least: Bounds) -> dict[s
 
 
 def _offset(
-    clock: str, reference: str, walls: Mapping[str, float], there: Mapping[str, float],
+    clock: str,
+    reference: str,
+    walls: Mapping[str, float],
+    there: Mapping[str, float],
     back: Mapping[str, float],
-) -> Offset:  # fmt: skip
+) -> Offset:
     if clock == reference:
         return Offset(0.0, 0.0, "same clock")
     high, low = there.get(clock), back.get(clock)

@@ -52,10 +52,13 @@ def tree(parsers: Mapping[str, argparse.ArgumentParser]) -> tuple[Command, ...]:
 def _command(name: str, parser: argparse.ArgumentParser) -> Command:
     arguments = tuple(_arguments(parser))
     return Command(
-        name, parser.description or "", _usage(parser),
+        name,
+        parser.description or "",
+        _usage(parser),
         tuple(each for each in arguments if each.flags),
-        tuple(each for each in arguments if not each.flags), parser.epilog or "",
-    )  # fmt: skip
+        tuple(each for each in arguments if not each.flags),
+        parser.epilog or "",
+    )
 
 
 def _usage(parser: argparse.ArgumentParser) -> str:

@@ -131,15 +131,17 @@ def _zsh_value(argument: Argument) -> str:
     name = argument.value.replace(":", r"\:")
     if argument.words:
         return f"{name}:({' '.join(argument.words)})"
-    return f"{name}:{ {PATH: '_files', FOLDER: '_files -/'}.get(argument.value, ' ')}"
+    return f"{name}:{ {PATH: '_files', FOLDER: '_files -/'}.get(argument.value, ' ') }"
 
 
 def fish(commands: Sequence[Command]) -> str:
     """The script for fish."""
     lines = []
     for command in commands:
-        lines.append(f"complete -c gradsum -n __fish_use_subcommand -a {command.name} "
-                     f"-d {shlex.quote(command.text)}")  # fmt: skip
+        lines.append(
+            f"complete -c gradsum -n __fish_use_subcommand -a {command.name} "
+            f"-d {shlex.quote(command.text)}"
+        )
         start = f"complete -c gradsum -n '__fish_seen_subcommand_from {command.name}'"
         for option in command.options:
             flags = " ".join(_fish_flag(flag) for flag in option.flags)

@@ -261,6 +261,14 @@ def _literal(host: str) -> str:
 
 Check = Callable[[Look], Iterator[Finding]]
 CHECKS: tuple[Check, ...] = (
-    _python, _packages, _cores, _memory, _files, _shared_memory, _listening, _variables, _keys,
+    _python,
+    _packages,
+    _cores,
+    _memory,
+    _files,
+    _shared_memory,
+    _listening,
+    _variables,
+    _keys,
     _service,
-)  # fmt: skip
+)

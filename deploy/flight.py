@@ -66,15 +66,23 @@ def timeline(records: Sequence[FlightRecord]) -> list[tuple[str, Event]]:
 def _record(record: FlightRecord) -> dict[str, Any]:
     head = record.head
     return {
-        "process": record.name, "host": head.host, "pid": head.pid, "at": head.at,
-        "events": head.events, "reason": head.reason, "file": str(record.path),
-    }  # fmt: skip
+        "process": record.name,
+        "host": head.host,
+        "pid": head.pid,
+        "at": head.at,
+        "events": head.events,
+        "reason": head.reason,
+        "file": str(record.path),
+    }
 
 
 def _lines(
-    failure: str, missing: Sequence[Missing], silent: Sequence[str],
-    records: Sequence[FlightRecord], line: Sequence[tuple[str, Event]],
-) -> Iterator[str]:  # fmt: skip
+    failure: str,
+    missing: Sequence[Missing],
+    silent: Sequence[str],
+    records: Sequence[FlightRecord],
+    line: Sequence[tuple[str, Event]],
+) -> Iterator[str]:
     if failure:
         yield f"the job failed: {failure}"
     for one in missing:
@@ -88,20 +96,32 @@ def _lines(
     yield from columns(
         ("process", "host", "pid", "s before", "events", "written because"),
         [
-            (r.name, r.head.host, r.head.pid, f"{end - r.head.at:.3f}", r.head.events,
-             _cut(r.head.reason))
+            (
+                r.name,
+                r.head.host,
+                r.head.pid,
+                f"{end - r.head.at:.3f}",
+                r.head.events,
+                _cut(r.head.reason),
+            )
             for r in records
         ],
-    )  # fmt: skip
+    )
     yield ""
     yield from columns(
         ("s before", "process", "event", "tensor", "version", "slice", "with", "text"),
         [
-            (f"{end - event.at:.6f}", name, event.kind, *map(_shown, (
-                event.tensor, event.version, event.slice, event.peer, _cut(event.text))))
+            (
+                f"{end - event.at:.6f}",
+                name,
+                event.kind,
+                *map(
+                    _shown, (event.tensor, event.version, event.slice, event.peer, _cut(event.text))
+                ),
+            )
             for name, event in line
         ],
-    )  # fmt: skip
+    )
 
 
 def _cut(text: str) -> str:

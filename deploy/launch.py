@@ -112,9 +112,12 @@ class _Job:
             env = daemons.environment(self._launch)
             env["GRADSUM_LAUNCHER"] = base["GRADSUM_LAUNCHER"]  # where several launch, it may wait
             self._spawn(
-                daemons.relay(self._launch, address), env, RELAY, "the relay of this machine",
+                daemons.relay(self._launch, address),
+                env,
+                RELAY,
+                "the relay of this machine",
                 daemon=True,
-            )  # fmt: skip
+            )
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
             env = base | rank_variables.worker_variables(self._launch.layout, local)
@@ -161,9 +164,15 @@ class _Job:
         return address
 
     def _spawn(
-        self, command: tuple[str, ...], env: Mapping[str, str], label: str, name: str, *,
-        daemon: bool = False, listens: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        command: tuple[str, ...],
+        env: Mapping[str, str],
+        label: str,
+        name: str,
+        *,
+        daemon: bool = False,
+        listens: bool = False,
+    ) -> None:
         try:
             child = spawn(command, env, label=label, name=name, daemon=daemon, listens=listens)
         except OSError as error:
@@ -234,9 +243,8 @@ class _Job:
             self._restarts += 1
         env = {**child.env, "GRADSUM_RESTART_COUNT": str(self._restarts)}
         self._spawn(
-            child.command, env, child.label, child.name,
-            daemon=child.daemon, listens=child.listens,
-        )  # fmt: skip
+            child.command, env, child.label, child.name, daemon=child.daemon, listens=child.listens
+        )
         return True
 
     # the end

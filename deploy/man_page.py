@@ -16,10 +16,12 @@ push their gradients and get the sums back. A job has a coordinator, one or more
 workers, which are the training processes."""
 
 EXAMPLES: Final = (
-    ("Train on two workers of this machine", "gradsum launch --standalone --nproc-per-node 2 -- "
-     "python train.py"),
+    (
+        "Train on two workers of this machine",
+        "gradsum launch --standalone --nproc-per-node 2 -- python train.py",
+    ),
     ("Look at the job from another terminal", "gradsum top"),
-)  # fmt: skip
+)
 
 LAUNCH: Final = """\
 gradsum launch exits with the code of the process that failed first and was not merely a victim of \
@@ -31,9 +33,7 @@ def page(commands: Sequence[Command], version: str, codes: Mapping[int, str]) ->
     return "\n".join(_lines(commands, version, codes)) + "\n"
 
 
-def _lines(
-    commands: Sequence[Command], version: str, codes: Mapping[int, str]
-) -> Iterator[str]:
+def _lines(commands: Sequence[Command], version: str, codes: Mapping[int, str]) -> Iterator[str]:
     yield f'.TH GRADSUM 1 "" "gradsum {_text(version)}" "User Commands"'
     yield from (".SH NAME", r"gradsum \- sum the gradients of PyTorch training jobs")
     yield from (".SH SYNOPSIS", ".B gradsum", r".I COMMAND", "[options]")
@@ -68,8 +68,9 @@ def _command(command: Command) -> Iterator[str]:
 
 def _settings(commands: Sequence[Command]) -> list[Argument]:
     """The shared options of all commands, by name."""
-    found = {option.flags: option for command in commands for option in command.options
-             if option.shared}  # fmt: skip
+    found = {
+        option.flags: option for command in commands for option in command.options if option.shared
+    }
     return [found[flags] for flags in sorted(found)]
 
 

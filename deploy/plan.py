@@ -62,25 +62,56 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
     what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
-    parser.add_argument("--workers", type=_number, required=True, metavar="N",
-                        help="number of worker machines")  # fmt: skip
-    parser.add_argument("--workers-per-machine", type=partial(_number, most=MOST_PER_MACHINE),
-                        default=1, metavar="W", help="workers on each of them, such as one for "
-                        "each GPU (default %(default)s)")  # fmt: skip
-    parser.add_argument("--gbps", type=_positive, required=True, metavar="G",
-                        help="rate of each machine's link in Gbit/s")  # fmt: skip
-    parser.add_argument("--servers", type=_range, metavar="K", help="numbers of CPU servers, such "
-                        f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
-                        "steps)")  # fmt: skip
-    parser.add_argument("--step-ms", type=_positive, metavar="MS", help="computation of one step "
-                        "in ms (default: as long as communication takes with one server per "
-                        "worker)")  # fmt: skip
-    parser.add_argument("--latency-us", type=_positive, default=LATENCY_US, metavar="US",
-                        help="latency between two machines (default %(default)g)")  # fmt: skip
-    parser.add_argument("--frame-us", type=_positive, default=FRAME_US, metavar="US", help="time "
-                        "that one slice occupies a thread (default %(default)g)")  # fmt: skip
-    parser.add_argument("--plot", type=typed, metavar="FILE",
-                        help="write a plot to FILE (needs matplotlib)")  # fmt: skip
+    parser.add_argument(
+        "--workers", type=_number, required=True, metavar="N", help="number of worker machines"
+    )
+    parser.add_argument(
+        "--workers-per-machine",
+        type=partial(_number, most=MOST_PER_MACHINE),
+        default=1,
+        metavar="W",
+        help="workers on each of them, such as one for each GPU (default %(default)s)",
+    )
+    parser.add_argument(
+        "--gbps",
+        type=_positive,
+        required=True,
+        metavar="G",
+        help="rate of each machine's link in Gbit/s",
+    )
+    parser.add_argument(
+        "--servers",
+        type=_range,
+        metavar="K",
+        help="numbers of CPU servers, such "
+        f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
+        "steps)",
+    )
+    parser.add_argument(
+        "--step-ms",
+        type=_positive,
+        metavar="MS",
+        help="computation of one step "
+        "in ms (default: as long as communication takes with one server per "
+        "worker)",
+    )
+    parser.add_argument(
+        "--latency-us",
+        type=_positive,
+        default=LATENCY_US,
+        metavar="US",
+        help="latency between two machines (default %(default)g)",
+    )
+    parser.add_argument(
+        "--frame-us",
+        type=_positive,
+        default=FRAME_US,
+        metavar="US",
+        help="time that one slice occupies a thread (default %(default)g)",
+    )
+    parser.add_argument(
+        "--plot", type=typed, metavar="FILE", help="write a plot to FILE (needs matplotlib)"
+    )
     parser.add_argument("--json", action="store_true", help="print all values as JSON")
 
 
@@ -103,10 +134,14 @@ class Question:
         seconds = self._step(servers, relays=True)
         flat = self._step(servers, relays=False) if self.per_machine > 1 else seconds
         return Row(
-            servers, seconds, optimum(shape, workers, servers, rate),
-            fifo(shape, workers, servers, rate), self.all_reduce / seconds,
-            shape.nbytes * service_cost(workers, servers, rate) / seconds, flat,
-        )  # fmt: skip
+            servers,
+            seconds,
+            optimum(shape, workers, servers, rate),
+            fifo(shape, workers, servers, rate),
+            self.all_reduce / seconds,
+            shape.nbytes * service_cost(workers, servers, rate) / seconds,
+            flat,
+        )
 
     def _step(self, servers: int, *, relays: bool) -> float:
         return simulate(self.shape, self.cluster(servers, relays=relays)).seconds
@@ -114,15 +149,26 @@ class Question:
     def cluster(self, servers: int, *, relays: bool = True) -> Cluster:
         """The machines with so many servers."""
         return Cluster.equal(
-            self.workers, servers, self.rate, latency=self.latency, frame=self.frame,
-            per_machine=self.per_machine, relays=relays,
-        )  # fmt: skip
+            self.workers,
+            servers,
+            self.rate,
+            latency=self.latency,
+            frame=self.frame,
+            per_machine=self.per_machine,
+            relays=relays,
+        )
 
 
 def answer(
-    shape: Profile, workers: int, gbps: float, servers: tuple[int, ...], step: float | None,
-    latency: float = LATENCY_US / 1e6, frame: float = FRAME_US / 1e6, per_machine: int = 1,
-) -> Answer:  # fmt: skip
+    shape: Profile,
+    workers: int,
+    gbps: float,
+    servers: tuple[int, ...],
+    step: float | None,
+    latency: float = LATENCY_US / 1e6,
+    frame: float = FRAME_US / 1e6,
+    per_machine: int = 1,
+) -> Answer:
     """Compute all rows. step: seconds of computation; None assumes as long as communication takes
     with one server per worker."""
     rate = gbps * 1e9 / 8 * GOODPUT
@@ -138,10 +184,22 @@ def answer(
     best = min(row.seconds for row in rows)
     knee = min(row.servers for row in rows if row.seconds <= NEAR * best)
     return Answer(
-        shape.name, shape.nbytes, workers, rate, latency, frame, compute, step is None,
-        ring, knee, tuple(rows), per_machine, flat_ring, ADDS,
+        shape.name,
+        shape.nbytes,
+        workers,
+        rate,
+        latency,
+        frame,
+        compute,
+        step is None,
+        ring,
+        knee,
+        tuple(rows),
+        per_machine,
+        flat_ring,
+        ADDS,
         ahead(paced, question.cluster(knee)),
-    )  # fmt: skip
+    )
 
 
 def spread(workers: int) -> tuple[int, ...]:
@@ -180,8 +238,16 @@ def run(args: argparse.Namespace) -> int:
     shape = profile(args.model) if args.model else _read(args.profile)
     servers = args.servers or spread(args.workers)
     step = None if args.step_ms is None else args.step_ms / 1e3
-    found = answer(shape, args.workers, args.gbps, servers, step, args.latency_us / 1e6,
-                   args.frame_us / 1e6, args.workers_per_machine)  # fmt: skip
+    found = answer(
+        shape,
+        args.workers,
+        args.gbps,
+        servers,
+        step,
+        args.latency_us / 1e6,
+        args.frame_us / 1e6,
+        args.workers_per_machine,
+    )
     if args.plot:
         _plot(figure, found, args.plot)
     print(json.dumps(asdict(found), indent=2) if args.json else "\n".join(describe(found)))

@@ -33,15 +33,24 @@ def ahead(shape: Profile, cluster: Cluster) -> tuple[Ahead, ...]:
     alone = simulate(shape.paced(_NOTHING), cluster, barrier=True).seconds
     return (
         Ahead("slack=1", None, max(compute, alone)),
-        *(Ahead(f"sync_every={steps}", compute + alone / steps, max(compute, alone / steps))
-          for steps in EVERY),
-    )  # fmt: skip
+        *(
+            Ahead(f"sync_every={steps}", compute + alone / steps, max(compute, alone / steps))
+            for steps in EVERY
+        ),
+    )
 
 
 def describe(found: tuple[Ahead, ...], servers: int) -> Iterator[str]:
     """The lines of the report."""
     yield f"without a sum in each step, with {servers} CPU servers:"
-    yield from columns(("setting", "step ms", "with overlap ms"), [
-        (row.setting, "-" if row.waiting is None else f"{row.waiting * 1e3:.1f}",
-         f"{row.overlapped * 1e3:.1f}") for row in found
-    ])  # fmt: skip
+    yield from columns(
+        ("setting", "step ms", "with overlap ms"),
+        [
+            (
+                row.setting,
+                "-" if row.waiting is None else f"{row.waiting * 1e3:.1f}",
+                f"{row.overlapped * 1e3:.1f}",
+            )
+            for row in found
+        ],
+    )

@@ -79,14 +79,32 @@ def describe(found: Answer) -> Iterator[str]:
 def _table(found: Answer, several: bool) -> Iterator[str]:
     flat = ["local=off ms"] if several else []
     fifo = "FIFO ms" if several else "without scheduling ms"  # there is less room
-    head = ("CPU servers", "step ms", *flat, "vs all-reduce", "best possible ms", fifo,
-            "link busy", "")  # fmt: skip
-    return columns(head, [
-        (str(r.servers), f"{r.seconds * 1e3:.1f}", *(f"{r.flat_seconds * 1e3:.1f}" for _ in flat),
-         f"{r.gain:.2f}x", f"{r.best_seconds * 1e3:.1f}", f"{r.fifo_seconds * 1e3:.1f}",
-         f"{r.link:.0%}", "<- enough" if r.servers == found.knee else "")
-        for r in found.rows
-    ])  # fmt: skip
+    head = (
+        "CPU servers",
+        "step ms",
+        *flat,
+        "vs all-reduce",
+        "best possible ms",
+        fifo,
+        "link busy",
+        "",
+    )
+    return columns(
+        head,
+        [
+            (
+                str(r.servers),
+                f"{r.seconds * 1e3:.1f}",
+                *(f"{r.flat_seconds * 1e3:.1f}" for _ in flat),
+                f"{r.gain:.2f}x",
+                f"{r.best_seconds * 1e3:.1f}",
+                f"{r.fifo_seconds * 1e3:.1f}",
+                f"{r.link:.0%}",
+                "<- enough" if r.servers == found.knee else "",
+            )
+            for r in found.rows
+        ],
+    )
 
 
 def _assumptions(found: Answer, several: bool) -> Iterator[str]:

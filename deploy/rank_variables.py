@@ -15,14 +15,29 @@ from gradsum import launchers
 from gradsum.errors import ConfigError
 
 _RANKS = (
-    "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE",
-    "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE",
-    "GRADSUM_RANK", "GRADSUM_WORLD_SIZE", "GRADSUM_LOCAL_RANK", "GRADSUM_LOCAL_SIZE",
-)  # fmt: skip
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "GROUP_RANK",
+    "GROUP_WORLD_SIZE",
+    "ROLE_RANK",
+    "ROLE_WORLD_SIZE",
+    "GRADSUM_RANK",
+    "GRADSUM_WORLD_SIZE",
+    "GRADSUM_LOCAL_RANK",
+    "GRADSUM_LOCAL_SIZE",
+)
 _JOB = (
-    "GRADSUM_COORDINATOR", "GRADSUM_JOB", "GRADSUM_LAUNCHER", "GRADSUM_RESTART_COUNT",
-    "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT",
-)  # fmt: skip
+    "GRADSUM_COORDINATOR",
+    "GRADSUM_JOB",
+    "GRADSUM_LAUNCHER",
+    "GRADSUM_RESTART_COUNT",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_RESTART_COUNT",
+)
 _PODS = ("PET_NNODES", "PET_NODE_RANK")  # set by Kubeflow for the launcher in each pod of a job
 DEFAULT_MASTER_PORT = 29_500  # torchrun's default; several launchers cannot agree on a free port
 

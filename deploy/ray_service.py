@@ -84,9 +84,13 @@ class Service:
 
 
 def start(
-    workers: int, servers: int, *, resources: Mapping[str, float] | None = None,
-    strategy: str = "SPREAD", timeout: float = 300.0,
-) -> Service:  # fmt: skip
+    workers: int,
+    servers: int,
+    *,
+    resources: Mapping[str, float] | None = None,
+    strategy: str = "SPREAD",
+    timeout: float = 300.0,
+) -> Service:
     """Start a coordinator for jobs of ``workers`` workers, and ``servers`` servers.
 
     resources: of Ray, for each of these processes; by default one CPU. strategy: of their placement
@@ -165,8 +169,9 @@ class _Daemon:
         words = [sys.executable, "-m", "gradsum", command, "--bind", bind, *options]
         self._process = subprocess.Popen(
             [*words, "--keys", self._folder.name, "--port-file", str(file)],
-            env=rank_variables.clean(os.environ), preexec_fn=partial(end_with_parent, os.getpid()),
-        )  # fmt: skip
+            env=rank_variables.clean(os.environ),
+            preexec_fn=partial(end_with_parent, os.getpid()),
+        )
         end = time.monotonic() + START
         while not file.exists():
             if self._process.poll() is not None or time.monotonic() > end:

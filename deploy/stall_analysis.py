@@ -130,9 +130,16 @@ class StallAnalysis:
         names = {(wait.tensor, wait.version) for wait in waits}
         waiting = tuple(sorted({wait.who for wait in waits} - {first.rank}))
         return Missing(
-            first.rank, self._process(first.rank), first.what, first.tensor, first.version,
-            len(names) - 1, waiting, self._end - first.since, self._last(first.rank),
-        )  # fmt: skip
+            first.rank,
+            self._process(first.rank),
+            first.what,
+            first.tensor,
+            first.version,
+            len(names) - 1,
+            waiting,
+            self._end - first.since,
+            self._last(first.rank),
+        )
 
     def silent(self) -> list[str]:
         """Other members that have written no record."""

@@ -48,9 +48,12 @@ def ask(
 
 
 def answer(
-    coordinator: str, question: tuple[Any, ...], kind: type[Reply], timeout: float,
+    coordinator: str,
+    question: tuple[Any, ...],
+    kind: type[Reply],
+    timeout: float,
     keys: Keys | None,
-) -> Reply:  # fmt: skip
+) -> Reply:
     """The coordinator's answer of this kind, or the error that it gives instead."""
     address, *others = parse_addresses(coordinator, "--coordinator")
     reply = request(address, question, timeout, keys, tuple(others))
@@ -104,8 +107,18 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
     if members:
         yield ""
         yield from columns(
-            ("worker", "host", "pid", "state", "step", "epoch", "idle s", "heard s", "links",
-             "uplink"),
+            (
+                "worker",
+                "host",
+                "pid",
+                "state",
+                "step",
+                "epoch",
+                "idle s",
+                "heard s",
+                "links",
+                "uplink",
+            ),
             [_worker(member) for member in members],
         )
         for member in members:
@@ -129,12 +142,19 @@ def table_of(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     yield from columns(
         ("job", "state", "workers", "servers", "step", "tensors", "size", "about"),
         [
-            (job["job"], job["state"], f"{job['workers']} of {job['workers_expected']}",
-             f"{job['servers']} of {job['servers_expected']}", job["step"], job["tensors"],
-             amount(job["bytes"]), job["about"] or "-")
+            (
+                job["job"],
+                job["state"],
+                f"{job['workers']} of {job['workers_expected']}",
+                f"{job['servers']} of {job['servers_expected']}",
+                job["step"],
+                job["tensors"],
+                amount(job["bytes"]),
+                job["about"] or "-",
+            )
             for job in jobs
         ],
-    )  # fmt: skip
+    )
 
 
 def _worker(member: Mapping[str, Any]) -> Row:
@@ -152,8 +172,9 @@ def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
     whole = sum(counts)
     parts = [
         f"{'up to ' if kind > 2 else ''}{1 << kind >> 1} in {100 * count / whole:.0f} %"
-        for kind, count in enumerate(counts) if count
-    ]  # fmt: skip
+        for kind, count in enumerate(counts)
+        if count
+    ]
     yield f"worker {member['rank']} lacked steps of the others: {', '.join(parts)}"
 
 

@@ -12,8 +12,14 @@ from collections.abc import Iterable, Mapping
 from typing import IO, Any, Final, NamedTuple, TextIO
 
 STYLES: Final[Mapping[str, str]] = {
-    "": "", "bold": "1", "dim": "2", "red": "1;31", "green": "32", "yellow": "33", "head": "7",
-}  # fmt: skip
+    "": "",
+    "bold": "1",
+    "dim": "2",
+    "red": "1;31",
+    "green": "32",
+    "yellow": "33",
+    "head": "7",
+}
 
 LINE_END: Final = "\n"
 

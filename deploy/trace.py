@@ -158,11 +158,13 @@ def clocks(sources: Sequence[Source]) -> dict[str, Offset]:
     """The offset of each clock from that of the first source."""
     least = bounds(
         (
-            arrow.source.about["clock"], arrow.departure["ts"] / 1e6,
-            arrow.target.about["clock"], arrow.arrival["ts"] / 1e6,
+            arrow.source.about["clock"],
+            arrow.departure["ts"] / 1e6,
+            arrow.target.about["clock"],
+            arrow.arrival["ts"] / 1e6,
         )
         for arrow in pair(sources)
-    )  # fmt: skip
+    )
     walls = {source.about["clock"]: source.about["wall_minus_clock"] for source in sources}
     return offsets(sources[0].about["clock"], walls, least)
 
@@ -175,10 +177,14 @@ def combined(
     numbers = {arrow.departure["id"]: number for number, arrow in enumerate(arrows, 1)}
     shifts = [microseconds(found[source.about["clock"]].seconds) for source in sources]
     begin = min(
-        (event["ts"] - shift for source, shift in zip(sources, shifts, strict=True)
-         for event in source.events if "ts" in event),
+        (
+            event["ts"] - shift
+            for source, shift in zip(sources, shifts, strict=True)
+            for event in source.events
+            if "ts" in event
+        ),
         default=0.0,
-    )  # fmt: skip
+    )
     for pid, (source, shift) in enumerate(zip(sources, shifts, strict=True), 1):
         yield {"ph": "M", "name": "process_sort_index", "pid": pid, "args": {"sort_index": pid}}
         for event in source.events:
@@ -197,10 +203,15 @@ def combined(
 def _described(source: Source, offset: Offset) -> dict[str, Any]:
     about = source.about
     return {
-        "name": source.name, "host": about["host"], "pid": about["pid"], "spans": about["spans"],
-        "dropped": about["dropped"], "offset": offset.seconds, "error": offset.error,
+        "name": source.name,
+        "host": about["host"],
+        "pid": about["pid"],
+        "spans": about["spans"],
+        "dropped": about["dropped"],
+        "offset": offset.seconds,
+        "error": offset.error,
         "offset_by": offset.by,
-    }  # fmt: skip
+    }
 
 
 def _lines(summary: dict[str, Any]) -> Iterator[str]:
@@ -208,11 +219,19 @@ def _lines(summary: dict[str, Any]) -> Iterator[str]:
     yield from columns(
         ("process", "host", "pid", "spans", "dropped", "clock ahead s", "error s", "by"),
         [
-            (p["name"], p["host"], p["pid"], p["spans"], p["dropped"], f"{p['offset']:.6f}",
-             "-" if p["error"] is None else f"{p['error']:.6f}", p["offset_by"])
+            (
+                p["name"],
+                p["host"],
+                p["pid"],
+                p["spans"],
+                p["dropped"],
+                f"{p['offset']:.6f}",
+                "-" if p["error"] is None else f"{p['error']:.6f}",
+                p["offset_by"],
+            )
             for p in summary["processes"]
         ],
-    )  # fmt: skip
+    )
     yield ""
     yield f"arrows   {summary['arrows']}, {summary['ends_without_arrow']} ends have no counterpart"
     yield f"written  {summary['out']}: open it at https://ui.perfetto.dev"

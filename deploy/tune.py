@@ -57,12 +57,18 @@ def describe(picture: Mapping[str, Any]) -> Iterator[str]:
         yield from columns(
             ("slice", "window", "pack", "step ms", "steps", "predicted ms", "deviation"),
             [
-                (amount(p["slice_bytes"]), p["window"], amount(p["pack_bytes"]),
-                 f"{p['seconds'] * 1e3:.2f}", p["steps"], f"{p['predicted'] * 1e3:.2f}",
-                 f"{p['deviation'] * 1e3:.2f}")
+                (
+                    amount(p["slice_bytes"]),
+                    p["window"],
+                    amount(p["pack_bytes"]),
+                    f"{p['seconds'] * 1e3:.2f}",
+                    p["steps"],
+                    f"{p['predicted'] * 1e3:.2f}",
+                    f"{p['deviation'] * 1e3:.2f}",
+                )
                 for p in points
             ],
-        )  # fmt: skip
+        )
 
 
 def _text(setting: Mapping[str, int]) -> str:
@@ -74,8 +80,15 @@ def _kept(records: Mapping[str, TuneRecord]) -> Iterator[str]:
     yield from columns(
         ("job", "slice", "window", "pack", "step ms", "state", "tried"),
         [
-            (key, amount(r.setting.slice_bytes), r.setting.window, amount(r.setting.pack_bytes),
-             f"{r.seconds * 1e3:.2f}", r.state, r.points)
+            (
+                key,
+                amount(r.setting.slice_bytes),
+                r.setting.window,
+                amount(r.setting.pack_bytes),
+                f"{r.seconds * 1e3:.2f}",
+                r.state,
+                r.points,
+            )
             for key, r in records.items()
         ],
-    )  # fmt: skip
+    )

@@ -1,7 +1,7 @@
 """digits.py with Hugging Face accelerate: one additional line after `prepare`.
 
-    gradsum launch --standalone --nproc-per-node 2 -- python examples/accelerate_digits.py
-    GRADSUM_COORDINATOR=10.0.0.1:7700 torchrun --nproc-per-node 2 examples/accelerate_digits.py
+gradsum launch --standalone --nproc-per-node 2 -- python examples/accelerate_digits.py
+GRADSUM_COORDINATOR=10.0.0.1:7700 torchrun --nproc-per-node 2 examples/accelerate_digits.py
 """
 
 from __future__ import annotations

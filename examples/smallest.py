@@ -1,7 +1,7 @@
 """The smallest distributed training script: a plain torch loop and five changed lines.
 
-    python examples/smallest.py                                                      # one worker
-    gradsum launch --standalone --nproc-per-node 2 -- python examples/smallest.py    # two workers
+python examples/smallest.py                                                      # one worker
+gradsum launch --standalone --nproc-per-node 2 -- python examples/smallest.py    # two workers
 """
 
 import torch

@@ -1,7 +1,7 @@
 """digits.py with Hugging Face's Trainer: a callback with one line.
 
-    gradsum launch --standalone --nproc-per-node 2 -- python examples/trainer_digits.py
-    GRADSUM_COORDINATOR=10.0.0.1:7700 torchrun --nproc-per-node 2 examples/trainer_digits.py
+gradsum launch --standalone --nproc-per-node 2 -- python examples/trainer_digits.py
+GRADSUM_COORDINATOR=10.0.0.1:7700 torchrun --nproc-per-node 2 examples/trainer_digits.py
 """
 
 from __future__ import annotations
@@ -49,10 +49,17 @@ def main() -> None:
     ]
     with tempfile.TemporaryDirectory() as folder:
         arguments = TrainingArguments(
-            output_dir=folder, use_cpu=True, per_device_train_batch_size=16, num_train_epochs=4,
-            learning_rate=0.005, report_to=[], save_strategy="no", disable_tqdm=True,
-            remove_unused_columns=False, logging_strategy="no",
-        )  # fmt: skip
+            output_dir=folder,
+            use_cpu=True,
+            per_device_train_batch_size=16,
+            num_train_epochs=4,
+            learning_rate=0.005,
+            report_to=[],
+            save_strategy="no",
+            disable_tqdm=True,
+            remove_unused_columns=False,
+            logging_strategy="no",
+        )
         attach.trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[attach])
         attach.trainer.train()
     gradsum.assert_in_sync(model)

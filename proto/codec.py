@@ -124,9 +124,7 @@ def _sequence(item: Reader) -> Reader:
     return read
 
 
-def _record(
-    make: Callable[[Any], Any], items: tuple[Reader, ...], optional: int = 0
-) -> Reader:
+def _record(make: Callable[[Any], Any], items: tuple[Reader, ...], optional: int = 0) -> Reader:
     least = max(len(items) - optional, 1)  # an empty tuple is not a record
 
     def read(value: Any) -> Any:
@@ -168,8 +166,9 @@ class Codec:
                 self._plain[kind.__name__] = (str, *origins)
                 self._maps[kind.__name__] = [
                     (place, *self._readers[kind.__name__][place])
-                    for place, origin in enumerate(origins) if origin is dict
-                ]  # fmt: skip
+                    for place, origin in enumerate(origins)
+                    if origin is dict
+                ]
 
     def encode(self, message: tuple[Any, ...]) -> bytes:
         """The bytes of one message."""

@@ -31,10 +31,16 @@ GIVEN: Final = 7
 PACKED_PUSH: Final = 8
 PACKED_SUM: Final = 9
 KINDS: Final = {
-    PUSH: "PUSH", ABSENT: "ABSENT", SUM: "SUM", ATTACH: "ATTACH",
-    PLACED_PUSH: "PLACED_PUSH", PLACED_SUM: "PLACED_SUM", GIVEN: "GIVEN",
-    PACKED_PUSH: "PACKED_PUSH", PACKED_SUM: "PACKED_SUM",
-}  # fmt: skip
+    PUSH: "PUSH",
+    ABSENT: "ABSENT",
+    SUM: "SUM",
+    ATTACH: "ATTACH",
+    PLACED_PUSH: "PLACED_PUSH",
+    PLACED_SUM: "PLACED_SUM",
+    GIVEN: "GIVEN",
+    PACKED_PUSH: "PACKED_PUSH",
+    PACKED_SUM: "PACKED_SUM",
+}
 
 
 class Header(NamedTuple):
@@ -140,13 +146,30 @@ def attach(
 ) -> Header:
     """The first message of a data connection, which binds it to a rank by its token (I2)."""
     return Header(
-        ATTACH, PROTOCOL, job, epoch, 0, 0, 0, rank, incarnation, 0, generation, 0, 0, 0, 0, 0, 0,
-        0, 2, token, 0,
-    )  # fmt: skip
+        ATTACH,
+        PROTOCOL,
+        job,
+        epoch,
+        0,
+        0,
+        0,
+        rank,
+        incarnation,
+        0,
+        generation,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0,
+        2,
+        token,
+        0,
+    )
 
 
 def stranger(header: Header) -> Header:
     """A server's answer on a data connection that is not bound: the worker has to attach again."""
-    return attach(
-        header.job, header.epoch, header.rank, header.incarnation, header.generation, b""
-    )
+    return attach(header.job, header.epoch, header.rank, header.incarnation, header.generation, b"")

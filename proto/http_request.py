@@ -49,8 +49,9 @@ class Request(NamedTuple):
 
 def say(status: int, text: str, **headers: str) -> Answer:
     """A line of text."""
-    return Answer(status, f"{text}\n".encode(), headers={k.replace("_", "-"): v for k, v in
-                                                         headers.items()})  # fmt: skip
+    return Answer(
+        status, f"{text}\n".encode(), headers={k.replace("_", "-"): v for k, v in headers.items()}
+    )
 
 
 def parse(head: bytes) -> Request | None:
@@ -113,9 +114,11 @@ def _numeric(host: str) -> bool:
 def encode(answer: Answer, *, head: bool = False) -> bytes:
     """The bytes of an answer; head: without its body."""
     headers = {
-        "Content-Type": answer.kind, "Content-Length": str(len(answer.body)),
-        **_ALWAYS, **answer.headers,
-    }  # fmt: skip
+        "Content-Type": answer.kind,
+        "Content-Length": str(len(answer.body)),
+        **_ALWAYS,
+        **answer.headers,
+    }
     first = f"HTTP/1.1 {answer.status} {HTTPStatus(answer.status).phrase}"
     lines = [first, *(f"{name}: {value}" for name, value in headers.items()), "", ""]
     return "\r\n".join(lines).encode("latin-1") + (b"" if head else answer.body)

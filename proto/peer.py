@@ -203,11 +203,33 @@ class Released(NamedTuple):
 
 PEER = Codec(
     (
-        Attach, Attached, Unmapped, Stranger, Ping, Credit, Pull, Ack, Standing, StandingSeen,
-        Receipt, Stable, Open, Nack, Queued, Later, Resend, Report, Reported, Fetch,
-        AbsentFrom, AbsentFromSeen, RelayReport, Released, Unpacks,
+        Attach,
+        Attached,
+        Unmapped,
+        Stranger,
+        Ping,
+        Credit,
+        Pull,
+        Ack,
+        Standing,
+        StandingSeen,
+        Receipt,
+        Stable,
+        Open,
+        Nack,
+        Queued,
+        Later,
+        Resend,
+        Report,
+        Reported,
+        Fetch,
+        AbsentFrom,
+        AbsentFromSeen,
+        RelayReport,
+        Released,
+        Unpacks,
     )
-)  # fmt: skip
+)
 
 
 class Envelope(NamedTuple):

@@ -47,9 +47,7 @@ class Bindings:
         return self._complete(rank, generation)
 
     @staticmethod
-    def _bind(
-        bound: dict[bytes, Bound], ids: dict[int, bytes], peer: bytes, claim: Bound
-    ) -> None:
+    def _bind(bound: dict[bytes, Bound], ids: dict[int, bytes], peer: bytes, claim: Bound) -> None:
         known, old = bound.get(peer), ids.get(claim.rank)
         if known is not None and known.rank != claim.rank:
             raise ProtocolError(

@@ -35,9 +35,16 @@ class Part(NamedTuple):
 
 
 WIDER: Final = {
-    "float16": "float32", "bfloat16": "float64", "float32": "float64", "float64": "float64",
-    "int8": "int32", "uint8": "int32", "int16": "int32", "int32": "int64", "int64": "int64",
-}  # fmt: skip
+    "float16": "float32",
+    "bfloat16": "float64",
+    "float32": "float64",
+    "float64": "float64",
+    "int8": "int32",
+    "uint8": "int32",
+    "int16": "int32",
+    "int32": "int64",
+    "int64": "int64",
+}
 """By wire type: the type of a sum that does not fit it. An int64 needs two numbers: its upper and
 its lower half. A float64 stays what it is, and a bfloat16 has the range of a float32."""
 

@@ -27,17 +27,26 @@ class CoordinatorClient:
     __slots__ = ("_link", "_names", "_poller", "_protocol", "_suspect")
 
     def __init__(
-        self, context: Context, addresses: Sequence[Address], settings: Settings,
-        keys: Keys | None, protocol: CoordinatorProtocol, poller: Poller,
+        self,
+        context: Context,
+        addresses: Sequence[Address],
+        settings: Settings,
+        keys: Keys | None,
+        protocol: CoordinatorProtocol,
+        poller: Poller,
         wake: Callable[[], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._protocol = protocol
         self._names = NameLookup(wake)
         self._suspect = settings.suspect
         self._link = CoordinatorLink(
-            context, addresses, self._names, pulse=protocol.hello.pulse,
-            heartbeat=settings.suspect, keys=keys,
-        )  # fmt: skip
+            context,
+            addresses,
+            self._names,
+            pulse=protocol.hello.pulse,
+            heartbeat=settings.suspect,
+            keys=keys,
+        )
         self._poller = poller
         poller.register(self.socket)
 

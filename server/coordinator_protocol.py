@@ -37,9 +37,27 @@ SURE: Final = 4  # heartbeats of which a live coordinator has answered at least 
 class CoordinatorProtocol:
     """hello: this server's first message; connect: seconds until it must be answered."""
 
-    __slots__ = ("_address", "_connect", "_fetch_due", "_heard", "_members", "_next_beat",
-                 "_noted", "_once", "_reminder", "_served", "dump", "events", "hello", "missing",
-                 "notes", "outbox", "over", "state", "welcome")  # fmt: skip
+    __slots__ = (
+        "_address",
+        "_connect",
+        "_fetch_due",
+        "_heard",
+        "_members",
+        "_next_beat",
+        "_noted",
+        "_once",
+        "_reminder",
+        "_served",
+        "dump",
+        "events",
+        "hello",
+        "missing",
+        "notes",
+        "outbox",
+        "over",
+        "state",
+        "welcome",
+    )
 
     def __init__(
         self, hello: control.Hello, address: str, connect: float, once: bool, now: float
@@ -121,7 +139,7 @@ class CoordinatorProtocol:
             f"the coordinator at {self._address} {how}{self.missing and f': {self.missing}'}",
             peer=self._address,
             hint="is it running there? gradsum coordinator --bind HOST:PORT",
-        )  # fmt: skip
+        )
 
     def _note(self, topic: str, text: str) -> None:
         """Log a text, once until the topic changes."""
@@ -137,8 +155,11 @@ class CoordinatorProtocol:
             return False
         if now - self._heard > SURE * self.welcome.heartbeat:
             return False
-        self._note(other, f"another coordinator ({other}) answers at {self._address} and is "
-                   f"ignored while coordinator {self.welcome.coordinator} is alive")  # fmt: skip
+        self._note(
+            other,
+            f"another coordinator ({other}) answers at {self._address} and is "
+            f"ignored while coordinator {self.welcome.coordinator} is alive",
+        )
         return True
 
     def _forget(self) -> None:
@@ -183,9 +204,7 @@ class CoordinatorProtocol:
                 self._reminder = Reminder()
                 self._members = frozenset()
                 self.events.append(Reset())
-                self.notes.append(
-                    f"job {message.job!r} {'failed' if message.failed else 'ended'}"
-                )
+                self.notes.append(f"job {message.job!r} {'failed' if message.failed else 'ended'}")
             case control.Waiting() if self.welcome is None and self.hello.role == "server":
                 self.state = WAITS  # only a service of several jobs lets a server wait
                 self._note("idle", message.text)

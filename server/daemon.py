@@ -26,9 +26,14 @@ _GRACE: Final = 5.0  # s for a child to exit before it is killed
 
 
 def run(
-    settings: Settings, shards: int, once: bool, port_file: Path | None = None, *,
-    relay: bool = False, jobs: int = 0,
-) -> int:  # fmt: skip
+    settings: Settings,
+    shards: int,
+    once: bool,
+    port_file: Path | None = None,
+    *,
+    relay: bool = False,
+    jobs: int = 0,
+) -> int:
     """Serve until SIGTERM, or with ``once`` until one job has ended; returns the exit code.
 
     port_file: receives the data address once it is bound. It needs a single shard. jobs: take part

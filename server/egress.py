@@ -42,13 +42,30 @@ Sum = tuple[Slot, Done]
 class Egress:
     """The queue of sums, with one lane per worker."""
 
-    __slots__ = ("_again", "_here", "_level", "_link", "_moved", "_packed", "_queue", "_schedule",
-                 "_state", "_tell", "nbytes", "uplink")  # fmt: skip
+    __slots__ = (
+        "_again",
+        "_here",
+        "_level",
+        "_link",
+        "_moved",
+        "_packed",
+        "_queue",
+        "_schedule",
+        "_state",
+        "_tell",
+        "nbytes",
+        "uplink",
+    )
 
     def __init__(
-        self, state: ShardState, level: Level, tell: Tell, schedule: Schedule = OURS,
-        nbytes: int = 0, link: LinkShare | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        state: ShardState,
+        level: Level,
+        tell: Tell,
+        schedule: Schedule = OURS,
+        nbytes: int = 0,
+        link: LinkShare | None = None,
+    ) -> None:
         """nbytes: sent before, in other jobs. link: is shared with the servers of other jobs."""
         self._state = state
         self._level = level
@@ -288,9 +305,26 @@ class Egress:
         elif unit is not None and unit.packed:
             mask = done.mask.to_bytes((len(unit.members) + 7) // 8, "little")
         header = Header(
-            data.SUM, PROTOCOL, plan.job, plan.epoch, slot.key, slot.index, done.version, rank,
-            plan.peers[rank].incarnation, plan.servers[self._state.index].incarnation,
-            departure.generation, departure.offset, departure.seq, done.priority,
-            code_of(slot.wire), done.exponent, done.nbytes, done.members, done.present, mask, 0,
-        )  # fmt: skip
+            data.SUM,
+            PROTOCOL,
+            plan.job,
+            plan.epoch,
+            slot.key,
+            slot.index,
+            done.version,
+            rank,
+            plan.peers[rank].incarnation,
+            plan.servers[self._state.index].incarnation,
+            departure.generation,
+            departure.offset,
+            departure.seq,
+            done.priority,
+            code_of(slot.wire),
+            done.exponent,
+            done.nbytes,
+            done.members,
+            done.present,
+            mask,
+            0,
+        )
         return SendSum(rank, header, payload, packed)

@@ -52,27 +52,52 @@ from gradsum.server.slot import Parking
 from gradsum.server.takeover import Takeover
 
 __all__ = [
-    "Action", "Adopt", "Attached", "Engine", "Event", "Extend", "FetchPlan", "Frame",
-    "Records", "Reset", "SendSum", "Tick",
-]  # fmt: skip
+    "Action",
+    "Adopt",
+    "Attached",
+    "Engine",
+    "Event",
+    "Extend",
+    "FetchPlan",
+    "Frame",
+    "Records",
+    "Reset",
+    "SendSum",
+    "Tick",
+]
 
 
 class Engine:
     """One shard's part in a job. ``Reset`` clears everything except the counters."""
 
     def __init__(
-        self, *, bounds: Bounds, park_bytes: int, heartbeat: float, adder: Adder,
-        schedule: Schedule = OURS, level: Callable[[ShardState], Level] = Level,
+        self,
+        *,
+        bounds: Bounds,
+        park_bytes: int,
+        heartbeat: float,
+        adder: Adder,
+        schedule: Schedule = OURS,
+        level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """park_bytes: memory for frames that cannot be added yet; heartbeat: seconds between
         repeated grants; level: what complete rounds mean."""
         self._make_level, self._schedule, self._link = level, schedule, link
         self._bounds, self._park_bytes = bounds, park_bytes
         self._heartbeat, self._adder = heartbeat, adder
-        self.counters = {"pushes": 0, "duplicates": 0, "sums": 0, "bytes_in": 0, "bytes_out": 0,
-                         "parked": 0, "stale": 0, "rejected": 0, "unmapped": 0,
-                         "corrupt": 0}  # fmt: skip
+        self.counters = {
+            "pushes": 0,
+            "duplicates": 0,
+            "sums": 0,
+            "bytes_in": 0,
+            "bytes_out": 0,
+            "parked": 0,
+            "stale": 0,
+            "rejected": 0,
+            "unmapped": 0,
+            "corrupt": 0,
+        }
         self._reset()
 
     def _reset(self) -> None:
@@ -81,15 +106,26 @@ class Engine:
         self._outbox = Outbox(self._flow)
         self._level = level = self._make_level(self._state)
         self._egress = Egress(
-            self._state, level, self._outbox.tell, self._schedule, self.counters["bytes_out"],
+            self._state,
+            level,
+            self._outbox.tell,
+            self._schedule,
+            self.counters["bytes_out"],
             self._link,
-        )  # fmt: skip
+        )
         self._takeover = Takeover(self._state, level, self._outbox.tell)
         self._rounds = Rounds(
-            self._state, level, self._flow, self._egress, self._takeover, tell=self._outbox.tell,
-            fetch=self._fetch, adder=self._adder, parking=Parking(self._park_bytes),
+            self._state,
+            level,
+            self._flow,
+            self._egress,
+            self._takeover,
+            tell=self._outbox.tell,
+            fetch=self._fetch,
+            adder=self._adder,
+            parking=Parking(self._park_bytes),
             counters=self.counters,
-        )  # fmt: skip
+        )
         self._coming: Adopt | None = None
         self._actions: list[Action] = []
 
@@ -166,9 +202,10 @@ class Engine:
     def next_deadline(self, now: float) -> float:
         """When Tick and drain are due."""
         return min(
-            self._outbox.next_deadline(now), self._takeover.next_deadline(),
+            self._outbox.next_deadline(now),
+            self._takeover.next_deadline(),
             self._egress.next_deadline(),
-        )  # fmt: skip
+        )
 
     def owns(self, rank: int, incarnation: int, token: bytes) -> bool:
         """Whether the plan has this member with this token (I2)."""
@@ -279,9 +316,7 @@ class Engine:
         else:
             self._egress.asked(event.rank, record, now)
 
-    def _reported(
-        self, event: Records, record: peer.Report | peer.RelayReport, now: float
-    ) -> None:
+    def _reported(self, event: Records, record: peer.Report | peer.RelayReport, now: float) -> None:
         """A rank reports its progress on a slice of a lost server, again under each new plan."""
         plan = self.plan
         if plan is None or event.epoch > plan.epoch:

@@ -18,8 +18,18 @@ EXPIRE: Final = 0.030  # s after which held-back workers are checked again (F2)
 class Flow:
     """What has arrived from each attached worker, and the grants to send."""
 
-    __slots__ = ("_again", "_arrivals", "_bounds", "_heartbeat", "_held", "_inflows", "_link",
-                 "_next", "_skew", "_window")  # fmt: skip
+    __slots__ = (
+        "_again",
+        "_arrivals",
+        "_bounds",
+        "_heartbeat",
+        "_held",
+        "_inflows",
+        "_link",
+        "_next",
+        "_skew",
+        "_window",
+    )
 
     def __init__(self, bounds: Bounds, heartbeat: float, link: LinkShare | None = None) -> None:
         """heartbeat: seconds between repeated grants; link: is shared with servers of other

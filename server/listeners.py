@@ -32,9 +32,14 @@ class Listeners:
 
     def _bind(self, settings: Settings, context: Context, limit: int) -> tuple[Any, Address]:
         router, address = bind_router(
-            context, settings.bind, 0, max_message=limit, insecure=settings.insecure,
-            heartbeat=settings.suspect, authenticator=self._authenticator,
-        )  # fmt: skip
+            context,
+            settings.bind,
+            0,
+            max_message=limit,
+            insecure=settings.insecure,
+            heartbeat=settings.suspect,
+            authenticator=self._authenticator,
+        )
         if self._authenticator is not None:
             from gradsum.proto.transport.disconnects import Disconnects
 

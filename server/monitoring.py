@@ -30,12 +30,14 @@ class Monitoring:
         self._server = open_for(settings)
         if self._server is None:
             return
-        self._server.start({
-            "/metrics": self._from(lambda picture: answers.metrics([picture])),
-            "/healthz": self._from(lambda picture: answers.alive()),
-            "/readyz": self._from(lambda picture: answers.ready(picture["lack"])),
-            "/status.json": self._from(answers.as_json),
-        })  # fmt: skip
+        self._server.start(
+            {
+                "/metrics": self._from(lambda picture: answers.metrics([picture])),
+                "/healthz": self._from(lambda picture: answers.alive()),
+                "/readyz": self._from(lambda picture: answers.ready(picture["lack"])),
+                "/status.json": self._from(answers.as_json),
+            }
+        )
         sys.stdout.write(f"monitoring on http://{self._server.address}/metrics\n")
         sys.stdout.flush()
 
@@ -50,9 +52,13 @@ class Monitoring:
             self._picture = {"job": None, "lack": self._lack, self._group: []}
             return info
         member = {
-            "index": welcome.rank, "incarnation": welcome.incarnation, "state": "here",
-            "time": time.time(), "epoch": engine.epoch, "info": info,
-        }  # fmt: skip
+            "index": welcome.rank,
+            "incarnation": welcome.incarnation,
+            "state": "here",
+            "time": time.time(),
+            "epoch": engine.epoch,
+            "info": info,
+        }
         job = None if engine.plan is None else engine.plan.job
         self._picture = {"job": job, "lack": "", self._group: [member]}
         return info

@@ -15,16 +15,7 @@ from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.plan.levels import speaks_for
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.server.engine import Engine
-from gradsum.server.events import (
-    Action,
-    Adopt,
-    Attached,
-    Event,
-    Frame,
-    Records,
-    Reset,
-    SendSum,
-)
+from gradsum.server.events import Action, Adopt, Attached, Event, Frame, Records, Reset, SendSum
 
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}  # names in the record
 
@@ -83,7 +74,8 @@ class Recorder(FlightRecorder):
         def about() -> dict[str, Any]:
             plan = engine.plan
             return {
-                "coordinator": coordinator, "job": plan.job if plan else "",
+                "coordinator": coordinator,
+                "job": plan.job if plan else "",
                 "epoch": plan.epoch if plan else 0,
                 "members": tuple(sorted(plan.members.items())) if plan else (),
                 "rounds": tuple(
@@ -91,6 +83,6 @@ class Recorder(FlightRecorder):
                     for (key, version, missing), slices in engine.state.lacking().items()
                 ),
                 "speaks_for": tuple(plan.peers) if plan and self.role == "relay" else (),
-            }  # fmt: skip
+            }
 
         self.write(reason, number, about, engine.table.name)

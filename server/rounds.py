@@ -40,14 +40,34 @@ KINDS: Final = (data.PUSH, data.ABSENT, data.GIVEN)  # data frames that workers 
 class Rounds:
     """Fills the slots of ``state``; complete sums go to ``egress``."""
 
-    __slots__ = ("_adder", "_counters", "_early", "_egress", "_fetch", "_flow", "_level", "_state",
-                 "_takeover", "_tell", "parking")  # fmt: skip
+    __slots__ = (
+        "_adder",
+        "_counters",
+        "_early",
+        "_egress",
+        "_fetch",
+        "_flow",
+        "_level",
+        "_state",
+        "_takeover",
+        "_tell",
+        "parking",
+    )
 
     def __init__(
-        self, state: ShardState, level: Level, flow: Flow, egress: Egress, takeover: Takeover, *,
-        tell: Tell, fetch: Callable[[], None], adder: Adder, parking: Parking,
+        self,
+        state: ShardState,
+        level: Level,
+        flow: Flow,
+        egress: Egress,
+        takeover: Takeover,
+        *,
+        tell: Tell,
+        fetch: Callable[[], None],
+        adder: Adder,
+        parking: Parking,
         counters: dict[str, int],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """fetch: requests the plan or table that an early frame belongs to."""
         self._state = state
         self._level = level

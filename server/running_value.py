@@ -23,8 +23,19 @@ class RunningValue(Slot):
     rank; spares: of those that ranks keep for others. early: by rank, the version that came before
     the slice was open."""
 
-    __slots__ = ("_adopted", "_clocks", "_kept", "_odd", "_value", "_waiting", "answers", "count",
-                 "early", "seeded", "spares")  # fmt: skip
+    __slots__ = (
+        "_adopted",
+        "_clocks",
+        "_kept",
+        "_odd",
+        "_value",
+        "_waiting",
+        "answers",
+        "count",
+        "early",
+        "seeded",
+        "spares",
+    )
 
     def __init__(self, key: int, index: int, wire: str, base: int, moved: bool = False) -> None:
         super().__init__(key, index, wire, base, moved)

@@ -60,9 +60,14 @@ class Shard:
     serves the workers of this machine, and speaks for them to the servers."""
 
     def __init__(
-        self, settings: Settings, once: bool, *, relay: bool = False,
-        tell: Callable[[str], object] = id, link: LinkShare | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        once: bool,
+        *,
+        relay: bool = False,
+        tell: Callable[[str], object] = id,
+        link: LinkShare | None = None,
+    ) -> None:
         """tell: is called with what this server does, whenever that changes. link: is shared with
         the servers of other jobs."""
         if settings.coordinator is None:
@@ -76,10 +81,13 @@ class Shard:
         self._memory = SharedMemory(settings.transport != "tcp")
         self._engine = Engine(
             bounds=Bounds(settings.credit_bytes, settings.skew_bytes),
-            park_bytes=settings.park_bytes, heartbeat=settings.heartbeat,
-            adder=Adder(self._memory.take), schedule=SCHEDULES[settings.schedule],
-            level=RelayLevel if relay else Level, link=link,
-        )  # fmt: skip
+            park_bytes=settings.park_bytes,
+            heartbeat=settings.heartbeat,
+            adder=Adder(self._memory.take),
+            schedule=SCHEDULES[settings.schedule],
+            level=RelayLevel if relay else Level,
+            link=link,
+        )
         trace = Trace.of(settings.trace, role)
         self._timeline = None if trace is None else Timeline(trace, self._engine)
         self._recorder = Recorder(settings.flight, self._engine, role)
@@ -91,34 +99,70 @@ class Shard:
         self._limited = RateLimited(log, 5.0)
         self._open_sockets(role)
         self._workers = Workers(
-            self._listeners.data, self._listeners.control, self._poller, self._memory, self._engine,
-            self._protocol, self._step,
+            self._listeners.data,
+            self._listeners.control,
+            self._poller,
+            self._memory,
+            self._engine,
+            self._protocol,
+            self._step,
         )
-        self._servers = None if not relay else ServersIO(
-            settings, self._context, self._poller, self._memory, keys, self._engine,
-            lambda: self._protocol.welcome, self._carry_out, trace,
-        )  # fmt: skip
+        self._servers = (
+            None
+            if not relay
+            else ServersIO(
+                settings,
+                self._context,
+                self._poller,
+                self._memory,
+                keys,
+                self._engine,
+                lambda: self._protocol.welcome,
+                self._carry_out,
+                trace,
+            )
+        )
 
     def _open_sockets(self, role: str) -> None:
         settings = self._settings
         listeners = self._listeners = Listeners(settings, self._context, self._keys)
         self.address = listeners.data_address
         hello = control.Hello(
-            PROTOCOL, role, settings.job * (role == "relay"), None, None, socket.gethostname(),
-            os.getpid(), settings.restart_count, listeners.data_address.endpoint,
-            listeners.control_address.endpoint, b"", self._memory.home,
-            settings.launcher or "", machine(), machine_limits.memory().total, new_name(),
-        )  # fmt: skip
+            PROTOCOL,
+            role,
+            settings.job * (role == "relay"),
+            None,
+            None,
+            socket.gethostname(),
+            os.getpid(),
+            settings.restart_count,
+            listeners.data_address.endpoint,
+            listeners.control_address.endpoint,
+            b"",
+            self._memory.home,
+            settings.launcher or "",
+            machine(),
+            machine_limits.memory().total,
+            new_name(),
+        )
         self._protocol = CoordinatorProtocol(
-            hello, ",".join(map(str, self._addresses)), settings.connect_timeout, self._once,
+            hello,
+            ",".join(map(str, self._addresses)),
+            settings.connect_timeout,
+            self._once,
             time.monotonic(),
-        )  # fmt: skip
+        )
         self._poller = Poller(self._wake)
         listeners.register(self._poller)
         self._coordinator = CoordinatorClient(
-            self._context, self._addresses, settings, self._keys, self._protocol, self._poller,
+            self._context,
+            self._addresses,
+            settings,
+            self._keys,
+            self._protocol,
+            self._poller,
             lambda: os.eventfd_write(self._wake, 1),
-        )  # fmt: skip
+        )
 
     def stop(self) -> None:
         """Exit soon; may be called from a signal handler."""

@@ -22,8 +22,18 @@ LATE: Final = 8  # peers that are named
 class ShardState:
     """Look-ups by key and slice. A slot is created by the first push to it."""
 
-    __slots__ = ("_layout", "_may_push", "_readers", "_writers", "index", "joined", "left", "plan",
-                 "slots", "table")  # fmt: skip
+    __slots__ = (
+        "_layout",
+        "_may_push",
+        "_readers",
+        "_writers",
+        "index",
+        "joined",
+        "left",
+        "plan",
+        "slots",
+        "table",
+    )
 
     def __init__(self) -> None:
         self.plan: Plan | None = None
@@ -74,9 +84,10 @@ class ShardState:
         """Set the plan; returns the peers whose process is not in it, though another one may be."""
         before, members = ({}, {}) if self.plan is None else (self.plan.peers, self.plan.members)
         gone = {
-            peer for peer, (life, _) in before.items()
+            peer
+            for peer, (life, _) in before.items()
             if peer not in plan.peers or plan.peers[peer].incarnation != life
-        }  # fmt: skip
+        }
         self.joined -= {rank for rank, life in members.items() if plan.members.get(rank) != life}
         self.plan = plan
         self._forget()
@@ -177,12 +188,14 @@ class ShardState:
         """Slices of open rounds by key, version, and the ranks that have not contributed."""
         found = Counter(
             (slot.key, slot.base + 1, slot.missing(self.writers(self.policy(slot))))
-            for slot in self.slots.values() if slot.open is not None
-        )  # fmt: skip
+            for slot in self.slots.values()
+            if slot.open is not None
+        )
         found.update(
             (slot.key, slot.base + 1, (self.policy(slot).root,))
-            for slot in self.slots.values() if isinstance(slot, RunningValue) and slot.unread
-        )  # fmt: skip
+            for slot in self.slots.values()
+            if isinstance(slot, RunningValue) and slot.unread
+        )
         return found
 
     def waiting(self) -> dict[str, Any]:
@@ -198,17 +211,23 @@ class ShardState:
         """Peers that contribute to each round."""
         if policy not in self._writers and self.plan is not None:
             self._writers[policy] = tuple(
-                peer for peer in self.plan.peers
+                peer
+                for peer in self.plan.peers
                 if any(policy.writes(r) and r not in self.joined for r in self.domain(policy, peer))
-            )  # fmt: skip
+            )
         return self._writers.get(policy, ())
 
     def readers(self, policy: Policy) -> tuple[int, ...]:
         """Peers that receive each sum. Ranks that have joined receive only broadcasts (E7), and the
         root's machine has them already."""
         if policy not in self._readers and self.plan is not None:
-            self._readers[policy] = self.writers(policy) if policy.kind == SUM else tuple(
-                peer for peer in self.plan.peers
-                if self.reads(policy, peer) and self.domain(policy, peer)
-            )  # fmt: skip
+            self._readers[policy] = (
+                self.writers(policy)
+                if policy.kind == SUM
+                else tuple(
+                    peer
+                    for peer in self.plan.peers
+                    if self.reads(policy, peer) and self.domain(policy, peer)
+                )
+            )
         return self._readers.get(policy, ())

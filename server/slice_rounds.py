@@ -26,8 +26,18 @@ class Round:
     """One open version of a slice. contributed: by peer, for how many ranks its push spoke. lifted:
     the sum of this machine is complete, and the one between machines awaited (L1)."""
 
-    __slots__ = ("contributed", "later", "lifted", "mask", "order", "parked", "present", "priority",
-                 "sum", "version")  # fmt: skip
+    __slots__ = (
+        "contributed",
+        "later",
+        "lifted",
+        "mask",
+        "order",
+        "parked",
+        "present",
+        "priority",
+        "sum",
+        "version",
+    )
 
     def __init__(self, version: int, order: tuple[int, ...] | None) -> None:
         self.version = version
@@ -51,8 +61,20 @@ class Round:
 class Done:
     """A complete version: immutable (S3), kept until no rank can ask for it (S4)."""
 
-    __slots__ = ("acked", "exponent", "mask", "members", "nbytes", "owed", "payload", "present",
-                 "priority", "queued", "sent", "version")  # fmt: skip
+    __slots__ = (
+        "acked",
+        "exponent",
+        "mask",
+        "members",
+        "nbytes",
+        "owed",
+        "payload",
+        "present",
+        "priority",
+        "queued",
+        "sent",
+        "version",
+    )
 
     def __init__(self, round_: Round, payload: Any, exponent: int, members: int) -> None:
         self.version = round_.version

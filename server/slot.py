@@ -94,9 +94,7 @@ class Slot:
             return Verdict.DUPLICATE
         if version > self.base + 1:
             return Verdict.GAP
-        if self.open is not None and (
-            rank in self.open.contributed or rank in self.open.parked
-        ):
+        if self.open is not None and (rank in self.open.contributed or rank in self.open.parked):
             return Verdict.DUPLICATE
         if not everybody_writes and self.done is not None and self.done.owed:
             return Verdict.HELD

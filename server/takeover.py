@@ -43,9 +43,7 @@ class Takeover:
         """When ``repeat`` is due."""
         return self._due if self._fetching else float("inf")
 
-    def reported(
-        self, rank: int, record: peer.Report | peer.RelayReport, now: float
-    ) -> None:
+    def reported(self, rank: int, record: peer.Report | peer.RelayReport, now: float) -> None:
         """A peer reports its progress on a slice, again under each new plan."""
         unit = self._state.unit(record.key)
         slot = None if unit is None else self._state.slot(unit, record.slice)

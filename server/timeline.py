@@ -135,9 +135,15 @@ class Timeline:
 
     def _args(self, header: Header, rank: int | None) -> SliceArgs:
         return SliceArgs(
-            header.key, header.slice, header.version, rank, header.length, header.priority,
-            self.trace.number or 0, header.epoch,
-        )  # fmt: skip
+            header.key,
+            header.slice,
+            header.version,
+            rank,
+            header.length,
+            header.priority,
+            self.trace.number or 0,
+            header.epoch,
+        )
 
     def _arrow(self, header: Header, args: SliceArgs, direction: str) -> str:
         plan = self._engine.plan

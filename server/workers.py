@@ -34,9 +34,15 @@ class Workers:
     """Sends and receives for the shard's thread, which polls both sockets."""
 
     def __init__(
-        self, data_socket: Socket, control_socket: Socket, poller: Poller, memory: SharedMemory,
-        engine: Engine, protocol: CoordinatorProtocol, step: Callable[[Event, float], None],
-    ) -> None:  # fmt: skip
+        self,
+        data_socket: Socket,
+        control_socket: Socket,
+        poller: Poller,
+        memory: SharedMemory,
+        engine: Engine,
+        protocol: CoordinatorProtocol,
+        step: Callable[[Event, float], None],
+    ) -> None:
         """step: gives an event to the engine and carries out its actions."""
         self._data = data_socket
         self._control = control_socket
@@ -126,8 +132,9 @@ class Workers:
             raise ProtocolError(f"rank {bound.rank} sent an envelope of rank {envelope.rank}")
         plan = self._engine.plan
         if plan is None or (envelope.job, envelope.incarnation) != (
-            plan.job, plan.incarnation(bound.rank)
-        ):  # fmt: skip
+            plan.job,
+            plan.incarnation(bound.rank),
+        ):
             raise ProtocolError(f"rank {bound.rank} sent an envelope of another incarnation or job")
         self._protocol.serves(now)
         records = tuple(r for r in envelope.records if not isinstance(r, peer.Attach))
@@ -175,10 +182,15 @@ class Workers:
     ) -> None:
         plan, welcome = self._engine.plan, self._protocol.welcome
         envelope = peer.Envelope(
-            PROTOCOL, plan.job if plan else "", plan.epoch if plan else 0, rank,
-            plan.incarnation(rank) if plan else 0, welcome.incarnation if welcome else 0,
-            generation, records,
-        )  # fmt: skip
+            PROTOCOL,
+            plan.job if plan else "",
+            plan.epoch if plan else 0,
+            rank,
+            plan.incarnation(rank) if plan else 0,
+            welcome.incarnation if welcome else 0,
+            generation,
+            records,
+        )
         if not self._send(self._control, target, peer.encode_envelope(envelope)):
             self._bindings.drop_control(rank)
 

@@ -28,8 +28,18 @@ def repository() -> Path:
 def _no_inherited_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     """A developer's own GRADSUM_* and launcher variables must not change what a test sees."""
     launcher = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
-    prefixes = ("GRADSUM_", "SLURM_", "TORCHELASTIC_", "JOB_COMPLETION_INDEX", "OMPI_", "PMI",
-                "MPI_LOCAL", "HOROVOD_", "BYTEPS_", "DMLC_")  # fmt: skip
+    prefixes = (
+        "GRADSUM_",
+        "SLURM_",
+        "TORCHELASTIC_",
+        "JOB_COMPLETION_INDEX",
+        "OMPI_",
+        "PMI",
+        "MPI_LOCAL",
+        "HOROVOD_",
+        "BYTEPS_",
+        "DMLC_",
+    )
     for name in list(os.environ):
         if name in launcher or name.startswith(prefixes):
             monkeypatch.delenv(name)

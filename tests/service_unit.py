@@ -20,9 +20,12 @@ def environment(address: str, keys: Path) -> dict[str, str]:
     lines = (FOLDER / "gradsum.env").read_text().splitlines()
     found = dict(line.split("=", 1) for line in lines if line and not line.startswith("#"))
     return found | {
-        "GRADSUM_COORDINATOR": address, "GRADSUM_BIND": "127.0.0.1", "GRADSUM_KEYS": str(keys),
-        "WORKERS": "2", "SERVERS": "1",
-    }  # fmt: skip
+        "GRADSUM_COORDINATOR": address,
+        "GRADSUM_BIND": "127.0.0.1",
+        "GRADSUM_KEYS": str(keys),
+        "WORKERS": "2",
+        "SERVERS": "1",
+    }
 
 
 def command(name: str, env: dict[str, str], state: Path) -> list[str]:

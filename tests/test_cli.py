@@ -23,8 +23,24 @@ from gradsum.errors import (
 )
 from gradsum.exit_codes import MEANINGS
 
-COMMANDS = ("coordinator", "server", "launch", "status", "jobs", "stop", "top", "tune", "doctor",
-            "bench", "plan", "trace", "keygen", "completion", "man", "version")  # fmt: skip
+COMMANDS = (
+    "coordinator",
+    "server",
+    "launch",
+    "status",
+    "jobs",
+    "stop",
+    "top",
+    "tune",
+    "doctor",
+    "bench",
+    "plan",
+    "trace",
+    "keygen",
+    "completion",
+    "man",
+    "version",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -169,19 +185,32 @@ def test_settings_are_options() -> None:
 
 @pytest.mark.parametrize(
     "words",
-    [[], ["nonsense"], ["coordinator"], ["coordinator", "--workers", "0", "--servers", "1"],
-     ["launch", "--servers", "-1", "--", "x"], ["launch", "--grace", "nan", "--", "x"],
-     ["status", "--time", "3"]],
-)  # fmt: skip
+    [
+        [],
+        ["nonsense"],
+        ["coordinator"],
+        ["coordinator", "--workers", "0", "--servers", "1"],
+        ["launch", "--servers", "-1", "--", "x"],
+        ["launch", "--grace", "nan", "--", "x"],
+        ["status", "--time", "3"],
+    ],
+)
 def test_wrong_usage_ends_with_2(words: list[str]) -> None:
     usage_error(*words)
 
 
 @pytest.mark.parametrize(
     ("error", "code"),
-    [(ConfigError("a"), 2), (UsageError("a"), 2), (NotBuilt("a"), 2), (Unreachable("a"), 3),
-     (PeerLost("a"), 4), (Refused("a"), 1), (GradsumError("a"), 1)],
-)  # fmt: skip
+    [
+        (ConfigError("a"), 2),
+        (UsageError("a"), 2),
+        (NotBuilt("a"), 2),
+        (Unreachable("a"), 3),
+        (PeerLost("a"), 4),
+        (Refused("a"), 1),
+        (GradsumError("a"), 1),
+    ],
+)
 def test_exit_code_by_kind_of_error(
     error: GradsumError,
     code: int,
@@ -283,10 +312,13 @@ def test_launch_gives_settings_to_its_children(tmp_path: Path) -> None:
     words = ["--config", "a.toml", "--slice-bytes", "4K", "--deterministic", "--job", "j"]
     done = subprocess.run(
         [sys.executable, "-m", "gradsum", "launch", *words, "--", "python", "show.py", "--", "-m"],
-        cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
-    assert done.stdout.splitlines() == [
-        "[w0] 4K 1 j ['--', '-m']", f"[w0] {tmp_path / 'a.toml'}"]  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert done.stdout.splitlines() == ["[w0] 4K 1 j ['--', '-m']", f"[w0] {tmp_path / 'a.toml'}"]
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -298,8 +330,12 @@ def test_launch_says_once_that_a_variable_means_nothing(
     words = ["launch", "--standalone", "--servers", "2", "--", "true"]
     done = subprocess.run(
         [sys.executable, "-m", "gradsum", *words],
-        cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert done.returncode == 0
     assert done.stderr.count("GRADSUM_SLICE_BYTE has no effect") == 1
     assert "did you mean GRADSUM_SLICE_BYTES?" in done.stderr

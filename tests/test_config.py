@@ -33,8 +33,10 @@ def test_flag_beats_variable_beats_file(tmp_path: Path) -> None:
     (tmp_path / "gradsum.toml").write_text("slice_bytes = 1\ncredit_bytes = '2K'\nlease = 30\n")
     env = {"GRADSUM_SLICE_BYTES": "2", "GRADSUM_CREDIT_BYTES": "3"}
     settings = load({"slice_bytes": "4", "lease": None}, env)
-    found = {k: (getattr(settings, k), settings.origin(k)) for k in
-             ("slice_bytes", "credit_bytes", "lease", "bind")}  # fmt: skip
+    found = {
+        k: (getattr(settings, k), settings.origin(k))
+        for k in ("slice_bytes", "credit_bytes", "lease", "bind")
+    }
     assert found == {
         "slice_bytes": (4, "flag --slice-bytes"),
         "credit_bytes": (3, "GRADSUM_CREDIT_BYTES"),
@@ -54,9 +56,18 @@ def test_file_is_named_by_flag_variable_or_argument(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("4e6", 4_000_000), ("4097", 4097), ("64KiB", 65_536), ("1.5M", 3 * MIB // 2), ("2G", 1 << 31),
-     ("1GiB", 1 << 30), (" 8 MiB ", 8 * MIB), ("3", 3), ("1e18", 10**18)],
-)  # fmt: skip
+    [
+        ("4e6", 4_000_000),
+        ("4097", 4097),
+        ("64KiB", 65_536),
+        ("1.5M", 3 * MIB // 2),
+        ("2G", 1 << 31),
+        ("1GiB", 1 << 30),
+        (" 8 MiB ", 8 * MIB),
+        ("3", 3),
+        ("1e18", 10**18),
+    ],
+)
 def test_c35_sizes_are_read_exactly(text: str, value: int) -> None:
     assert load({}, {"GRADSUM_SLICE_BYTES": text}).slice_bytes == value
 
@@ -92,9 +103,18 @@ def test_c61_credit_below_a_slice_and_huge_are_both_accepted() -> None:
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("10", 10.0), ("0.5", 0.5), ("10s", 10.0), ("500ms", 0.5), ("5min", 300.0), ("5 m", 300.0),
-     ("1.5h", 5400.0), ("1e3ms", 1.0), (" 2 ", 2.0)],
-)  # fmt: skip
+    [
+        ("10", 10.0),
+        ("0.5", 0.5),
+        ("10s", 10.0),
+        ("500ms", 0.5),
+        ("5min", 300.0),
+        ("5 m", 300.0),
+        ("1.5h", 5400.0),
+        ("1e3ms", 1.0),
+        (" 2 ", 2.0),
+    ],
+)
 def test_times_may_have_units(text: str, value: float) -> None:
     assert load({}, {"GRADSUM_CONNECT_TIMEOUT": text}).connect_timeout == value
 
@@ -118,10 +138,18 @@ def test_other_words_are_no_flags() -> None:
         load({}, {"GRADSUM_DETERMINISTIC": "2"})
 
 
-@pytest.mark.parametrize(("value", "fine"), [
-    ("localhost:7700", True), ("[::1]:7700", True), ("::1:7700", False), ("host", False),
-    ("host:70000", False), (":7700", False), ("host:port", False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("value", "fine"),
+    [
+        ("localhost:7700", True),
+        ("[::1]:7700", True),
+        ("::1:7700", False),
+        ("host", False),
+        ("host:70000", False),
+        (":7700", False),
+        ("host:port", False),
+    ],
+)
 def test_addresses(value: str, fine: bool) -> None:
     if fine:
         assert load({"coordinator": value}, {}).coordinator == value
@@ -132,8 +160,14 @@ def test_addresses(value: str, fine: bool) -> None:
 
 
 def test_torchrun_variables() -> None:
-    env = {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2",
-           "TORCHELASTIC_RESTART_COUNT": "5", "TORCHELASTIC_RUN_ID": "none"}  # fmt: skip
+    env = {
+        "RANK": "3",
+        "WORLD_SIZE": "4",
+        "LOCAL_RANK": "1",
+        "LOCAL_WORLD_SIZE": "2",
+        "TORCHELASTIC_RESTART_COUNT": "5",
+        "TORCHELASTIC_RUN_ID": "none",
+    }
     settings = load({}, env)
     assert (settings.rank, settings.world_size) == (3, 4)
     assert (settings.local_rank, settings.local_size) == (1, 2)
@@ -143,8 +177,13 @@ def test_torchrun_variables() -> None:
 
 
 def test_slurm_variables_come_after_torchrun_and_own_ones() -> None:
-    slurm = {"SLURM_PROCID": "2", "SLURM_NTASKS": "8", "SLURM_JOB_ID": "991", "SLURM_LOCALID": "0",
-             "SLURM_NTASKS_PER_NODE": "4"}  # fmt: skip
+    slurm = {
+        "SLURM_PROCID": "2",
+        "SLURM_NTASKS": "8",
+        "SLURM_JOB_ID": "991",
+        "SLURM_LOCALID": "0",
+        "SLURM_NTASKS_PER_NODE": "4",
+    }
     settings = load({}, slurm)
     assert (settings.rank, settings.world_size, settings.job) == (2, 8, "991")
     assert settings.local_size == 4
@@ -153,8 +192,13 @@ def test_slurm_variables_come_after_torchrun_and_own_ones() -> None:
 
 
 def test_whole_numbers_of_any_kind_are_settings() -> None:
-    given = {"rank": np.int64(1), "world_size": np.uint8(2), "slice_bytes": np.int32(4096),
-             "lease": np.int64(20), "deterministic": np.bool_(True)}  # fmt: skip
+    given = {
+        "rank": np.int64(1),
+        "world_size": np.uint8(2),
+        "slice_bytes": np.int32(4096),
+        "lease": np.int64(20),
+        "deterministic": np.bool_(True),
+    }
     settings = load(given, {})
     plain = (1, 2, 4096, 20.0, True)
     assert tuple(getattr(settings, name) for name in given) == plain
@@ -206,9 +250,14 @@ def test_unknown_variable_is_reported_with_the_one_that_was_meant() -> None:
 
 @pytest.mark.parametrize(
     ("text", "message"),
-    [("slice_byte = 1", "did you mean slice_bytes"), ("= 3", "not TOML"),
-     ("nan_guard = 'maybe'", "maybe"), ("rank = 1.5", "1.5"), ("[slice_bytes]\na = 1", "{'a'")],
-)  # fmt: skip
+    [
+        ("slice_byte = 1", "did you mean slice_bytes"),
+        ("= 3", "not TOML"),
+        ("nan_guard = 'maybe'", "maybe"),
+        ("rank = 1.5", "1.5"),
+        ("[slice_bytes]\na = 1", "{'a'"),
+    ],
+)
 def test_bad_file(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "job.toml"
     path.write_text(text)
@@ -226,7 +275,11 @@ def test_missing_file_is_refused() -> None:
 def test_table_shows_every_setting_with_its_doc() -> None:
     rows = {name: (value, origin, doc) for name, value, origin, doc in load({}, {}).table()}
     fields = {f.name for f in dataclasses.fields(Settings)} - {
-        "origins", "unknown", "file", "company"}  # fmt: skip
+        "origins",
+        "unknown",
+        "file",
+        "company",
+    }
     assert set(rows) == fields
     assert all(doc for _, _, doc in rows.values())
     assert rows["stall_timeout"][:2] == (1800.0, "default")

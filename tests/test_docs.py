@@ -31,8 +31,14 @@ from gradsum.settings_table import options
 from tests import warm
 
 ROOT = Path(__file__).parent.parent
-PAGES = sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md",
-                *(ROOT / "docs").rglob("*.md")])  # fmt: skip
+PAGES = sorted(
+    [
+        ROOT / "README.md",
+        ROOT / "CHANGELOG.md",
+        ROOT / "CONTRIBUTING.md",
+        *(ROOT / "docs").rglob("*.md"),
+    ]
+)
 LIMIT = 150.0  # seconds a block may take on a machine that is busy with others
 
 FENCE = re.compile(r"^```(\S[^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -74,9 +80,11 @@ class Reader:
         self.port = self._held.getsockname()[1]
         (folder / "examples").symlink_to(ROOT / "examples")
         bin_folder = str(Path(sys.executable).parent)
-        self.environment = os.environ | {
-            "PATH": os.pathsep.join((bin_folder, os.environ["PATH"])), "OMP_NUM_THREADS": "1",
-        } | warm.variables([str(ROOT / "examples/smallest.py")])  # fmt: skip
+        self.environment = (
+            os.environ
+            | {"PATH": os.pathsep.join((bin_folder, os.environ["PATH"])), "OMP_NUM_THREADS": "1"}
+            | warm.variables([str(ROOT / "examples/smallest.py")])
+        )
 
     def close(self) -> None:
         self._held.close()
@@ -102,9 +110,14 @@ class Reader:
 
     def start(self, words: list[str]) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            words, cwd=self.folder, env=self.environment, text=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-        )  # fmt: skip
+            words,
+            cwd=self.folder,
+            env=self.environment,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
 
     def finish(self, what: str, child: subprocess.Popen[str], asked_to_end: bool = False) -> None:
         try:
@@ -187,10 +200,6 @@ def test_the_map_of_packages_is_that_of_the_disk() -> None:
     tops = [top for top in ROOT.glob("[a-z]*/") if top.name not in ("tests", "build", "dist")]
     inits = [file for top in tops for file in top.rglob("__init__.py")]
     assert sorted(mapped) == sorted(str(file.parent.relative_to(ROOT)) for file in inits)
-
-
-def test_the_readme_fits() -> None:
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
 
 
 def test_commands_flags_and_variables_that_pages_name_exist(

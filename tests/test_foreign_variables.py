@@ -25,11 +25,15 @@ def test_kubernetes_names_variables_after_its_services() -> None:
     for service in ("GRADSUM", "GRADSUM_COORDINATOR"):
         tcp = f"{service}_PORT_7700_TCP"
         env = {
-            f"{service}_SERVICE_HOST": "10.0.0.1", f"{service}_SERVICE_PORT": "7700",
-            f"{service}_SERVICE_PORT_CONTROL": "7700", f"{service}_PORT": "tcp://10.0.0.1:7700",
-            tcp: "tcp://10.0.0.1:7700", f"{tcp}_PROTO": "tcp", f"{tcp}_PORT": "7700",
+            f"{service}_SERVICE_HOST": "10.0.0.1",
+            f"{service}_SERVICE_PORT": "7700",
+            f"{service}_SERVICE_PORT_CONTROL": "7700",
+            f"{service}_PORT": "tcp://10.0.0.1:7700",
+            tcp: "tcp://10.0.0.1:7700",
+            f"{tcp}_PROTO": "tcp",
+            f"{tcp}_PORT": "7700",
             f"{tcp}_ADDR": "10.0.0.1",
-        }  # fmt: skip
+        }
         assert doubts(**env) == []
     assert len(doubts(GRADSUM_COORDINATOR_PORT="7700")) == 1, "no service has that"
 
@@ -38,7 +42,8 @@ def test_what_changes_training_elsewhere_is_said_with_what_does_it_here() -> Non
     (said,) = doubts(BYTEPS_ENABLE_ASYNC="1")
     assert said.startswith("BYTEPS_ENABLE_ASYNC has no effect on gradsum; a step waits for all")
     assert doubts(HOROVOD_FUSION_THRESHOLD="1") == [
-        "HOROVOD_FUSION_THRESHOLD has no effect on gradsum; set GRADSUM_PACK_BYTES"]  # fmt: skip
+        "HOROVOD_FUSION_THRESHOLD has no effect on gradsum; set GRADSUM_PACK_BYTES"
+    ]
     assert doubts(HOROVOD_FUSION_THRESHOLD="1", GRADSUM_PACK_BYTES="2M") == [], "has been done"
     assert doubts(BYTEPS_ENABLE_ASYNC="0", HOROVOD_TIMELINE="", HOROVOD_CYCLE_TIME="3") == []
 

@@ -27,11 +27,21 @@ def test_whatever_is_an_index_becomes_a_plain_int(value: Any) -> None:
 
 @pytest.mark.parametrize(
     "value",
-    [1.5, 2.0, "0", None, np.bool_(True), np.float64(1),
-     torch.tensor(1.0), torch.tensor([1, 2]), torch.empty(1, dtype=torch.int64, device="meta"),
-     -1, 1 << 62],
+    [
+        1.5,
+        2.0,
+        "0",
+        None,
+        np.bool_(True),
+        np.float64(1),
+        torch.tensor(1.0),
+        torch.tensor([1, 2]),
+        torch.empty(1, dtype=torch.int64, device="meta"),
+        -1,
+        1 << 62,
+    ],
     ids=repr,
-)  # fmt: skip
+)
 def test_anything_else_is_refused_by_name(value: Any) -> None:
     with pytest.raises(UsageError, match=r"^root_rank=.* is not a whole number from 0 on") as error:
         whole(value, "root_rank", 0)

@@ -63,17 +63,34 @@ def test_launchers_on_uneven_nodes_number_their_workers_by_the_tasks_that_are_th
 @pytest.mark.parametrize(
     ("env", "said"),
     [
-        ({"HOROVOD_RANK": "3", "HOROVOD_SIZE": "4", "HOROVOD_LOCAL_RANK": "1",
-          "HOROVOD_LOCAL_SIZE": "2"}, "3 of 4, 1 of 2"),
-        ({"DMLC_ROLE": "worker", "DMLC_WORKER_ID": "1", "DMLC_NUM_WORKER": "3",
-          "BYTEPS_LOCAL_RANK": "1", "BYTEPS_LOCAL_SIZE": "2"}, "3 of 6, 1 of 2"),
+        (
+            {
+                "HOROVOD_RANK": "3",
+                "HOROVOD_SIZE": "4",
+                "HOROVOD_LOCAL_RANK": "1",
+                "HOROVOD_LOCAL_SIZE": "2",
+            },
+            "3 of 4, 1 of 2",
+        ),
+        (
+            {
+                "DMLC_ROLE": "worker",
+                "DMLC_WORKER_ID": "1",
+                "DMLC_NUM_WORKER": "3",
+                "BYTEPS_LOCAL_RANK": "1",
+                "BYTEPS_LOCAL_SIZE": "2",
+            },
+            "3 of 6, 1 of 2",
+        ),
         ({"JOB_COMPLETION_INDEX": "3"}, "3 of None, 0 of 1"),
         ({"JOB_COMPLETION_INDEX": "3", "WORLD_SIZE": "4"}, "3 of 4, 0 of 1"),
         ({"PMIX_RANK": "1"}, "1 of None, 0 of 1"),
-        ({"PMI_RANK": "3", "PMI_SIZE": "4", "PMI_LOCAL_RANK": "1", "PMI_LOCAL_SIZE": "2"},
-         "3 of 4, 1 of 2"),
+        (
+            {"PMI_RANK": "3", "PMI_SIZE": "4", "PMI_LOCAL_RANK": "1", "PMI_LOCAL_SIZE": "2"},
+            "3 of 4, 1 of 2",
+        ),
     ],
-)  # fmt: skip
+)
 def test_other_launchers(env: dict[str, str], said: str) -> None:
     assert place(env) == said
 

@@ -57,7 +57,10 @@ def test_children_get_whole_paths_wherever_they_came_from(tmp_path: Path) -> Non
     args = parse(["launch", "--keys", "k", "--slice-bytes", "4K", "--deterministic", "x"])
     work = tmp_path / "work"
     assert _exported(args, load(vars(args), {"GRADSUM_FLIGHT": "f"})) == {
-        "GRADSUM_KEYS": f"{work}/k", "GRADSUM_TRACE": f"{work}/t", "GRADSUM_FLIGHT": f"{work}/f",
-        "GRADSUM_CONFIG": f"{work}/gradsum.toml", "GRADSUM_SLICE_BYTES": "4K",
+        "GRADSUM_KEYS": f"{work}/k",
+        "GRADSUM_TRACE": f"{work}/t",
+        "GRADSUM_FLIGHT": f"{work}/f",
+        "GRADSUM_CONFIG": f"{work}/gradsum.toml",
+        "GRADSUM_SLICE_BYTES": "4K",
         "GRADSUM_DETERMINISTIC": "1",
-    }  # fmt: skip
+    }

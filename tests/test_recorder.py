@@ -39,11 +39,18 @@ def test_the_newest_events_are_kept_and_named(tmp_path: Path) -> None:
     assert [e["version"] for e in (events[0], events[-2])] == [11, EVENTS + 9]
     last = events[-2]
     assert before <= last.pop("at") <= head["at"]
-    assert last == {"kind": "push", "key": 4, "slice": 2, "version": EVENTS + 9, "peer": 0,
-                    "tensor": "tensor4"}  # fmt: skip
+    assert last == {
+        "kind": "push",
+        "key": 4,
+        "slice": 2,
+        "version": EVENTS + 9,
+        "peer": 0,
+        "tensor": "tensor4",
+    }
     assert {k: v for k, v in events[-1].items() if k != "at"} == {
-        "kind": "left", "text": "ranks [3]",
-    }  # fmt: skip
+        "kind": "left",
+        "text": "ranks [3]",
+    }
 
 
 def test_the_first_line_says_who_when_why_and_what_is_open(tmp_path: Path) -> None:
@@ -51,7 +58,11 @@ def test_the_first_line_says_who_when_why_and_what_is_open(tmp_path: Path) -> No
     round_ = Round(4, "fc.weight", 17, (2,), 3)
     (head,) = written(FlightRecorder("worker", str(tmp_path)), waiting=(waiting,), rounds=(round_,))
     assert (head["role"], head["number"], head["reason"], head["pid"]) == (
-        "worker", 1, "why", os.getpid())  # fmt: skip
+        "worker",
+        1,
+        "why",
+        os.getpid(),
+    )
     assert abs(head["wall"] - time.time()) < 60 > abs(head["at"] - time.monotonic())
     assert head["waiting"] == [json.loads(json.dumps(waiting._asdict()))]
     assert head["rounds"] == [json.loads(json.dumps(round_._asdict()))]
@@ -166,9 +177,7 @@ def test_what_goes_wrong_is_logged_and_leaves_the_old_file(
 
 
 @pytest.mark.slow
-def test_a_disk_that_hangs_holds_nobody_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_disk_that_hangs_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     recorder = FlightRecorder("worker", str(tmp_path))
     go, real, begun = threading.Event(), Path.replace, 0
 

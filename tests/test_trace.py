@@ -46,9 +46,16 @@ def test_a_file_says_who_wrote_it_and_what_was_recorded(tmp_path: Path) -> None:
     by_kind = {e["cat"]: e for e in whole["traceEvents"] if e["ph"] == "X"}
     assert (by_kind["push"]["ts"], by_kind["push"]["dur"]) == (10e6, 0.5e6)
     assert by_kind["push"]["name"] == "opt0/weight"
-    assert by_kind["push"]["args"] == {"key": 3, "slice": 1, "version": 7, "rank": 0,
-                                       "bytes": 1024, "priority": -2, "server": 5,
-                                       "epoch": 1}  # fmt: skip
+    assert by_kind["push"]["args"] == {
+        "key": 3,
+        "slice": 1,
+        "version": 7,
+        "rank": 0,
+        "bytes": 1024,
+        "priority": -2,
+        "server": 5,
+        "epoch": 1,
+    }
     assert by_kind["wait"]["name"] == 'quote " and é'
     assert by_kind["wait"]["args"] == {"key": 3, "version": 7, "bytes": 4096, "priority": 0}
     ends = {e["ph"]: e for e in whole["traceEvents"] if e["ph"] in "sf"}
@@ -57,8 +64,12 @@ def test_a_file_says_who_wrote_it_and_what_was_recorded(tmp_path: Path) -> None:
     assert ends["s"]["tid"] == by_kind["push"]["tid"]
     assert ends["f"]["tid"] == by_kind["sum"]["tid"]
     names = {e["tid"]: e["args"]["name"] for e in whole["traceEvents"] if e["ph"] == "M"}
-    assert names == {0: "worker 4", by_kind["wait"]["tid"]: "wait", by_kind["push"]["tid"]: "push",
-                     by_kind["sum"]["tid"]: "sum"}  # fmt: skip
+    assert names == {
+        0: "worker 4",
+        by_kind["wait"]["tid"]: "wait",
+        by_kind["push"]["tid"]: "push",
+        by_kind["sum"]["tid"]: "sum",
+    }
 
 
 def test_the_first_and_the_newest_are_kept_and_the_others_counted(tmp_path: Path) -> None:
@@ -150,10 +161,14 @@ def test_spans_of_a_row_never_overlap_and_rows_are_as_few_as_can_be(
 def test_names_of_frames_differ_in_each_of_their_parts() -> None:
     base = arrow("abcdefghij", 3, ARGS, 0, "push")
     others = [
-        arrow("bbcdefghij", 3, ARGS, 0, "push"), arrow("abcdefghij", 4, ARGS, 0, "push"),
-        arrow("abcdefghij", 3, ARGS, 1, "push"), arrow("abcdefghij", 3, ARGS, 0, "sum"),
-        *(arrow("abcdefghij", 3, ARGS._replace(**{name: 9}), 0, "push")
-          for name in ("key", "slice", "version")),
-    ]  # fmt: skip
+        arrow("bbcdefghij", 3, ARGS, 0, "push"),
+        arrow("abcdefghij", 4, ARGS, 0, "push"),
+        arrow("abcdefghij", 3, ARGS, 1, "push"),
+        arrow("abcdefghij", 3, ARGS, 0, "sum"),
+        *(
+            arrow("abcdefghij", 3, ARGS._replace(**{name: 9}), 0, "push")
+            for name in ("key", "slice", "version")
+        ),
+    ]
     assert len({base, *others}) == 8
     assert arrow("abcdefghij", 3, ARGS._replace(server=8, bytes=1), 0, "push") == base

@@ -191,13 +191,25 @@ def push_pull_async_inplace(
 
 
 def _start(
-    tensor: pushpull.Tensors, average: bool, name: str | None, priority: int | None,
-    compression: Compressor | str, *, inplace: bool, waits: bool = False,
-) -> PushPullHandle:  # fmt: skip
+    tensor: pushpull.Tensors,
+    average: bool,
+    name: str | None,
+    priority: int | None,
+    compression: Compressor | str,
+    *,
+    inplace: bool,
+    waits: bool = False,
+) -> PushPullHandle:
     return pushpull.start(
-        default.get(), tensor, name=name, average=average, priority=priority,
-        compression=settled(default.get(), compression), inplace=inplace, waits=waits,
-    )  # fmt: skip
+        default.get(),
+        tensor,
+        name=name,
+        average=average,
+        priority=priority,
+        compression=settled(default.get(), compression),
+        inplace=inplace,
+        waits=waits,
+    )
 
 
 def _handle(handle: object) -> PushPullHandle:

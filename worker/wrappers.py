@@ -59,10 +59,18 @@ def DistributedOptimizer(
                 f"cross_barrier=True with slack={ahead} and window={steps}",
                 hint="leave out cross_barrier: step() does not wait for sums anyway",
             )
-        return cast(Distributed, wrap_stale(
-            default.get(), optimizer, named_parameters, model, compression, slack=ahead,
-            window=steps,
-        ))  # fmt: skip
+        return cast(
+            Distributed,
+            wrap_stale(
+                default.get(),
+                optimizer,
+                named_parameters,
+                model,
+                compression,
+                slack=ahead,
+                window=steps,
+            ),
+        )
     return wrap(
         default.get(),
         optimizer,
@@ -109,9 +117,13 @@ def CrossBarrier(
     num_steps: accepted and ignored; call ``optimizer.flush()`` after the last step.
     """
     return DistributedOptimizer(
-        optimizer, named_parameters, compression, backward_passes_per_step,
-        model=model, cross_barrier=True,
-    )  # fmt: skip
+        optimizer,
+        named_parameters,
+        compression,
+        backward_passes_per_step,
+        model=model,
+        cross_barrier=True,
+    )
 
 
 def LocalSGD(
@@ -161,9 +173,15 @@ def DiLoCo(
     the rank learns meanwhile is kept. Everything else is as for ``LocalSGD``.
     """
     return LocalSteps(
-        default.get(), model, inner, sync_every, outer=outer, fragments=fragments,
-        overlap=overlap, compression=compression,
-    )  # fmt: skip
+        default.get(),
+        model,
+        inner,
+        sync_every,
+        outer=outer,
+        fragments=fragments,
+        overlap=overlap,
+        compression=compression,
+    )
 
 
 def State(**parts: Any) -> _State:

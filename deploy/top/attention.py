@@ -53,9 +53,11 @@ class _Crowd(NamedTuple):
             return statistics.median_low(known) if known else 0.0
 
         return cls(
-            median(w.heard for w in workers), median(w.step for w in workers),
-            median(w.step_seconds for w in workers), median(w.waiting for w in workers),
-        )  # fmt: skip
+            median(w.heard for w in workers),
+            median(w.step for w in workers),
+            median(w.step_seconds for w in workers),
+            median(w.waiting for w in workers),
+        )
 
 
 def _note(worker: Worker, crowd: _Crowd, lacked: Wait | None, lacks: Wait | None) -> Note:

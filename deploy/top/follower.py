@@ -92,22 +92,32 @@ class Follower:
         state = _state(entry)
         rates = self._rates[_key("members", entry)] if state in AT_WORK else Rates()
         return Worker(
-            rank=entry["rank"], host=entry["host"], pid=entry["pid"], state=state,
-            step=entry["step"], step_seconds=rates.step_seconds,
+            rank=entry["rank"],
+            host=entry["host"],
+            pid=entry["pid"],
+            state=state,
+            step=entry["step"],
+            step_seconds=rates.step_seconds,
             pushed_per_second=rates.per_second("pushed"),
             pulled_per_second=rates.per_second("pulled"),
-            waiting=rates.per_second("waited"), called=entry["idle"], heard=entry["age"],
+            waiting=rates.per_second("waited"),
+            called=entry["idle"],
+            heard=entry["age"],
             unreachable=tuple(map(int, (entry.get("info") or {}).get("silent") or ())),
-        )  # fmt: skip
+        )
 
     def _server(self, kind: str, entry: Status) -> Server:
         rates, load = self._rates[_key(kind, entry)], (entry.get("info") or {}).get("load")
         return Server(
-            index=entry["index"], host=entry["host"], pid=entry["pid"], state=_state(entry),
+            index=entry["index"],
+            host=entry["host"],
+            pid=entry["pid"],
+            state=_state(entry),
             received_per_second=rates.per_second("bytes_in"),
             sent_per_second=rates.per_second("bytes_out"),
-            load=load if isinstance(load, float) else None, heard=entry["age"],
-        )  # fmt: skip
+            load=load if isinstance(load, float) else None,
+            heard=entry["age"],
+        )
 
 
 def _key(kind: str, entry: Status) -> Key:

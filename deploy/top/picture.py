@@ -120,9 +120,11 @@ def _table(
     than there is room for, the first ones and the number of the others."""
     shown = rows if len(rows) <= room else rows[: max(room - 1, 0)]
     used = [
-        column for column in layout if width >= column.from_width
+        column
+        for column in layout
+        if width >= column.from_width
         and not (column.seldom and all(column.cell(row) == "-" for row in shown))
-    ]  # fmt: skip
+    ]
     cells = [[column.cell(row) for column in used] for row in shown]
     titles = [column.title for column in used]
     sizes = [max(map(columns, texts)) for texts in zip(titles, *cells, strict=True)]

@@ -40,9 +40,8 @@ Ask = Callable[[], Mapping[str, Any]]
 
 
 def run(
-    settings: Settings, timeout: float, interval: float, *, once: bool, as_json: bool,
-    job: str = "",
-) -> int:  # fmt: skip
+    settings: Settings, timeout: float, interval: float, *, once: bool, as_json: bool, job: str = ""
+) -> int:
     """Show the job until the user leaves, or once. Returns 0. Raises Unreachable if the first
     question, or with ``once`` any, is not answered in ``timeout`` seconds. job: one of several."""
     question = Question(settings, timeout, job)
@@ -112,9 +111,7 @@ def _print(view: View, follower: Follower, *, as_json: bool, indent: int | None 
 
 def _drawn(view: View, follower: Follower, frame: Frame) -> list[str]:
     colour = coloured(sys.stdout)
-    return [
-        draw(line, frame.width, colour=colour) for line in picture(view, follower.steps, frame)
-    ]
+    return [draw(line, frame.width, colour=colour) for line in picture(view, follower.steps, frame)]
 
 
 def _bars() -> str:

@@ -38,17 +38,20 @@ class Screen:
     def __enter__(self) -> Screen:
         self._modes = None if self._keys is None else termios.tcgetattr(self._keys)
         handlers = dict.fromkeys(ENDS, _end) | {
-            signal.SIGWINCH: _nothing, signal.SIGTSTP: self._suspend
-        }  # fmt: skip
+            signal.SIGWINCH: _nothing,
+            signal.SIGTSTP: self._suspend,
+        }
         self._handlers = {number: signal.signal(number, do) for number, do in handlers.items()}
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
         self._enter()
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None,
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._leave()
         signal.set_wakeup_fd(-1)
         for number, handler in self._handlers.items():

@@ -29,9 +29,7 @@ _QUIET = logging.getLogger("gradsum.security.zap")
 class _ZapHandler(ThreadAuthenticator):
     """Answers ZAP questions, and names connections by their role."""
 
-    def __init__(
-        self, context: object, keys: Keys, failed: Callable[[Exception], None]
-    ) -> None:
+    def __init__(self, context: object, keys: Keys, failed: Callable[[Exception], None]) -> None:
         super().__init__(context, log=_QUIET)  # type: ignore[arg-type]
         self.host = ""  # address of the connection in question
         self._keys = keys
@@ -92,10 +90,14 @@ class Authenticator:
         """Count and log a refused connection."""
         self.refused += 1
         self._limited.log(
-            logging.WARNING, f"refused {host} {who}",
+            logging.WARNING,
+            f"refused {host} {who}",
             "a connection from %s %s was refused (%d so far); %s",
-            host or "an unknown address", who, self.refused, remedy,
-        )  # fmt: skip
+            host or "an unknown address",
+            who,
+            self.refused,
+            remedy,
+        )
 
     def _unanswered(self, error: Exception) -> None:
         self._limited.log(logging.ERROR, "folder", "keys cannot be read: %s", error)

@@ -14,9 +14,12 @@ from gradsum.proto.transport.sockets import CONTROL_LIMIT, connect_dealer, new_c
 
 
 def request(
-    address: Address, message: tuple[Any, ...], timeout: float, keys: Keys | None = None,
+    address: Address,
+    message: tuple[Any, ...],
+    timeout: float,
+    keys: Keys | None = None,
     others: tuple[Address, ...] = (),
-) -> Any:  # fmt: skip
+) -> Any:
     """Send a control message and return the first answer. others: further addresses of the
     coordinator.
 

@@ -25,9 +25,15 @@ class CoordinatorLink:
     __slots__ = ("__weakref__", "_dealer", "_pulse")
 
     def __init__(
-        self, context: Context, addresses: Sequence[Address], names: NameLookup, *, pulse: bytes,
-        heartbeat: float, keys: Keys | None,
-    ) -> None:  # fmt: skip
+        self,
+        context: Context,
+        addresses: Sequence[Address],
+        names: NameLookup,
+        *,
+        pulse: bytes,
+        heartbeat: float,
+        keys: Keys | None,
+    ) -> None:
         """With several addresses this waits up to a second until one accepts the connection, since
         earlier messages would be lost."""
         self._pulse = Liveness(pulse, heartbeat, keys)

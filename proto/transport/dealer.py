@@ -20,16 +20,27 @@ class Dealer:
     __slots__ = ("_addresses", "_names", "places", "socket")
 
     def __init__(
-        self, context: Context, addresses: Sequence[Address], names: NameLookup, *,
-        max_message: int, heartbeat: float, keys: Keys | None, to: str = "coordinator",
-    ) -> None:  # fmt: skip
+        self,
+        context: Context,
+        addresses: Sequence[Address],
+        names: NameLookup,
+        *,
+        max_message: int,
+        heartbeat: float,
+        keys: Keys | None,
+        to: str = "coordinator",
+    ) -> None:
         self.places: tuple[Address, ...] = ()
         self._addresses = addresses
         self._names = names
         self.socket = new_dealer(
-            context, max_message=max_message, heartbeat=heartbeat, keys=keys, to=to,
+            context,
+            max_message=max_message,
+            heartbeat=heartbeat,
+            keys=keys,
+            to=to,
             several=len(addresses) > 1,
-        )  # fmt: skip
+        )
         self.follow(silent=False)
 
     def follow(self, *, silent: bool) -> bool:

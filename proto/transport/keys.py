@@ -31,8 +31,10 @@ RELAY: Final = "relay"
 """The relay of a machine has the key of the workers there."""
 
 ADMITS: Final = {
-    "coordinator": ("server", "worker", "admin"), "server": ("worker",), "worker": ("worker",)
-}  # fmt: skip
+    "coordinator": ("server", "worker", "admin"),
+    "server": ("worker",),
+    "worker": ("worker",),
+}
 """Roles that may connect to a coordinator, to a server, and to a relay."""
 
 _KEY: Final = re.compile(rb"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
@@ -70,9 +72,7 @@ class Keys:
         # check each file: overwriting one does not change the folder's time
         files = [_seen(path) for path in paths if path.suffix == ".public"]
         if files != self._files:
-            self._allowed = {
-                _read(path): re.split("[-.]", path.name)[0] for path, *_ in files
-            }
+            self._allowed = {_read(path): re.split("[-.]", path.name)[0] for path, *_ in files}
             self._files = files
         return self._allowed
 

@@ -57,9 +57,13 @@ class Liveness:
         context = new_context()
         try:
             socket = new_dealer(
-                context, max_message=CONTROL_LIMIT, heartbeat=self._heartbeat, keys=self._keys,
-                several=len(places) > 1, name=self._name,
-            )  # fmt: skip
+                context,
+                max_message=CONTROL_LIMIT,
+                heartbeat=self._heartbeat,
+                keys=self._keys,
+                several=len(places) > 1,
+                name=self._name,
+            )
             for place in places:
                 connect(socket, place)
             thread = threading.Thread(

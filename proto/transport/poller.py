@@ -75,7 +75,7 @@ class Poller:
         news = {
             self._waits[number]
             for number, _ in self._epoll.poll(0 if ready else min(timeout, LATEST) / 1000)
-        }  # fmt: skip
+        }
         descriptors = {waits for waits in news if isinstance(waits, int)}
         ready |= _readable(news - descriptors - ready)
         self.used = set(ready)

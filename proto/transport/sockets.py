@@ -155,9 +155,15 @@ def bind_router(
 
 
 def new_dealer(
-    context: Context, *, max_message: int, heartbeat: float = 0.5, keys: Keys | None = None,
-    to: str = "coordinator", several: bool = False, name: bytes = b"",
-) -> Socket:  # fmt: skip
+    context: Context,
+    *,
+    max_message: int,
+    heartbeat: float = 0.5,
+    keys: Keys | None = None,
+    to: str = "coordinator",
+    several: bool = False,
+    name: bytes = b"",
+) -> Socket:
     """A DEALER that is not connected yet; until then it accepts no message.
 
     several: it will have several addresses and uses the one that accepts the connection, now and
@@ -188,18 +194,26 @@ def connect(socket: Socket, place: Address) -> None:
 
 
 def connect_dealer(
-    context: Context, *addresses: Address, max_message: int, heartbeat: float = 0.5,
-    keys: Keys | None = None, to: str = "coordinator",
-) -> Socket:  # fmt: skip
+    context: Context,
+    *addresses: Address,
+    max_message: int,
+    heartbeat: float = 0.5,
+    keys: Keys | None = None,
+    to: str = "coordinator",
+) -> Socket:
     """A DEALER for a few messages: names are resolved once. Unreachable if one cannot be.
 
     With several addresses it returns when one is connected, or after a second.
     """
     places = [Address(resolve(address.host), address.port) for address in addresses]
     socket = new_dealer(
-        context, max_message=max_message, heartbeat=heartbeat, keys=keys, to=to,
+        context,
+        max_message=max_message,
+        heartbeat=heartbeat,
+        keys=keys,
+        to=to,
         several=len(places) > 1,
-    )  # fmt: skip
+    )
     for place in places:
         connect(socket, place)
     if len(places) > 1:

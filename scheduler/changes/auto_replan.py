@@ -36,13 +36,27 @@ REST: Final = 10.0  # s between two changes of shares, so that older measurement
 class AutoReplan:
     """Compares the plan of one job with the members' measurements."""
 
-    __slots__ = ("_config", "_fences", "_load", "_members", "_moved", "_outbox", "_since", "_table",
-                 "tuning")  # fmt: skip
+    __slots__ = (
+        "_config",
+        "_fences",
+        "_load",
+        "_members",
+        "_moved",
+        "_outbox",
+        "_since",
+        "_table",
+        "tuning",
+    )
 
     def __init__(
-        self, config: Config, plan: PlanMessage, members: Membership, fences: Fences, table: Table,
+        self,
+        config: Config,
+        plan: PlanMessage,
+        members: Membership,
+        fences: Fences,
+        table: Table,
         outbox: Outbox,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.tuning = TunerDriver(config.learnt, plan) if config.tune else None
         self._config = config
         self._members = members
@@ -115,15 +129,22 @@ class AutoReplan:
             names = {member.machine: member.hello.host for member in (*speakers, *servers)}
             each = sorted((names[machine], rate) for machine, rate in rates.items())
             shown = ", ".join(f"{host} {rate:.3g}" for host, rate in each[:8])
-            self._outbox.log("info", f"shares follow the links, B/s: {shown}; the slowest link "
-                             f"needs {after / before:.0%} of the time")  # fmt: skip
+            self._outbox.log(
+                "info",
+                f"shares follow the links, B/s: {shown}; the slowest link "
+                f"needs {after / before:.0%} of the time",
+            )
             self._moved, self._since = now, None
             self._fences.request(Change(weights=wanted))
 
     def _tune(
-        self, tuning: TunerDriver, plan: PlanMessage, workers: list[Member],
-        speakers: list[Member], now: float,
-    ) -> None:  # fmt: skip
+        self,
+        tuning: TunerDriver,
+        plan: PlanMessage,
+        workers: list[Member],
+        speakers: list[Member],
+        now: float,
+    ) -> None:
         """Request the tuner's next setting, once the links are measured."""
         took = tuning.sample({w.rank: w.pace for w in workers}, busy=self._fences.busy)
         if took is None:

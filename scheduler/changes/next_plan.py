@@ -45,9 +45,10 @@ def orphaned(plan: PlanMessage, servers: Set[int]) -> list[int]:
     """Places of lost servers whose slices have no new owner yet."""
     known = {place for place, *_ in plan.lost}
     return [
-        place for place, info in enumerate(plan.servers)
+        place
+        for place, info in enumerate(plan.servers)
         if info.incarnation and place not in known and place not in servers
-    ]  # fmt: skip
+    ]
 
 
 def without_servers(
@@ -86,9 +87,7 @@ def dealt_anew(
         )
     if shares is None:
         return servers
-    return tuple(
-        info._replace(weight=share) for info, share in zip(servers, shares, strict=True)
-    )
+    return tuple(info._replace(weight=share) for info, share in zip(servers, shares, strict=True))
 
 
 def machines(members: Membership) -> tuple[tuple[str, ...], tuple[str, ...]]:

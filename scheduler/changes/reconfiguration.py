@@ -45,15 +45,33 @@ class Reconfiguration:
     """The sequence of a job's plans, beginning with ``plan``."""
 
     __slots__ = (
-        "_again", "_bereft", "_config", "_given_up", "_hook_reports", "_machines", "_members",
-        "_outbox", "_table", "_uneven", "auto_replan", "current", "fences", "lost_relays",
+        "_again",
+        "_bereft",
+        "_config",
+        "_given_up",
+        "_hook_reports",
+        "_machines",
+        "_members",
+        "_outbox",
+        "_table",
+        "_uneven",
+        "auto_replan",
+        "current",
+        "fences",
+        "lost_relays",
         "proposal",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, config: Config, plan: PlanMessage, members: Membership, outbox: Outbox, table: Table,
-        hook_reports: HookReports, last_fence: int,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        plan: PlanMessage,
+        members: Membership,
+        outbox: Outbox,
+        table: Table,
+        hook_reports: HookReports,
+        last_fence: int,
+    ) -> None:
         self.current = plan
         self.proposal: PlanMessage | None = None
         self.fences = Fences(last_fence)

@@ -61,12 +61,25 @@ class Registry:
     """The tensor table of one job of ``size`` workers, with each rank's specs; 0 means no limit."""
 
     __slots__ = (
-        "_claims", "_disputed", "_max_bytes", "_max_tensors", "_plan", "_relay_room", "_room",
-        "_size", "groups", "nbytes", "table",
-    )  # fmt: skip
+        "_claims",
+        "_disputed",
+        "_max_bytes",
+        "_max_tensors",
+        "_plan",
+        "_relay_room",
+        "_room",
+        "_size",
+        "groups",
+        "nbytes",
+        "table",
+    )
 
     def __init__(
-        self, max_tensors: int, max_bytes: int, size: int = 0, room: Callable[[], int] = lambda: 0,
+        self,
+        max_tensors: int,
+        max_bytes: int,
+        size: int = 0,
+        room: Callable[[], int] = lambda: 0,
         relay_room: Callable[[], int] = lambda: 0,
         plan: Callable[[], PlanMessage | None] = lambda: None,
     ) -> None:
@@ -117,9 +130,15 @@ class Registry:
         new = {spec.name: key for key, spec in enumerate(fresh, start)}
         keys = tuple(new[s.name] if s.name in new else self._key(s.name) for s in specs)
         return Named(
-            member.rank, member.incarnation, message.req, message.group, message.last, start,
-            tuple(fresh), keys,
-        )  # fmt: skip
+            member.rank,
+            member.incarnation,
+            message.req,
+            message.group,
+            message.last,
+            start,
+            tuple(fresh),
+            keys,
+        )
 
     def restore(
         self, named: Iterable[Named], equal: Mapping[str, int], late: Mapping[int, int]
@@ -187,8 +206,7 @@ class Registry:
             )
         if not spec.policy.concerns(rank):
             raise UsageError(
-                f"rank {rank} is not in the domain of tensor {spec.name!r}: "
-                f"ranks {listing(ranks)}",
+                f"rank {rank} is not in the domain of tensor {spec.name!r}: ranks {listing(ranks)}",
                 tensor=spec.name,
                 hint="only ranks of the domain register the tensor, push it and get its sums",
             )

@@ -55,8 +55,15 @@ class Rollout:
     """The plan that the servers have not all acknowledged, if any."""
 
     __slots__ = (
-        "_acked", "_epoch", "_members", "_outbox", "_repeat", "_resend", "_since", "pending",
-    )  # fmt: skip
+        "_acked",
+        "_epoch",
+        "_members",
+        "_outbox",
+        "_repeat",
+        "_resend",
+        "_since",
+        "pending",
+    )
 
     def __init__(self, members: Membership, outbox: Outbox, resend: float) -> None:
         self.pending: PlanMessage | None = None
@@ -140,9 +147,10 @@ class Rollout:
         relays = (machine.relays[-1].incarnation for machine in plan.machines)
         named = {*(server.incarnation for server in plan.servers), *relays}
         return {
-            member.incarnation: member for member in self._members.everyone()
+            member.incarnation: member
+            for member in self._members.everyone()
             if not member.is_worker and member.incarnation in named
-        }  # fmt: skip
+        }
 
     def drop(self) -> None:
         """Withdraw the plan: one of its members is gone."""

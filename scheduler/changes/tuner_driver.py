@@ -90,8 +90,12 @@ class TunerDriver:
         """For the status: every tried setting with its measured and predicted step time."""
         tuner = self._tuner
         if tuner is None:
-            return {"state": "waiting", "current": self._current._asdict(), "best": None,
-                    "points": []}  # fmt: skip
+            return {
+                "state": "waiting",
+                "current": self._current._asdict(),
+                "best": None,
+                "points": [],
+            }
         points = tuner.points
         entries: list[dict[str, Any]] = []
         if points:
@@ -99,9 +103,14 @@ class TunerDriver:
             for point, mean, deviation in zip(points, guess.mean, guess.deviation, strict=True):
                 predicted = math.exp(mean)
                 entries.append(
-                    {**point.setting._asdict(), "seconds": point.seconds, "steps": point.steps,
-                     "predicted": predicted, "deviation": predicted * float(deviation)}
-                )  # fmt: skip
+                    {
+                        **point.setting._asdict(),
+                        "seconds": point.seconds,
+                        "steps": point.steps,
+                        "predicted": predicted,
+                        "deviation": predicted * float(deviation),
+                    }
+                )
         return {
             "state": tuner.state.value,
             "current": self._current._asdict(),

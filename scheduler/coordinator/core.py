@@ -62,10 +62,24 @@ class CoordinatorCore:
     this process's id (E9), ``make_token`` gives 16 unguessable bytes."""
 
     __slots__ = (
-        "_commands", "_config", "_departures", "_detector", "_handlers", "_id", "_journal_diff",
-        "_next_tick", "_now", "_outbox", "_phases", "_record_requests", "_rendezvous", "_resync",
-        "_turned_away", "_unkept", "members",
-    )  # fmt: skip
+        "_commands",
+        "_config",
+        "_departures",
+        "_detector",
+        "_handlers",
+        "_id",
+        "_journal_diff",
+        "_next_tick",
+        "_now",
+        "_outbox",
+        "_phases",
+        "_record_requests",
+        "_rendezvous",
+        "_resync",
+        "_turned_away",
+        "_unkept",
+        "members",
+    )
 
     def __init__(self, config: Config, coordinator: str, make_token: Callable[[], bytes]) -> None:
         self._config = config

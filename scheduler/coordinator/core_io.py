@@ -71,18 +71,30 @@ class CoreIO:
     """The socket, timer and signal handlers of one coordinator."""
 
     def __init__(
-        self, context: Context, settings: Settings, host: str, port: int, config: Config,
-        once: bool, kept: TuneFile | None, journal: JournalFile | None,
+        self,
+        context: Context,
+        settings: Settings,
+        host: str,
+        port: int,
+        config: Config,
+        once: bool,
+        kept: TuneFile | None,
+        journal: JournalFile | None,
         service: ServiceCore | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """service: takes several jobs, in the place of a core for one."""
         http = open_for(settings)  # before any socket of the context, which could not end then
         keys = keys_of(settings, "coordinator")
         self._authenticator = None if keys is None else Authenticator(context, keys)
         self._router, self._address = bind_router(
-            context, host, port, max_message=CONTROL_LIMIT, insecure=settings.insecure,
-            heartbeat=settings.heartbeat, authenticator=self._authenticator,
-        )  # fmt: skip
+            context,
+            host,
+            port,
+            max_message=CONTROL_LIMIT,
+            insecure=settings.insecure,
+            heartbeat=settings.heartbeat,
+            authenticator=self._authenticator,
+        )
         self._disconnects = Disconnects(self._router, self._authenticator)
         if not is_loopback(self._address.host) and self._authenticator is None:
             _LOG.warning("listening on %s without authentication (--insecure)", self._address)
@@ -267,9 +279,13 @@ class CoreIO:
     def _log_junk(self, peer: bytes, text: str) -> None:
         self._junk_count += 1
         self._limited.log(
-            logging.WARNING, "junk", "ignored (%d so far), peer %s: %s",
-            self._junk_count, peer.hex()[:32], text,
-        )  # fmt: skip
+            logging.WARNING,
+            "junk",
+            "ignored (%d so far), peer %s: %s",
+            self._junk_count,
+            peer.hex()[:32],
+            text,
+        )
 
     def _record(self) -> None:
         """Make all processes write their flight records."""
@@ -284,8 +300,10 @@ class CoreIO:
         continues until it is started again. Any other case ends the job."""
         idle = self._core.phase is Phase.IDLE
         if self._journal is not None and number == signal.SIGTERM and not idle:
-            _LOG.info("stopped by SIGTERM; the job continues, and a coordinator started with this "
-                      "--journal will resume it")  # fmt: skip
+            _LOG.info(
+                "stopped by SIGTERM; the job continues, and a coordinator started with this "
+                "--journal will resume it"
+            )
             self._end(0)
             return
         _LOG.info("stopped by %s", signal.Signals(number).name)

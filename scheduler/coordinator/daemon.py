@@ -39,10 +39,18 @@ _LOG = logging.getLogger("gradsum.coordinator")
 
 
 def run(
-    settings: Settings, host: str, port: int, workers: int, servers: int, once: bool,
-    port_file: Path | None = None, elastic: tuple[int, int] = (0, 0), journal: Path | None = None,
-    jobs: int = 0, shares: Sequence[tuple[str, float]] = (),
-) -> int:  # fmt: skip
+    settings: Settings,
+    host: str,
+    port: int,
+    workers: int,
+    servers: int,
+    once: bool,
+    port_file: Path | None = None,
+    elastic: tuple[int, int] = (0, 0),
+    journal: Path | None = None,
+    jobs: int = 0,
+    shares: Sequence[tuple[str, float]] = (),
+) -> int:
     """Serve until a signal, or with ``once`` until the first job has ended.
 
     elastic: least and most workers of an elastic job. A least of 0 means fixed membership, a most
@@ -82,10 +90,14 @@ def run(
 
 
 def _service(
-    settings: Settings, terms: Terms, elastic: tuple[int, int],
-    learnt: Mapping[str, TuneRecord], journal: Path | None, file: JournalFile | None,
+    settings: Settings,
+    terms: Terms,
+    elastic: tuple[int, int],
+    learnt: Mapping[str, TuneRecord],
+    journal: Path | None,
+    file: JournalFile | None,
     shares: Sequence[tuple[str, float]],
-) -> ServiceCore:  # fmt: skip
+) -> ServiceCore:
     """The core of a service, with the jobs that its journals hold."""
 
     def configure(workers: int) -> Config:
@@ -97,8 +109,15 @@ def _service(
     holder = f"pid {os.getpid()} on {socket.gethostname()}"
     if file is not None:
         name = adopt(file, terms.servers, holder, name, now)
-    maker = SlotMaker(name, holder, configure, lambda: secrets.token_bytes(16), journal,
-                      dict.fromkeys(ROLES, 0), shares)  # fmt: skip
+    maker = SlotMaker(
+        name,
+        holder,
+        configure,
+        lambda: secrets.token_bytes(16),
+        journal,
+        dict.fromkeys(ROLES, 0),
+        shares,
+    )
     return ServiceCore(terms, name, maker.begin, maker.resume(now))
 
 

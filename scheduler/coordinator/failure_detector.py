@@ -35,14 +35,26 @@ class FailureDetector:
     """Checks all members at every tick, and evicts those that failed."""
 
     __slots__ = (
-        "_asked", "_config", "_departures", "_make_nonce", "_members", "_outbox", "_phases",
-        "_reconnect", "_silence",
-    )  # fmt: skip
+        "_asked",
+        "_config",
+        "_departures",
+        "_make_nonce",
+        "_members",
+        "_outbox",
+        "_phases",
+        "_reconnect",
+        "_silence",
+    )
 
     def __init__(
-        self, config: Config, members: Membership, outbox: Outbox, phases: JobPhases,
-        departures: Departures, make_nonce: Callable[[], bytes],
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        members: Membership,
+        outbox: Outbox,
+        phases: JobPhases,
+        departures: Departures,
+        make_nonce: Callable[[], bytes],
+    ) -> None:
         self._config = config
         self._silence = config.silence
         self._reconnect = config.reconnect
@@ -141,8 +153,11 @@ class FailureDetector:
             info = members.servers[server]
             if info.closed is not None:
                 continue  # no worker hears it: its own deadline decides
-            cut = [w for w in workers if any(m is w or (m.is_relay and m.machine == w.machine)
-                                             for m in off)]  # fmt: skip
+            cut = [
+                w
+                for w in workers
+                if any(m is w or (m.is_relay and m.machine == w.machine) for m in off)
+            ]
             ranks = listing(worker.rank for worker in cut)
             if server_goes:
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)

@@ -40,21 +40,36 @@ class Job:
     """The state of a job whose first plan is ``plan``."""
 
     __slots__ = (
-        "_config", "_handlers", "_members", "_outbox", "_replies", "failure", "gathers",
-        "hook_reports", "joins", "plans", "registry",
-    )  # fmt: skip
+        "_config",
+        "_handlers",
+        "_members",
+        "_outbox",
+        "_replies",
+        "failure",
+        "gathers",
+        "hook_reports",
+        "joins",
+        "plans",
+        "registry",
+    )
 
     def __init__(
-        self, config: Config, plan: PlanMessage, members: Membership, outbox: Outbox,
+        self,
+        config: Config,
+        plan: PlanMessage,
+        members: Membership,
+        outbox: Outbox,
         last_fence: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.failure: Failed | None = None
         self.registry = Registry(
-            config.max_tensors, config.max_job_bytes, config.places,
+            config.max_tensors,
+            config.max_job_bytes,
+            config.places,
             lambda: room(server.hello for server in members.servers.values()),
             lambda: relay_room(relay.hello for relay in members.relays.members.values()),
             lambda: self.plans.proposal or self.plans.current,
-        )  # fmt: skip
+        )
         self.gathers = Gathers()
         self.joins = Joins()
         self.hook_reports = HookReports(self.registry.table)

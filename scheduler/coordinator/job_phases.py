@@ -42,14 +42,28 @@ class JobPhases:
     """
 
     __slots__ = (
-        "_config", "_coordinator", "_end_by", "_fence", "_members", "_outbox", "_rendezvous",
-        "ended", "failure", "job", "phase", "rollout",
-    )  # fmt: skip
+        "_config",
+        "_coordinator",
+        "_end_by",
+        "_fence",
+        "_members",
+        "_outbox",
+        "_rendezvous",
+        "ended",
+        "failure",
+        "job",
+        "phase",
+        "rollout",
+    )
 
     def __init__(
-        self, config: Config, coordinator: str, members: Membership, outbox: Outbox,
+        self,
+        config: Config,
+        coordinator: str,
+        members: Membership,
+        outbox: Outbox,
         rendezvous: Rendezvous,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.phase = Phase.IDLE
         self.job: Job | None = None
         self.failure: Failed | None = None

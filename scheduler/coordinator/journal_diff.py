@@ -73,8 +73,9 @@ class JournalDiff:
         for place, member in here.items():
             kept = self._durable.seats.get(place)
             if kept is None or (kept.incarnation, kept.state) != (
-                member.incarnation, member.state.value,
-            ):  # fmt: skip
+                member.incarnation,
+                member.state.value,
+            ):
                 late = member.state is State.COMING
                 if kept is not None and kept.incarnation == member.incarnation:
                     late = kept.late
@@ -108,13 +109,19 @@ def unkept(named: Named, cause: str) -> GradsumError:
     more = f" and {len(named.specs) - 1} more" if len(named.specs) > 1 else ""
     return GradsumError(
         f"tensor {name!r}{more} cannot be registered: the coordinator's journal fails ({cause})",
-        tensor=name, hint="free or repair the coordinator's disk, then retry; tensors that are "
+        tensor=name,
+        hint="free or repair the coordinator's disk, then retry; tensors that are "
         "registered already keep working",
-    )  # fmt: skip
+    )
 
 
 def _seat(member: Member, *, late: bool) -> Seat:
     return Seat(
-        member.hello.role, member.rank, member.state.value, late, member.incarnation,
-        member.token, member.hello,
-    )  # fmt: skip
+        member.hello.role,
+        member.rank,
+        member.state.value,
+        late,
+        member.incarnation,
+        member.token,
+        member.hello,
+    )

@@ -52,16 +52,18 @@ class Monitoring:
             return
         self._loop = asyncio.get_running_loop()
         self._sample()
-        self._server.start({
-            PAGE: self._page,
-            "/metrics": self._from(lambda: self._view.pictures(DETAILED), answers.metrics),
-            "/healthz": self._alive,
-            "/readyz": self._from(
-                self._view.status, lambda picture: answers.ready(answers.lack_of(picture))
-            ),
-            "/status.json": self._from(self._view.status, answers.as_json),
-            "/live.json": self._from(self._live, answers.as_json),
-        })  # fmt: skip
+        self._server.start(
+            {
+                PAGE: self._page,
+                "/metrics": self._from(lambda: self._view.pictures(DETAILED), answers.metrics),
+                "/healthz": self._alive,
+                "/readyz": self._from(
+                    self._view.status, lambda picture: answers.ready(answers.lack_of(picture))
+                ),
+                "/status.json": self._from(self._view.status, answers.as_json),
+                "/live.json": self._from(self._live, answers.as_json),
+            }
+        )
         sys.stdout.write(f"monitoring on http://{self._server.address}/\n")
         sys.stdout.flush()
 
@@ -91,10 +93,13 @@ class Monitoring:
     def _live(self) -> dict[str, Any]:
         """All that the page shows. A service without a job has a picture of itself."""
         jobs = [
-            {"status": core.status(DETAILED), "steps": steps.picture(),
-             "tensors": tensors.look(core.job)}
+            {
+                "status": core.status(DETAILED),
+                "steps": steps.picture(),
+                "tensors": tensors.look(core.job),
+            }
             for core, (steps, tensors) in self._watched.items()
-        ] or [{"status": self._view.status(), "steps": [], "tensors": []}]  # fmt: skip
+        ] or [{"status": self._view.status(), "steps": [], "tensors": []}]
         return {"time": time.time(), "events": list(self._events), "jobs": jobs}
 
     # -- in the thread of the port ----------------------------------------------------------------

@@ -19,17 +19,33 @@ if TYPE_CHECKING:
 
 HEARD: Final = frozenset(
     {
-        control.Hello, plans.PlanAck, control.Register, control.Gather, control.WindowReport,
-        plans.FenceAck, plans.AtFence, plans.Consumed, control.Joined, control.Leave,
-        control.Abort, control.Dump,
+        control.Hello,
+        plans.PlanAck,
+        control.Register,
+        control.Gather,
+        control.WindowReport,
+        plans.FenceAck,
+        plans.AtFence,
+        plans.Consumed,
+        control.Joined,
+        control.Leave,
+        control.Abort,
+        control.Dump,
     }
-)  # fmt: skip
+)
 SAID: Final = frozenset(
     {
-        plans.PlanMessage, plans.Fence, plans.Consume, plans.Go, control.Waiting,
-        control.Failed, control.Left, control.JobEnd, control.Dump,
+        plans.PlanMessage,
+        plans.Fence,
+        plans.Consume,
+        plans.Go,
+        control.Waiting,
+        control.Failed,
+        control.Left,
+        control.JobEnd,
+        control.Dump,
     }
-)  # fmt: skip
+)
 LONGEST: Final = 300  # characters of an entry
 
 
@@ -41,9 +57,7 @@ class Core(Protocol):
     def status(self) -> dict[str, Any]: ...
 
 
-def saw(
-    recorder: FlightRecorder, core: Core, event: Event, actions: Sequence[Action]
-) -> None:
+def saw(recorder: FlightRecorder, core: Core, event: Event, actions: Sequence[Action]) -> None:
     """Record an event that the core has taken, and its actions."""
     if isinstance(event, Received):
         if type(event.message) in HEARD and (who := core.who(event.peer)):
@@ -74,8 +88,10 @@ def picture(core: Core) -> dict[str, Any]:
     if fence is not None:
         awaited[f"fence {fence['number']}"] = fence["awaited"]
     return {
-        "coordinator": status["coordinator"], "job": status["job"] or "",
-        "epoch": status["epoch"], "failure": status["failure"],
+        "coordinator": status["coordinator"],
+        "job": status["job"] or "",
+        "epoch": status["epoch"],
+        "failure": status["failure"],
         "members": tuple((worker["rank"], worker["incarnation"]) for worker in workers),
         "awaited": tuple((name, tuple(ranks)) for name, ranks in awaited.items()),
         "seen": (
@@ -83,7 +99,7 @@ def picture(core: Core) -> dict[str, Any]:
             *(_seen("server", server["index"], server) for server in servers),
             *(_seen("relay", relay["index"], relay) for relay in status["relays"]),
         ),
-    }  # fmt: skip
+    }
 
 
 def _seen(role: str, number: int, member: dict[str, Any]) -> Seen:

@@ -134,13 +134,15 @@ def _contradiction(
         return ProtocolError(
             f"{member.name} is at epoch {message.epoch}, the journal that this coordinator was "
             f"started with ends at {epoch}",
-            peer=member.name, hint="the journal could not be written at that time, or it is an "
+            peer=member.name,
+            hint="the journal could not be written at that time, or it is an "
             "old copy: start the job again",
-        )  # fmt: skip
+        )
     if job.registry.table.digest_at(message.table) not in (None, message.digest):
         return ProtocolError(
             f"{member.name} holds another tensor table than the coordinator, "
             f"in its first {message.table} entries",
-            peer=member.name, hint="are all parts of one release? start the job again",
-        )  # fmt: skip
+            peer=member.name,
+            hint="are all parts of one release? start the job again",
+        )
     return None

@@ -36,11 +36,14 @@ class TensorList:
         )
         self._rows = [
             {
-                "name": spec.name, "type": spec.describe(), "bytes": spec.nbytes,
+                "name": spec.name,
+                "type": spec.describe(),
+                "bytes": spec.nbytes,
                 "slices": -(-spec.nbytes // plan.slice_bytes) or 1,
                 "packed": key in packed and spec.nbytes < plan.pack_bytes,
                 "priority": places.get(key),
-            } for key, spec in largest
-        ]  # fmt: skip
+            }
+            for key, spec in largest
+        ]
         self._made = made
         return self._rows

@@ -51,8 +51,11 @@ class JournalFile:
         for record in found.records:
             self.durable.take(record)
         if found.end < len(data):
-            _LOG.warning("journal %s: the last %d bytes are of a write that was cut off; ignored",
-                         path, len(data) - found.end)  # fmt: skip
+            _LOG.warning(
+                "journal %s: the last %d bytes are of a write that was cut off; ignored",
+                path,
+                len(data) - found.end,
+            )
 
     def close(self) -> None:
         """Release the file for another coordinator."""
@@ -97,9 +100,13 @@ class JournalFile:
     def _failed(self, error: OSError) -> None:
         cause = error.strerror or str(error)
         if not self.failure:
-            _LOG.error("journal %s cannot be written: %s. Training continues; new tensors "
-                       "are refused, and a coordinator restarted now would miss the latest "
-                       "changes", self._path, cause)  # fmt: skip
+            _LOG.error(
+                "journal %s cannot be written: %s. Training continues; new tensors "
+                "are refused, and a coordinator restarted now would miss the latest "
+                "changes",
+                self._path,
+                cause,
+            )
         self.failure = cause
 
     def _rewrite(self) -> None:

@@ -18,14 +18,7 @@ from gradsum.proto.codec import unpack
 from gradsum.proto.control import CONTROL, Hello, Left, Refusal, StatusQuery, StopJob
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import Replan
-from gradsum.scheduler.members.member import (
-    RELAY,
-    SERVER,
-    TAKING_PART,
-    WORKER,
-    Member,
-    State,
-)
+from gradsum.scheduler.members.member import RELAY, SERVER, TAKING_PART, WORKER, Member, State
 from gradsum.scheduler.members.membership import Membership
 
 OWN_RANK: Final = "every process its own RANK"
@@ -113,9 +106,16 @@ def malformed(hello: Hello) -> Refusal | None:
     if hello.role not in (SERVER, WORKER, RELAY):
         return Refusal(f"unknown role {hello.role[:40]!r}", "roles are worker, server and relay")
     texts = (
-        hello.job, hello.host, hello.data, hello.control, hello.token, hello.launcher,
-        hello.machine, hello.pulse, hello.local,
-    )  # fmt: skip
+        hello.job,
+        hello.host,
+        hello.data,
+        hello.control,
+        hello.token,
+        hello.launcher,
+        hello.machine,
+        hello.pulse,
+        hello.local,
+    )
     if max(map(len, texts)) > MAX_TEXT:
         return Refusal(f"a field of Hello is longer than {MAX_TEXT}", "use shorter names")
     try:

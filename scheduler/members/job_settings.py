@@ -90,9 +90,12 @@ class Config:
 
 
 def config_of(
-    settings: Settings, workers: int, servers: int, elastic: tuple[int, int] = (0, 0),
+    settings: Settings,
+    workers: int,
+    servers: int,
+    elastic: tuple[int, int] = (0, 0),
     learnt: Mapping[str, TuneRecord] = MappingProxyType({}),
-) -> Config:  # fmt: skip
+) -> Config:
     """The configuration from the settings; ConfigError for invalid numbers of members.
 
     elastic: least and most workers of an elastic job. A least of 0 means fixed membership, a most

@@ -31,10 +31,25 @@ class Membership:
     """The members of the coordinator's one job. Servers stay from job to job."""
 
     __slots__ = (
-        "_incarnation", "_make_token", "_next_server", "_peers", "_tokens",
-        "departed", "ending", "evicted", "job", "left", "over", "places", "relays", "sealed",
-        "server_count", "servers", "size", "workers",
-    )  # fmt: skip
+        "_incarnation",
+        "_make_token",
+        "_next_server",
+        "_peers",
+        "_tokens",
+        "departed",
+        "ending",
+        "evicted",
+        "job",
+        "left",
+        "over",
+        "places",
+        "relays",
+        "sealed",
+        "server_count",
+        "servers",
+        "size",
+        "workers",
+    )
 
     def __init__(
         self, workers: int, servers: int, make_token: Callable[[], bytes], places: int = 0
@@ -77,9 +92,11 @@ class Membership:
         """Present members whose connection has closed."""
         groups = (self.workers, self.servers, self.relays.members)
         return [
-            member for group in groups for member in group.values()
+            member
+            for group in groups
+            for member in group.values()
             if member.closed is not None and member.present
-        ]  # fmt: skip
+        ]
 
     def ranks(self, *states: State) -> set[int]:
         """Ranks of the workers in these states."""
@@ -138,8 +155,14 @@ class Membership:
                 continue
             old = member.hello
             if (old.role, old.host, old.machine, old.pid, old.job, old.rank, old.data) == (
-                hello.role, hello.host, hello.machine, hello.pid, hello.job, hello.rank, hello.data,
-            ):  # fmt: skip
+                hello.role,
+                hello.host,
+                hello.machine,
+                hello.pid,
+                hello.job,
+                hello.rank,
+                hello.data,
+            ):
                 return member
         return None
 
@@ -227,9 +250,16 @@ class Membership:
         proven: its job runs, so it has its token."""
         state = State(seat.state)
         member = Member(
-            seat.hello, seat.rank, seat.incarnation, seat.token, b"", now, state, closed,
+            seat.hello,
+            seat.rank,
+            seat.incarnation,
+            seat.token,
+            b"",
+            now,
+            state,
+            closed,
             proven=proven,
-        )  # fmt: skip
+        )
         if member.is_worker:
             self.job = seat.hello.job
             self.workers[seat.rank] = member
@@ -255,9 +285,10 @@ class Membership:
           if the job failed before any worker had finished may its launchers start it again.
         """
         self.departed = {
-            member.peer: rank for rank, member in self.workers.items()
+            member.peer: rank
+            for rank, member in self.workers.items()
             if not member.present or (member.state is State.COMING and not failed)
-        }  # fmt: skip
+        }
         launchers = {member.hello.launcher for member in self.workers.values()} - {""}
         restartable = failed and not self.left
         self.over = {} if restartable else dict.fromkeys(launchers, failed)

@@ -24,9 +24,7 @@ class Cut(NamedTuple):
     server_goes: bool
 
 
-def cuts(
-    members: list[Member], servers: dict[int, Member], limit: float, now: float
-) -> list[Cut]:
+def cuts(members: list[Member], servers: dict[int, Member], limit: float, now: float) -> list[Cut]:
     """Servers that a worker or relay has not heard from for ``limit`` seconds.
 
     A member that has been cut off for half of ``limit`` counts too, because reports arrive one

@@ -26,9 +26,16 @@ class Rendezvous:
     """Announces missing members before a job runs, and keeps Hellos that are decided later."""
 
     __slots__ = (
-        "_config", "_coordinator", "_deadline", "_last", "_later", "_members", "_outbox", "_repeat",
+        "_config",
+        "_coordinator",
+        "_deadline",
+        "_last",
+        "_later",
+        "_members",
+        "_outbox",
+        "_repeat",
         "_said",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, config: Config, coordinator: str, members: Membership, outbox: Outbox
@@ -124,9 +131,16 @@ class Rendezvous:
         born = (member.incarnation, member.token)
         shares = member.hello.role == SERVER and member.hello.launcher  # an agent has started it
         welcome = Welcome(
-            self._coordinator, member.rank, size, *born,
-            config.beat, config.lease, config.min_workers, late, config.share if shares else 1.0,
-        )  # fmt: skip
+            self._coordinator,
+            member.rank,
+            size,
+            *born,
+            config.beat,
+            config.lease,
+            config.min_workers,
+            late,
+            config.share if shares else 1.0,
+        )
         self._outbox.peer(member.peer, welcome)
 
     def _postpone(

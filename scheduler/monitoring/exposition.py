@@ -35,8 +35,10 @@ def render(families: Iterable[Family]) -> bytes:
     for name, kind, doc, samples in families:
         if samples:
             lines += (f"# HELP {name} {doc.translate(_DOC_ESCAPES)}", f"# TYPE {name} {kind}")
-            lines += [f"{name}{suffix}{_labels(labels)} {_number(value)}"
-                      for labels, value, suffix in samples]  # fmt: skip
+            lines += [
+                f"{name}{suffix}{_labels(labels)} {_number(value)}"
+                for labels, value, suffix in samples
+            ]
     return "\n".join((*lines, "")).encode("utf-8", "replace")
 
 

@@ -59,84 +59,203 @@ def _present(member: Picture) -> int:
 
 EVERYONE: Final = tuple(ROLES)
 METRICS: Final = (
-    Metric("gradsum_workers", "gauge", "Workers that take part in the job.",
-           lambda job: sum(map(_present, job["members"]))),
-    Metric("gradsum_workers_expected", "gauge", "Workers that the job starts with.",
-           lambda job: job.get("workers")),
-    Metric("gradsum_servers", "gauge", "Servers that are there.",
-           lambda job: sum(map(_present, job["servers"]))),
-    Metric("gradsum_servers_expected", "gauge", "Servers that the job waits for at its start.",
-           lambda job: job.get("servers_expected")),
+    Metric(
+        "gradsum_workers",
+        "gauge",
+        "Workers that take part in the job.",
+        lambda job: sum(map(_present, job["members"])),
+    ),
+    Metric(
+        "gradsum_workers_expected",
+        "gauge",
+        "Workers that the job starts with.",
+        lambda job: job.get("workers"),
+    ),
+    Metric(
+        "gradsum_servers",
+        "gauge",
+        "Servers that are there.",
+        lambda job: sum(map(_present, job["servers"])),
+    ),
+    Metric(
+        "gradsum_servers_expected",
+        "gauge",
+        "Servers that the job waits for at its start.",
+        lambda job: job.get("servers_expected"),
+    ),
     Metric("gradsum_tensors", "gauge", "Tensors of the job.", lambda job: job.get("tensors")),
-    Metric("gradsum_tensor_bytes", "gauge", "Size of all tensors of the job.",
-           lambda job: job.get("bytes")),
-    Metric("gradsum_slice_bytes", "gauge", "Size of the slices into which tensors are cut.",
-           lambda job: job.get("slice_bytes")),
-    Metric("gradsum_fence_awaited_workers", "gauge",
-           "Workers that an open fence waits for; 0 without a fence.",
-           lambda job: len((job.get("fence") or {}).get("awaited") or ())),
-    Metric("gradsum_member_up", "gauge", "1 while the member takes part, 0 once it is gone.",
-           _present, EVERYONE),
-    Metric("gradsum_member_silent_seconds", "gauge", "Time since its last heartbeat.",
-           lambda member: member.get("age"), EVERYONE),
-    Metric("gradsum_member_epoch", "gauge", "Epoch of the plan that the member follows.",
-           _told("epoch"), EVERYONE),
-    Metric("gradsum_sent_bytes_total", "counter",
-           "Bytes of gradients or sums that the member has sent.",
-           _info("pushed", "bytes_out"), EVERYONE),
-    Metric("gradsum_received_bytes_total", "counter",
-           "Bytes of gradients or sums that the member has received.",
-           _info("pulled", "bytes_in"), EVERYONE),
-    Metric("gradsum_credit_bytes", "gauge", "Bytes that the member may still send at once.",
-           _info("credit"), EVERYONE),
-    Metric("gradsum_in_flight_bytes", "gauge", "Bytes sent that have not been reported as arrived.",
-           _info("in_flight"), EVERYONE),
-    Metric("gradsum_uplink_bytes_per_second", "gauge", "Measured rate of the member's link.",
-           _info("uplink"), EVERYONE),
-    Metric("gradsum_resident_memory_bytes", "gauge", "Memory that the process uses.",
-           _info("memory"), EVERYONE),
-    Metric("gradsum_machine_load_ratio", "gauge",
-           "Part of its machine's processor time that is in use.", _info("load"), EVERYONE),
-    Metric("gradsum_retransmissions_total", "counter", "Pushes that were sent again.",
-           _info("resends"), ("worker", "relay")),
+    Metric(
+        "gradsum_tensor_bytes",
+        "gauge",
+        "Size of all tensors of the job.",
+        lambda job: job.get("bytes"),
+    ),
+    Metric(
+        "gradsum_slice_bytes",
+        "gauge",
+        "Size of the slices into which tensors are cut.",
+        lambda job: job.get("slice_bytes"),
+    ),
+    Metric(
+        "gradsum_fence_awaited_workers",
+        "gauge",
+        "Workers that an open fence waits for; 0 without a fence.",
+        lambda job: len((job.get("fence") or {}).get("awaited") or ()),
+    ),
+    Metric(
+        "gradsum_member_up",
+        "gauge",
+        "1 while the member takes part, 0 once it is gone.",
+        _present,
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_member_silent_seconds",
+        "gauge",
+        "Time since its last heartbeat.",
+        lambda member: member.get("age"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_member_epoch",
+        "gauge",
+        "Epoch of the plan that the member follows.",
+        _told("epoch"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_sent_bytes_total",
+        "counter",
+        "Bytes of gradients or sums that the member has sent.",
+        _info("pushed", "bytes_out"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_received_bytes_total",
+        "counter",
+        "Bytes of gradients or sums that the member has received.",
+        _info("pulled", "bytes_in"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_credit_bytes",
+        "gauge",
+        "Bytes that the member may still send at once.",
+        _info("credit"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_in_flight_bytes",
+        "gauge",
+        "Bytes sent that have not been reported as arrived.",
+        _info("in_flight"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_uplink_bytes_per_second",
+        "gauge",
+        "Measured rate of the member's link.",
+        _info("uplink"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_resident_memory_bytes",
+        "gauge",
+        "Memory that the process uses.",
+        _info("memory"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_machine_load_ratio",
+        "gauge",
+        "Part of its machine's processor time that is in use.",
+        _info("load"),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_retransmissions_total",
+        "counter",
+        "Pushes that were sent again.",
+        _info("resends"),
+        ("worker", "relay"),
+    ),
     Metric("gradsum_steps_total", "counter", "Training steps.", _told("step"), WORKER),
-    Metric("gradsum_step_seconds", "gauge", "Duration of the last steps, on average.",
-           lambda member: member.get("step_time") or None, WORKER),
-    Metric("gradsum_wait_seconds_total", "counter",
-           "Time for which training threads have waited for sums.", _info("waited"), WORKER),
-    Metric("gradsum_idle_seconds", "gauge", "Time since the script last called gradsum.",
-           _told("idle"), WORKER),
-    Metric("gradsum_pushes_total", "counter", "Pushes that were added to a sum.",
-           _info("pushes"), ("server",)),
+    Metric(
+        "gradsum_step_seconds",
+        "gauge",
+        "Duration of the last steps, on average.",
+        lambda member: member.get("step_time") or None,
+        WORKER,
+    ),
+    Metric(
+        "gradsum_wait_seconds_total",
+        "counter",
+        "Time for which training threads have waited for sums.",
+        _info("waited"),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_idle_seconds",
+        "gauge",
+        "Time since the script last called gradsum.",
+        _told("idle"),
+        WORKER,
+    ),
+    Metric(
+        "gradsum_pushes_total",
+        "counter",
+        "Pushes that were added to a sum.",
+        _info("pushes"),
+        ("server",),
+    ),
     Metric("gradsum_sums_total", "counter", "Sums that were completed.", _info("sums"), SERVERS),
-    Metric("gradsum_duplicates_total", "counter", "Pushes that had been counted already.",
-           _info("duplicates"), SERVERS),
-    Metric("gradsum_rejected_total", "counter", "Messages that were invalid.",
-           _info("rejected"), SERVERS),
-    Metric("gradsum_waiting_rounds", "gauge", "Sums that still lack a push.",
-           _info("rounds"), SERVERS),
-)  # fmt: skip
+    Metric(
+        "gradsum_duplicates_total",
+        "counter",
+        "Pushes that had been counted already.",
+        _info("duplicates"),
+        SERVERS,
+    ),
+    Metric(
+        "gradsum_rejected_total",
+        "counter",
+        "Messages that were invalid.",
+        _info("rejected"),
+        SERVERS,
+    ),
+    Metric(
+        "gradsum_waiting_rounds", "gauge", "Sums that still lack a push.", _info("rounds"), SERVERS
+    ),
+)
 
 STATE: Final = Metric("gradsum_state", "gauge", "1 for the state of the job.", lambda job: None)
 EPOCH: Final = Metric("gradsum_epoch", "gauge", "Epoch of the job's plan.", lambda j: j["epoch"])
 EVICTIONS: Final = Metric(
-    "gradsum_evictions_total", "counter", "Members that running jobs have lost, by role.",
+    "gradsum_evictions_total",
+    "counter",
+    "Members that running jobs have lost, by role.",
     lambda job: job.get("evicted"),
-)  # fmt: skip
+)
 REFUSED: Final = Metric(
-    "gradsum_refused_connections_total", "counter",
-    "Connections that were refused for lack of a valid key.", lambda job: job.get("turned_away"),
-)  # fmt: skip
+    "gradsum_refused_connections_total",
+    "counter",
+    "Connections that were refused for lack of a valid key.",
+    lambda job: job.get("turned_away"),
+)
 AWAITED: Final = Metric(
-    "gradsum_awaited_rounds", "gauge",
-    "Sums that lack this member's push, of 100 open ones on each server.", lambda job: None,
+    "gradsum_awaited_rounds",
+    "gauge",
+    "Sums that lack this member's push, of 100 open ones on each server.",
+    lambda job: None,
     ("worker", "relay"),
-)  # fmt: skip
+)
 MISSING: Final = Metric(
-    "gradsum_missing_steps", "histogram",
+    "gradsum_missing_steps",
+    "histogram",
     "Steps of each other rank that this one lacked, at each of its steps (local SGD, slack).",
-    lambda member: (member.get("info") or {}).get("missing_steps"), WORKER,
-)  # fmt: skip
+    lambda member: (member.get("info") or {}).get("missing_steps"),
+    WORKER,
+)
 
 ALL: Final = (STATE, EPOCH, EVICTIONS, REFUSED, *METRICS, AWAITED, MISSING)
 
@@ -146,8 +265,9 @@ def families(picture: Picture) -> Iterator[Family]:
     job = {JOB: picture.get("job") or ""}
     members = [
         (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)
-        for role, key in ROLES.items() for m in picture.get(key, ())
-    ]  # fmt: skip
+        for role, key in ROLES.items()
+        for m in picture.get(key, ())
+    ]
     whole = "state" in picture
     if whole:
         yield _family(STATE, [({**job, "state": s}, int(s == picture["state"])) for s in STATES])
@@ -162,10 +282,15 @@ def families(picture: Picture) -> Iterator[Family]:
         elif whole:
             yield _family(metric, [(job, metric.read(picture))])
     yield _family(AWAITED, _awaited(job, picture))
-    yield Family(*MISSING[:3], [
-        sample for role, labels, m in members if role in MISSING.roles
-        for sample in _histogram(labels, MISSING.read(m))
-    ])  # fmt: skip
+    yield Family(
+        *MISSING[:3],
+        [
+            sample
+            for role, labels, m in members
+            if role in MISSING.roles
+            for sample in _histogram(labels, MISSING.read(m))
+        ],
+    )
 
 
 def _family(metric: Metric, found: Iterable[tuple[Mapping[str, str], Any]]) -> Family:

@@ -22,9 +22,11 @@ def answer() -> Answer:
         "form-action 'none'; frame-ancestors 'none'"
     )
     return Answer(
-        HTTPStatus.OK, text.encode(), "text/html; charset=utf-8",
+        HTTPStatus.OK,
+        text.encode(),
+        "text/html; charset=utf-8",
         {"Content-Security-Policy": policy},
-    )  # fmt: skip
+    )
 
 
 def _hash(text: str, tag: str) -> str:

@@ -50,9 +50,10 @@ class StepHistory:
             return
         pairs = [(before[pace.rank], pace) for pace in paces if pace.rank in before]
         parts = [
-            (now.waited - last.waited) / (now.heard - last.heard) for last, now in pairs
+            (now.waited - last.waited) / (now.heard - last.heard)
+            for last, now in pairs
             if now.heard > last.heard and now.waited >= last.waited
-        ]  # fmt: skip
+        ]
         times = [pace.step_time for pace in paces]
         waiting = min(sum(parts) / len(parts), 1.0) if parts else None
         step = max(pace.step for pace in paces)

@@ -17,9 +17,10 @@ from collections.abc import Mapping, Sequence
 
 
 def weights(
-    worker_hosts: Sequence[str], server_hosts: Sequence[str],
+    worker_hosts: Sequence[str],
+    server_hosts: Sequence[str],
     rates: Mapping[str, float] | None = None,
-) -> tuple[float, ...]:  # fmt: skip
+) -> tuple[float, ...]:
     """The share of each server, in the order given; the shares sum to 1.
 
     A server on a worker's host is co-located, any other host is a CPU machine. Servers of one
@@ -38,9 +39,11 @@ def weights(
 
 
 def slowest(
-    worker_hosts: Sequence[str], server_hosts: Sequence[str], rates: Mapping[str, float],
+    worker_hosts: Sequence[str],
+    server_hosts: Sequence[str],
+    rates: Mapping[str, float],
     parts: Sequence[float],
-) -> float:  # fmt: skip
+) -> float:
     """Seconds that the slowest link takes for one byte of every worker. parts: shares of the
     servers, in the order given; rates: of the hosts' links, in bytes/s."""
     homes, extras = _machines(worker_hosts, server_hosts)

@@ -64,8 +64,19 @@ class Unit(NamedTuple):
 class Layout:
     """The units of a table under one plan; ``extend`` adds new tensors."""
 
-    __slots__ = ("_clocks", "_heirs", "_lost", "_pack_bytes", "_packing", "_shares",
-                 "_slice_bytes", "_table", "known", "unit_of", "units")  # fmt: skip
+    __slots__ = (
+        "_clocks",
+        "_heirs",
+        "_lost",
+        "_pack_bytes",
+        "_packing",
+        "_shares",
+        "_slice_bytes",
+        "_table",
+        "known",
+        "unit_of",
+        "units",
+    )
 
     def __init__(
         self,
@@ -146,9 +157,13 @@ class Layout:
             offset += self._table[key].nbytes
         first = self._table[keys[0]]
         unit = Unit(
-            keys[0], tuple(members), offset, first.wire, first.policy,
+            keys[0],
+            tuple(members),
+            offset,
+            first.wire,
+            first.policy,
             self._cut(keys[0], offset, first.wire),
-        )  # fmt: skip
+        )
         self.units[unit.key] = unit
         for key in keys:
             self.unit_of[key] = unit

@@ -29,9 +29,16 @@ class Client:
     """The connections of one member to all servers."""
 
     def __init__(
-        self, rank: int, clock: Clock, network: Network, machine: Machine, job: Job, hands: Hands,
-        received: Callable[[Piece], None], workers: int = 1,
-    ) -> None:  # fmt: skip
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        received: Callable[[Piece], None],
+        workers: int = 1,
+    ) -> None:
         """received: called with each sum. workers: how many this one stands for."""
         self.rank = rank
         self.machine = machine

@@ -49,9 +49,16 @@ class Cluster:
 
     @classmethod
     def equal(
-        cls, workers: int, servers: int, rate: float, *, latency: float = 0.0, frame: float = 0.0,
-        per_machine: int = 1, relays: bool = True,
-    ) -> Cluster:  # fmt: skip
+        cls,
+        workers: int,
+        servers: int,
+        rate: float,
+        *,
+        latency: float = 0.0,
+        frame: float = 0.0,
+        per_machine: int = 1,
+        relays: bool = True,
+    ) -> Cluster:
         """A cluster with equal links."""
         return cls((rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays)
 

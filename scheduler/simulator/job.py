@@ -60,22 +60,32 @@ class Job:
 
 
 def describe(
-    profile: Profile, schedule: Schedule, *, barrier: bool, slice_bytes: int, frame_bytes: int,
-    pack_bytes: int, weights: tuple[float, ...],
-) -> Job:  # fmt: skip
+    profile: Profile,
+    schedule: Schedule,
+    *,
+    barrier: bool,
+    slice_bytes: int,
+    frame_bytes: int,
+    pack_bytes: int,
+    weights: tuple[float, ...],
+) -> Job:
     """The job of a model: its table and layout, packed in the order of the backward pass."""
     table, layer_of = Table(), []
     for number, layer in enumerate(profile.layers):
         for place, count in enumerate(layer.tensors):
-            table.append(TensorSpec(
-                f"{number}.{place}", "float32", "float32", (count,), Policy(pack="job")
-            ))  # fmt: skip
+            table.append(
+                TensorSpec(f"{number}.{place}", "float32", "float32", (count,), Policy(pack="job"))
+            )
             layer_of.append(number)
     order = sorted(range(len(table)), key=lambda key: (-layer_of[key], key))
     layout = Layout(
-        table, slice_bytes=slice_bytes, weights=weights, pack_bytes=pack_bytes,
-        packing=tuple(order), packed=len(table),
-    )  # fmt: skip
+        table,
+        slice_bytes=slice_bytes,
+        weights=weights,
+        pack_bytes=pack_bytes,
+        packing=tuple(order),
+        packed=len(table),
+    )
     layers_of = {
         unit.key: tuple(sorted({layer_of[member.key] for member in unit.members}))
         for unit in layout.units.values()

@@ -37,13 +37,28 @@ class _Lane(NamedTuple):
 class Outlet:
     """The queue and link of one member; ``number`` identifies it to receivers."""
 
-    __slots__ = ("_clock", "_job", "_lanes", "_machine", "_network", "_number", "_queue", "_uplink",
-                 "hands")  # fmt: skip
+    __slots__ = (
+        "_clock",
+        "_job",
+        "_lanes",
+        "_machine",
+        "_network",
+        "_number",
+        "_queue",
+        "_uplink",
+        "hands",
+    )
 
     def __init__(
-        self, number: int, clock: Clock, network: Network, machine: Machine, job: Job, hands: Hands,
+        self,
+        number: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
         queue: TransferQueue[Piece],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """hands: the thread that sends from this queue, and receives."""
         self.hands = hands
         self._number = number
@@ -96,7 +111,10 @@ class Outlet:
         piece, offset, seq = departure.item, departure.offset, departure.seq
         nbytes = piece.slice.length + FRAME_COST
         self._network.send(
-            self._machine, receiver.machine, nbytes * out, nbytes * into,
+            self._machine,
+            receiver.machine,
+            nbytes * out,
+            nbytes * into,
             lambda: receiver.arrive(self._number, piece, offset, seq),
-        )  # fmt: skip
+        )
         return self._job.frames(piece, frames)

@@ -54,18 +54,26 @@ class Profile:
     def paced(self, seconds: float) -> Profile:
         """The same profile with another computation time per step."""
         factor = seconds / self.seconds
-        return replace(self, layers=tuple(
-            replace(each, forward=each.forward * factor, backward=each.backward * factor)
-            for each in self.layers
-        ))  # fmt: skip
+        return replace(
+            self,
+            layers=tuple(
+                replace(each, forward=each.forward * factor, backward=each.backward * factor)
+                for each in self.layers
+            ),
+        )
 
     def shrunk(self, nbytes: int) -> Profile:
         """The same profile with fewer bytes, each tensor in proportion, for slow links."""
         factor = nbytes / self.nbytes
-        return replace(self, layers=tuple(
-            replace(each, tensors=tuple(max(1, round(count * factor)) for count in each.tensors))
-            for each in self.layers
-        ))  # fmt: skip
+        return replace(
+            self,
+            layers=tuple(
+                replace(
+                    each, tensors=tuple(max(1, round(count * factor)) for count in each.tensors)
+                )
+                for each in self.layers
+            ),
+        )
 
 
 def _layers(rows: Iterator[tuple[str, tuple[int, ...], float]]) -> tuple[Layer, ...]:
@@ -73,8 +81,7 @@ def _layers(rows: Iterator[tuple[str, tuple[int, ...], float]]) -> tuple[Layer, 
     every = list(rows)
     total = sum(work for _, _, work in every) * (1 + BACKWARD)
     return tuple(
-        Layer(name, tensors, work / total, BACKWARD * work / total)
-        for name, tensors, work in every
+        Layer(name, tensors, work / total, BACKWARD * work / total) for name, tensors, work in every
     )
 
 
@@ -121,9 +128,11 @@ def _gpt2() -> Iterator[tuple[str, tuple[int, ...], float]]:
     for number in range(12):
         attention = tokens * tokens * width * 2
         for name, inputs, outputs, more in (
-            ("attention", width, 3 * width, attention), ("projection", width, width, 0),
-            ("expansion", width, 4 * width, 0), ("contraction", 4 * width, width, 0),
-        ):  # fmt: skip
+            ("attention", width, 3 * width, attention),
+            ("projection", width, width, 0),
+            ("expansion", width, 4 * width, 0),
+            ("contraction", 4 * width, width, 0),
+        ):
             norm = (width, width) if name in ("attention", "expansion") else ()
             work = float(inputs * outputs * tokens + more)
             yield f"block{number}.{name}", (*norm, inputs * outputs, outputs), work
@@ -167,9 +176,11 @@ def _layer(row: Any, where: str) -> Layer:
     try:
         tensors: Sequence[Any] = row["tensors"]
         layer = Layer(
-            str(row["name"]), tuple(map(int, tensors)), float(row["forward"]),
+            str(row["name"]),
+            tuple(map(int, tensors)),
+            float(row["forward"]),
             float(row["backward"]),
-        )  # fmt: skip
+        )
     except (TypeError, KeyError, ValueError) as error:
         raise ConfigError(f"{where}: {error!r}", hint=_FORM) from None
     if min((layer.forward, layer.backward, *layer.tensors)) < 0:

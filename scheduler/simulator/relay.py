@@ -18,9 +18,15 @@ class Relay(Shard):
     """A server whose sums are complete when those of all machines have come from upstream."""
 
     def __init__(
-        self, rank: int, clock: Clock, network: Network, machine: Machine, job: Job, hands: Hands,
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
         workers: Client,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """rank: of the machine, among those that push to the servers. hands: the thread of the
         machine's server. workers: all those of the machine."""
         super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, hands, [workers])

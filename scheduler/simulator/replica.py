@@ -18,9 +18,15 @@ class Replica:
     """begins: virtual start times of the steps; waited: seconds in which it computed nothing."""
 
     def __init__(
-        self, rank: int, clock: Clock, network: Network, machine: Machine, job: Job, hands: Hands,
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
         workers: int = 1,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """workers: how many of the machine this one stands for."""
         self.client = Client(
             rank, clock, network, machine, job, hands, self._received, workers=workers

@@ -42,18 +42,28 @@ class Simulated:
 
 
 def simulate(
-    profile: Profile, cluster: Cluster, schedule: Schedule = OURS, *, barrier: bool = False,
-    slice_bytes: int | None = None, pack_bytes: int = PACK, warmup: int = WARMUP,
+    profile: Profile,
+    cluster: Cluster,
+    schedule: Schedule = OURS,
+    *,
+    barrier: bool = False,
+    slice_bytes: int | None = None,
+    pack_bytes: int = PACK,
+    warmup: int = WARMUP,
     steps: int = TIMED,
-) -> Simulated:  # fmt: skip
+) -> Simulated:
     """A step in steady state. slice_bytes None: that of the preset, or what fits the links."""
     size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
     workers, extras = cluster.groups()
     job = describe(
-        profile, schedule, barrier=barrier, slice_bytes=int(size * cluster.scale),
-        pack_bytes=pack_bytes, frame_bytes=size,
+        profile,
+        schedule,
+        barrier=barrier,
+        slice_bytes=int(size * cluster.scale),
+        pack_bytes=pack_bytes,
+        frame_bytes=size,
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
-    )  # fmt: skip
+    )
     clock = Clock()
     machines = [Machine(group.rate, group.count) for group in (*workers, *extras)]
     replicas = _members(job, clock, cluster, machines, len(workers))

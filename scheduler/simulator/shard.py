@@ -19,9 +19,15 @@ class Shard:
     """Adds slices. Grants credit on receipt, held to the slowest active sender (F1, F2)."""
 
     def __init__(
-        self, number: int, clock: Clock, network: Network, machine: Machine, job: Job, hands: Hands,
+        self,
+        number: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
         clients: Sequence[Client],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.number = number
         self.machine = machine
         self._clock = clock

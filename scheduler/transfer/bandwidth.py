@@ -95,8 +95,22 @@ class Uplink:
     shortest round trip in seconds of a frame that had nothing queued ahead of it.
     """
 
-    __slots__ = ("_alone", "_best", "_bound", "_empty", "_frames", "_losses", "_moved", "_nbytes",
-                 "_rates", "_since", "_trips", "_work", "rate", "trip")  # fmt: skip
+    __slots__ = (
+        "_alone",
+        "_best",
+        "_bound",
+        "_empty",
+        "_frames",
+        "_losses",
+        "_moved",
+        "_nbytes",
+        "_rates",
+        "_since",
+        "_trips",
+        "_work",
+        "rate",
+        "trip",
+    )
 
     def __init__(self) -> None:
         self._since: float | None = None
@@ -196,9 +210,12 @@ class Uplink:
 
 
 def slices_for(
-    rates: Collection[float], current: int, smallest: int = 0, work: float = TYPICAL,
+    rates: Collection[float],
+    current: int,
+    smallest: int = 0,
+    work: float = TYPICAL,
     nbytes: float = math.inf,
-) -> int | None:  # fmt: skip
+) -> int | None:
     """The slice size for workers with these rates. None to keep ``current``: a link is not
     measured, or the size is too little off to be worth a fence.
 

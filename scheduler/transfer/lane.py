@@ -14,8 +14,21 @@ PATIENCE: Final = 8.0  # s: this time doubles up to here until the receiver has 
 class Lane(Generic[T]):
     """Offsets are those of the current connection."""
 
-    __slots__ = ("generation", "heap", "hold", "inflight", "limit", "mark", "patience",
-                 "seen", "sent", "seq", "share", "since", "under_way")  # fmt: skip
+    __slots__ = (
+        "generation",
+        "heap",
+        "hold",
+        "inflight",
+        "limit",
+        "mark",
+        "patience",
+        "seen",
+        "sent",
+        "seq",
+        "share",
+        "since",
+        "under_way",
+    )
 
     def __init__(self, generation: int, window: int) -> None:
         self.heap: list[tuple[int, int, int, T]] = []

@@ -48,13 +48,28 @@ class Departure(NamedTuple, Generic[T]):
 class TransferQueue(Generic[T]):
     """The slices for all destinations, by urgency and credit."""
 
-    __slots__ = ("_count", "_lanes", "_pack", "_quiet", "_urgent", "_wanted", "arrived", "bound",
-                 "expected", "more", "under_way")  # fmt: skip
+    __slots__ = (
+        "_count",
+        "_lanes",
+        "_pack",
+        "_quiet",
+        "_urgent",
+        "_wanted",
+        "arrived",
+        "bound",
+        "expected",
+        "more",
+        "under_way",
+    )
 
     def __init__(
-        self, wanted: Callable[[int, T], bool], quiet: int = 0, *, urgent: bool = True,
+        self,
+        wanted: Callable[[int, T], bool],
+        quiet: int = 0,
+        *,
+        urgent: bool = True,
         pack: Callable[[int, T], bytes | None] = lambda *_: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """wanted(lane, item): whether an item is still needed when its turn comes. quiet: receivers
         report arrivals when these fill 1/quiet of their window; 0: every frame. urgent: False
         ignores urgency, so that items leave in the order of arrival. pack(lane, item): the payload
@@ -142,9 +157,10 @@ class TransferQueue(Generic[T]):
         to be packed, it stops after some of them."""
         self.more, packed = False, 0
         heads = [
-            (lane.heap[0], number, lane) for number, lane in self._lanes.items()
+            (lane.heap[0], number, lane)
+            for number, lane in self._lanes.items()
             if lane.heap and self._tidy(number, lane)
-        ]  # fmt: skip
+        ]
         if not heads:
             return []
         part = self._part()

@@ -60,8 +60,14 @@ def parse(text: str) -> dict[str, TuneRecord]:
 
 def _record(key: str, entry: Any) -> TuneRecord:
     match entry:
-        case {"slice_bytes": int(size), "window": int(window), "pack_bytes": int(pack),
-              "seconds": float(seconds), "state": str(state), "points": int(points)}:  # fmt: skip
+        case {
+            "slice_bytes": int(size),
+            "window": int(window),
+            "pack_bytes": int(pack),
+            "seconds": float(seconds),
+            "state": str(state),
+            "points": int(points),
+        }:
             usable = 1 <= size <= MAX_SLICE and 0 <= pack <= MAX_INT
             if usable and 1 <= window <= max(WINDOWS) and 0 < seconds < math.inf:
                 return TuneRecord(key, Setting(size, window, pack), seconds, state, points)

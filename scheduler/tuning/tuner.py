@@ -115,9 +115,20 @@ class Tuner:
     """The search of one job, which starts from the setting in force."""
 
     __slots__ = (
-        "_asked", "_budget", "_chosen", "_current", "_first", "_grid", "_guess", "_not_before",
-        "_points", "_recent", "_sample", "_usual", "state",
-    )  # fmt: skip
+        "_asked",
+        "_budget",
+        "_chosen",
+        "_current",
+        "_first",
+        "_grid",
+        "_guess",
+        "_not_before",
+        "_points",
+        "_recent",
+        "_sample",
+        "_usual",
+        "state",
+    )
 
     def __init__(self, current: Setting, guess: Setting | None = None) -> None:
         """guess: tried first, since it was the best for an earlier job of this kind."""

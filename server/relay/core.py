@@ -32,14 +32,7 @@ from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Adopt, Tick
 from gradsum.worker.protocol.receiver import ACK_FIRST
-from gradsum.worker.protocol.rounds import (
-    RTO_CEILING,
-    RTO_FLOOR,
-    Flight,
-    Phase,
-    Stream,
-    UnitRound,
-)
+from gradsum.worker.protocol.rounds import RTO_CEILING, RTO_FLOOR, Flight, Phase, Stream, UnitRound
 
 
 class MachineRound(UnitRound):
@@ -179,9 +172,16 @@ class RelayCore(Core, Delivery):
         else:  # a broadcast that the lost relay may not have passed on
             payload = None if event.payload is None else memoryview(event.payload)
             part = PushPart(
-                event.key, event.slice, event.version, header.priority, payload, header.encoding, 1,
-                header.present, header.mask,
-            )  # fmt: skip
+                event.key,
+                event.slice,
+                event.version,
+                header.priority,
+                payload,
+                header.encoding,
+                1,
+                header.present,
+                header.mask,
+            )
             self._push(part, now)
         self._failover.move(now)  # reports that waited for this
 

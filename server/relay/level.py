@@ -78,12 +78,17 @@ class RelayLevel(Level):
             payload = done.payload
         self.actions.append(
             PushPart(
-                slot.key, slot.index, round_.version, priority,
+                slot.key,
+                slot.index,
+                round_.version,
+                priority,
                 None if payload is None else memoryview(payload),
-                code_of(WIDER[slot.wire] if wide else slot.wire), -members if plain else members,
-                present, self._mask(slot, mask),
+                code_of(WIDER[slot.wire] if wide else slot.wire),
+                -members if plain else members,
+                present,
+                self._mask(slot, mask),
             )
-        )  # fmt: skip
+        )
         return done
 
     def _mask(self, slot: Slot, mask: int) -> bytes:
@@ -114,10 +119,13 @@ class RelayLevel(Level):
     def _begins_here(self, policy: Policy) -> bool:
         """Whether rounds begin on this machine: not those of a broadcast from another one."""
         plan = self.state.plan
-        return policy.kind == SUM or (plan is not None and any(
-            policy.root in machine.ranks and machine.relays == plan.servers
-            for machine in plan.message.machines
-        ))  # fmt: skip
+        return policy.kind == SUM or (
+            plan is not None
+            and any(
+                policy.root in machine.ranks and machine.relays == plan.servers
+                for machine in plan.message.machines
+            )
+        )
 
     def all_used(self, slot: Slot, done: Done) -> bool:
         self.actions.append(Used(slot.key, slot.index, done.version))
@@ -152,10 +160,28 @@ class RelayLevel(Level):
     def _header(self, slot: Slot, done: Done) -> Header:
         """The header of a sum, as far as it says something of the sum."""
         return Header(
-            data.SUM, PROTOCOL, "", 0, slot.key, slot.index, done.version, 0, 0, 0, 0, 0, 0,
-            done.priority, code_of(slot.wire), done.exponent, done.nbytes, done.members,
-            done.present, self._mask(slot, done.mask), 0,
-        )  # fmt: skip
+            data.SUM,
+            PROTOCOL,
+            "",
+            0,
+            slot.key,
+            slot.index,
+            done.version,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            done.priority,
+            code_of(slot.wire),
+            done.exponent,
+            done.nbytes,
+            done.members,
+            done.present,
+            self._mask(slot, done.mask),
+            0,
+        )
 
     # -- what comes from above -----------------------------------------------------------------
 

@@ -40,10 +40,17 @@ class ServersIO:
     """welcome: what the coordinator has said to this relay; carry_out: for the engine's actions."""
 
     def __init__(
-        self, settings: Settings, context: Context, poller: Poller, memory: SharedMemory,
-        keys: Keys | None, engine: Engine, welcome: Callable[[], Welcome | None],
-        carry_out: Callable[[list[Action], float], None], trace: Trace | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        context: Context,
+        poller: Poller,
+        memory: SharedMemory,
+        keys: Keys | None,
+        engine: Engine,
+        welcome: Callable[[], Welcome | None],
+        carry_out: Callable[[list[Action], float], None],
+        trace: Trace | None = None,
+    ) -> None:
         self._settings = settings
         self._memory = memory
         self._engine = engine
@@ -83,10 +90,15 @@ class ServersIO:
         self._servers.last = max(self._servers.last, welcome.incarnation * FIRST)
         home, probe = self._memory.offer()
         self._sockets.core = core = RelayCore(
-            MAX_RANKS + welcome.rank, welcome.incarnation, welcome.token,
-            bounds=Bounds(settings.credit_bytes), heartbeat=settings.heartbeat, home=home,
-            probe=probe, schedule=SCHEDULES[settings.schedule],
-        )  # fmt: skip
+            MAX_RANKS + welcome.rank,
+            welcome.incarnation,
+            welcome.token,
+            bounds=Bounds(settings.credit_bytes),
+            heartbeat=settings.heartbeat,
+            home=home,
+            probe=probe,
+            schedule=SCHEDULES[settings.schedule],
+        )
         return Relay(self._engine, core)
 
     def _feed(self, event: Any, now: float) -> None:

@@ -58,9 +58,13 @@ local_size mark_step
 poll push_pull push_pull_async push_pull_async_inplace push_pull_inplace rank
 shutdown size synchronize""".split()
 _WRAPPERS: Final = (
-    "CrossBarrier", "DiLoCo", "DistributedDataParallel", "DistributedOptimizer", "LocalSGD",
+    "CrossBarrier",
+    "DiLoCo",
+    "DistributedDataParallel",
+    "DistributedOptimizer",
+    "LocalSGD",
     "State",
-)  # fmt: skip
+)
 _LIFECYCLE: Final = ("resume", "run", "suspend")
 _HOMES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_WRAPPERS, "gradsum.worker.wrappers"),

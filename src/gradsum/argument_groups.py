@@ -10,17 +10,51 @@ from gradsum.settings_table import options
 
 LOGGING = ("log_level", "log_format")
 LIVENESS = ("heartbeat", "suspect", "lease")
-FLOW = ("transport", "schedule", "slice_bytes", "credit_bytes", "skew_bytes", "pack_bytes",
-         "park_bytes")  # fmt: skip
+FLOW = (
+    "transport",
+    "schedule",
+    "slice_bytes",
+    "credit_bytes",
+    "skew_bytes",
+    "pack_bytes",
+    "park_bytes",
+)
 TUNING = ("tune", "tune_file")
 LIMITS = ("max_tensors", "max_job_bytes")
 MONITORING = ("http", "http_token")
-DAEMON = ("keys", "insecure", "deterministic", *FLOW, *LIMITS, *LIVENESS, "start_timeout",
-           "connect_timeout", "shutdown_timeout", "flight", *LOGGING)  # fmt: skip
-WORKER = ("local", "checksum", "compression", "deterministic", "nan_guard", "share_gradients",
-           *FLOW, *LIMITS, *LIVENESS, "start_timeout", "connect_timeout", "stall_warning",
-           "stall_timeout", "request_timeout", "shutdown_timeout", "trace", "flight",
-           *LOGGING)  # fmt: skip
+DAEMON = (
+    "keys",
+    "insecure",
+    "deterministic",
+    *FLOW,
+    *LIMITS,
+    *LIVENESS,
+    "start_timeout",
+    "connect_timeout",
+    "shutdown_timeout",
+    "flight",
+    *LOGGING,
+)
+WORKER = (
+    "local",
+    "checksum",
+    "compression",
+    "deterministic",
+    "nan_guard",
+    "share_gradients",
+    *FLOW,
+    *LIMITS,
+    *LIVENESS,
+    "start_timeout",
+    "connect_timeout",
+    "stall_warning",
+    "stall_timeout",
+    "request_timeout",
+    "shutdown_timeout",
+    "trace",
+    "flight",
+    *LOGGING,
+)
 
 
 def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:

@@ -40,6 +40,7 @@ DEFAULT_PORT = 7700
 _ELSEWHERE = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
 
+
 def parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse ``words``. Invalid ones end the process with usage and exit code 2."""
     if words[:1] == ["help"]:
@@ -116,8 +117,9 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
     )
     add_elastic(parser)
     add_share(parser)
-    add_jobs(parser, "run up to J jobs at once, each with its own number of workers, at most "
-             "--workers")  # fmt: skip
+    add_jobs(
+        parser, "run up to J jobs at once, each with its own number of workers, at most --workers"
+    )
     parser.add_argument(
         "--journal",
         type=typed,
@@ -129,7 +131,7 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--port-file", type=typed, metavar="FILE", help="write the address to FILE as HOST:PORT"
     )
-    add_settings(parser, (*TUNING, *DAEMON, *MONITORING))  # fmt: skip
+    add_settings(parser, (*TUNING, *DAEMON, *MONITORING))
 
 
 def _server_options(parser: argparse.ArgumentParser) -> None:
@@ -185,11 +187,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="restart failed workers and servers, up to N times in total, while the job runs",
     )
-    add(
-        "--join",
-        action="store_true",
-        help="join a running elastic job, taking free ranks",
-    )
+    add("--join", action="store_true", help="join a running elastic job, taking free ranks")
     add("--nnodes", type=number, metavar="N", help="number of launchers (default 1, or Slurm's)")
     add("--node-rank", type=index, metavar="R", help="rank of this launcher, from 0")
     add("--master-addr", metavar="HOST", help="MASTER_ADDR for torch.distributed")
@@ -205,7 +203,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")
-    add_settings(parser, ("coordinator", "job", "keys", *TUNING, *WORKER, *MONITORING))  # fmt: skip
+    add_settings(parser, ("coordinator", "job", "keys", *TUNING, *WORKER, *MONITORING))
 
 
 def _bench_options(parser: argparse.ArgumentParser) -> None:

@@ -85,10 +85,18 @@ def _coordinator(args: argparse.Namespace) -> int:
     from gradsum.scheduler.coordinator.daemon import run
 
     return run(
-        settings, where.host, where.port, args.workers or 0, args.servers, args.once,
-        args.port_file, (args.min_workers, args.max_workers), args.journal, args.jobs,
+        settings,
+        where.host,
+        where.port,
+        args.workers or 0,
+        args.servers,
+        args.once,
+        args.port_file,
+        (args.min_workers, args.max_workers),
+        args.journal,
+        args.jobs,
         tuple(args.share or ()),
-    )  # fmt: skip
+    )
 
 
 def _server(args: argparse.Namespace) -> int:
@@ -193,8 +201,9 @@ def _top(args: argparse.Namespace) -> int:
     settings = _asking(args)
     from gradsum.deploy.top.run import run
 
-    return run(settings, args.timeout, args.interval, once=args.once, as_json=args.json,
-               job=args.job or "")  # fmt: skip
+    return run(
+        settings, args.timeout, args.interval, once=args.once, as_json=args.json, job=args.job or ""
+    )
 
 
 def _tune(args: argparse.Namespace) -> int:

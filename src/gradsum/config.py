@@ -46,11 +46,12 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
                 values[option.name] = str(absolute(values[option.name], folder))
     chosen = flags.get("world_size") or env.get("GRADSUM_WORLD_SIZE")
     settings = Settings(
-        **values, origins=tuple(origins.items()),
+        **values,
+        origins=tuple(origins.items()),
         unknown=tuple(foreign_variables.unknown(env, known_variables())),
         company="" if chosen else launchers.company(env),
         file=str(path.absolute()) if path else None,
-    )  # fmt: skip
+    )
     _check_together(settings)
     return settings
 

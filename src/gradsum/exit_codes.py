@@ -7,14 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from gradsum.errors import (
-    ConfigError,
-    GradsumError,
-    NotBuilt,
-    PeerLost,
-    Unreachable,
-    UsageError,
-)
+from gradsum.errors import ConfigError, GradsumError, NotBuilt, PeerLost, Unreachable, UsageError
 
 NOBODY_READS: Final = 128 + signal.SIGPIPE
 INTERRUPTED: Final = 128 + signal.SIGINT

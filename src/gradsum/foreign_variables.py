@@ -4,6 +4,7 @@ BytePS that would change training there.
 Each of them causes a warning, except for variables that no person has set: Kubernetes gives each
 pod some that are named after its services.
 """
+
 from __future__ import annotations
 
 import difflib

@@ -157,9 +157,11 @@ class _Collective(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, tensor: torch.Tensor, there: Callable[[torch.Tensor], Any],
+        ctx: Any,
+        tensor: torch.Tensor,
+        there: Callable[[torch.Tensor], Any],
         back: Callable[[torch.Tensor], Any],
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         ctx.back = back
         return there(tensor)
 
@@ -271,9 +273,17 @@ def grouped_allreduce_async(
 
 
 def _reduce(
-    tensor: Any, average: bool | None, name: str | None, op: ReduceOp | None, before: float,
-    after: float, process_set: None, compression: Compressor, *, inplace: bool,
-) -> Handle:  # fmt: skip
+    tensor: Any,
+    average: bool | None,
+    name: str | None,
+    op: ReduceOp | None,
+    before: float,
+    after: float,
+    process_set: None,
+    compression: Compressor,
+    *,
+    inplace: bool,
+) -> Handle:
     _refuse_process_set(process_set)
     mean = _means(average, op)
     many = isinstance(tensor, list)
@@ -430,9 +440,13 @@ def DistributedOptimizer(
     _refuse_process_set(process_set)
     chosen = None if compression is Compression.none else compression  # else the setting counts
     return wrap(
-        default.get(), optimizer, named_parameters, chosen, backward_passes_per_step,
+        default.get(),
+        optimizer,
+        named_parameters,
+        chosen,
+        backward_passes_per_step,
         average=_means(None, op),
-    )  # fmt: skip
+    )
 
 
 def _refuse_process_set(process_set: object) -> None:

@@ -105,8 +105,10 @@ _LAUNCHERS: Final[Mapping[str, Callable[[Mapping[str, str]], Words]]] = {
     ),
     "bpslaunch": _bpslaunch,
     "mpirun of Open MPI": _named(
-        "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE",
-        "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE",
+        "OMPI_COMM_WORLD_RANK",
+        "OMPI_COMM_WORLD_SIZE",
+        "OMPI_COMM_WORLD_LOCAL_RANK",
+        "OMPI_COMM_WORLD_LOCAL_SIZE",
     ),
     "mpirun of MPICH and Intel MPI": _named(
         "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS", mark="MPI_LOCALRANKID"
@@ -115,7 +117,7 @@ _LAUNCHERS: Final[Mapping[str, Callable[[Mapping[str, str]], Words]]] = {
     "PMI": _named("PMI_RANK", "PMI_SIZE", "PMI_LOCAL_RANK", "PMI_LOCAL_SIZE"),  # srun's may be old
     "PMIx": _named("PMIX_RANK"),
     "an indexed Job of Kubernetes": _named("JOB_COMPLETION_INDEX"),
-}  # fmt: skip
+}
 """Launchers from the innermost to the outermost, if one runs inside another."""
 
 

@@ -80,10 +80,7 @@ class RateLimited:
     """At most one line per key in ``interval`` seconds; the next one counts those left out."""
 
     def __init__(
-        self,
-        logger: logging.Logger,
-        interval: float,
-        clock: Callable[[], float] = time.monotonic,
+        self, logger: logging.Logger, interval: float, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._logger = logger
         self._interval = interval

@@ -70,9 +70,14 @@ class FlightRecorder:
             require_writable(self._folder, "flight")
 
     def note(
-        self, kind: str, key: int | None = None, slice_: int | None = None,
-        version: int | None = None, peer: int | None = None, text: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        kind: str,
+        key: int | None = None,
+        slice_: int | None = None,
+        version: int | None = None,
+        peer: int | None = None,
+        text: str = "",
+    ) -> None:
         """Record an event of a tensor or slice, with the server or rank at the other end."""
         self._events.append((time.monotonic(), kind, key, slice_, version, peer, text))
 
@@ -98,9 +103,12 @@ class FlightRecorder:
         return due
 
     def write(
-        self, reason: str, number: int | None, about: Callable[[], Mapping[str, Any]],
+        self,
+        reason: str,
+        number: int | None,
+        about: Callable[[], Mapping[str, Any]],
         name: Callable[[int], str],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Write the file in a thread of its own, so that a hanging disk delays the caller only for
         PATIENCE.
 
@@ -139,9 +147,19 @@ class FlightRecorder:
     ) -> Iterator[str]:
         events = list(self._events)
         head = Head(
-            FORMAT, self.role, number, reason, socket.gethostname(), os.getpid(), clock_name(),
-            time.monotonic(), time.time(), len(events), _stacks(), **about,
-        )  # fmt: skip
+            FORMAT,
+            self.role,
+            number,
+            reason,
+            socket.gethostname(),
+            os.getpid(),
+            clock_name(),
+            time.monotonic(),
+            time.time(),
+            len(events),
+            _stacks(),
+            **about,
+        )
         parts = ("waiting", "rounds", "seen")
         open_ = {part: [item._asdict() for item in getattr(head, part)] for part in parts}
         yield json.dumps(head._asdict() | open_) + "\n"

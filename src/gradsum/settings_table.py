@@ -27,6 +27,7 @@ from gradsum.setting_values import (
 
 MIB = 1 << 20
 
+
 class Option(NamedTuple):
     """A row of the settings table: name, type, description, and where the value may come from."""
 

@@ -110,9 +110,7 @@ def clock_name() -> str:
 class Trace:
     """The spans of one process. ``number``: its rank or server number, once that is known."""
 
-    def __init__(
-        self, folder: Path, role: str, first: int = FIRST, newest: int = NEWEST
-    ) -> None:
+    def __init__(self, folder: Path, role: str, first: int = FIRST, newest: int = NEWEST) -> None:
         """ConfigError if the folder cannot be written."""
         self.role = role
         self.number: int | None = None
@@ -164,11 +162,16 @@ class Trace:
     def _lines(self) -> Iterator[str]:
         spans = [*self._first, *self._newest]
         about = {
-            "format": FORMAT, "role": self.role, "number": self.number, "pid": os.getpid(),
-            "host": socket.gethostname(), "clock": clock_name(),
+            "format": FORMAT,
+            "role": self.role,
+            "number": self.number,
+            "pid": os.getpid(),
+            "host": socket.gethostname(),
+            "clock": clock_name(),
             "wall_minus_clock": time.time() - time.monotonic(),
-            "spans": len(spans), "dropped": self.dropped,
-        }  # fmt: skip
+            "spans": len(spans),
+            "dropped": self.dropped,
+        }
         return document(about, events(spans, os.getpid(), f"{self.role} {self.number}"))
 
 
@@ -244,15 +247,26 @@ def _rendered(span: Span, pid: int, tid: int) -> Iterator[dict[str, Any]]:
     start, end = microseconds(span.start), microseconds(span.end)
     args = {name: value for name, value in span.args._asdict().items() if value is not None}
     yield {
-        "ph": "X", "name": span.name, "cat": span.kind, "pid": pid, "tid": tid, "ts": start,
-        "dur": round(end - start, 3), "args": args,
-    }  # fmt: skip
+        "ph": "X",
+        "name": span.name,
+        "cat": span.kind,
+        "pid": pid,
+        "tid": tid,
+        "ts": start,
+        "dur": round(end - start, 3),
+        "args": args,
+    }
     flow = span.flow
     if flow is not None:
         found: dict[str, Any] = {
-            "ph": flow.end, "name": flow.direction, "cat": "flow", "id": flow.ident, "pid": pid,
-            "tid": tid, "ts": microseconds(flow.at),
-        }  # fmt: skip
+            "ph": flow.end,
+            "name": flow.direction,
+            "cat": "flow",
+            "id": flow.ident,
+            "pid": pid,
+            "tid": tid,
+            "ts": microseconds(flow.at),
+        }
         yield found | {"bp": "e"} if flow.end == "f" else found
 
 

@@ -24,9 +24,12 @@ print(*(each.__module__ for each in found))
 def bare(*words: str) -> subprocess.CompletedProcess[str]:
     path = os.pathsep.join([str(FOLDER), *sys.path])
     return subprocess.run(
-        [sys.executable, *words], env=os.environ | {"PYTHONPATH": path},
-        capture_output=True, text=True, timeout=60,
-    )  # fmt: skip
+        [sys.executable, *words],
+        env=os.environ | {"PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
 
 
 def test_all_that_should_be_left_out_is() -> None:

@@ -24,9 +24,13 @@ def measured(ours: float, gloo: float = 2.0, wrong: int = 0) -> dict[str, Any]:
             "gradsum": {"seconds": [9.0, ours, ours * 2, ours], "wrong": wrong},
             "gloo": {"seconds": [9.0, gloo, gloo, gloo], "wrong": 0},
         },
-        "links": {"0": "tcp"}, "usage": {}, "servers": {}, "idle": 0.5, "interfaces": {},
+        "links": {"0": "tcp"},
+        "usage": {},
+        "servers": {},
+        "idle": 0.5,
+        "interfaces": {},
         "link": {"before": 24e6, "after": 26e6},
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize(
@@ -74,8 +78,10 @@ def test_bytes_at_the_interfaces_are_compared_with_the_formula() -> None:
 def test_the_delay_of_urgent_sums_is_to_be_small() -> None:
     urgent = case(program="urgent", targets={"urgent_p99": 0.025})
     delays = [9.0] + [0.01] * 98 + [0.02, 0.03]
-    found = measured(0.0) | {"backlog": 20e6, "contenders": {
-        "gradsum": {"seconds": delays, "wrong": 0}}}  # fmt: skip
+    found = measured(0.0) | {
+        "backlog": 20e6,
+        "contenders": {"gradsum": {"seconds": delays, "wrong": 0}},
+    }
     assert figures(urgent, found, warmup=1)["urgent_p99"] == 0.03
     assert not reached(figures(urgent, found, warmup=1))
     found["contenders"]["gradsum"]["seconds"] = delays[:-1]
@@ -84,12 +90,16 @@ def test_the_delay_of_urgent_sums_is_to_be_small() -> None:
 
 
 def test_what_a_real_model_gained_is_compared_with_the_simulator() -> None:
-    layers = [{"name": str(i), "tensors": [2_000_000], "forward": 0.05, "backward": 0.1}
-              for i in range(4)]  # fmt: skip
-    found = measured(0.0) | {"profile": layers, "contenders": {
-        "barrier": {"seconds": [9.0, 1.2, 1.2], "wrong": 0},
-        "gradsum": {"seconds": [9.0, 1.0, 1.0], "wrong": 0},
-    }}  # fmt: skip
+    layers = [
+        {"name": str(i), "tensors": [2_000_000], "forward": 0.05, "backward": 0.1} for i in range(4)
+    ]
+    found = measured(0.0) | {
+        "profile": layers,
+        "contenders": {
+            "barrier": {"seconds": [9.0, 1.2, 1.2], "wrong": 0},
+            "gradsum": {"seconds": [9.0, 1.0, 1.0], "wrong": 0},
+        },
+    }
     result = figures(case(program="transformer", nbytes=0), found, warmup=1)
     assert result["gain"] == pytest.approx(1.2) and result["nbytes"] == 32_000_000
     assert 1.1 < result["predicted_gain"] < 1.5
@@ -122,5 +132,6 @@ def test_cases_are_whole_and_chosen_by_name_and_setting() -> None:
     found = [(each.name, dict(each.settings)) for each in chosen(args)]
     assert found == [
         (f"links-n4-k4-200-{way}", {"SLICE_BYTES": size})
-        for way in ("reno", "bbr") for size in ("1K", "2K")
-    ]  # fmt: skip
+        for way in ("reno", "bbr")
+        for size in ("1K", "2K")
+    ]

@@ -79,8 +79,9 @@ def test_a_real_model_has_the_same_losses_with_and_without_the_barrier(tmp_path:
     words = ["--warmup", "1", "--steps", "3", "--width", "32", "--layers", "1"]
     found = run("benchmarks.transformer", tmp_path / "r.json", 2, *words)
     assert {name: len(each["seconds"]) for name, each in found["contenders"].items()} == {
-        "barrier": 4, "gradsum": 4
-    }  # fmt: skip
+        "barrier": 4,
+        "gradsum": 4,
+    }
     assert found["contenders"]["gradsum"]["wrong"] == 0
     assert found["losses"][1] < found["losses"][0]
     layers = parse(json.dumps(found["profile"]), "profile").layers
@@ -95,8 +96,11 @@ def test_stock_models_take_turns_and_no_gradient_differs(tmp_path: Path) -> None
     words = ["--bytes", "400000", "--warmup", "1", "--steps", "3"]
     found = run("benchmarks.stock", tmp_path / "r.json", 2, *words)["contenders"]
     assert {name: (len(each["seconds"]), each["wrong"]) for name, each in found.items()} == {
-        "alone": (4, 0), "gloo": (4, 0), "hook": (4, 0), "backend": (4, 0)
-    }  # fmt: skip
+        "alone": (4, 0),
+        "gloo": (4, 0),
+        "hook": (4, 0),
+        "backend": (4, 0),
+    }
 
 
 def test_figures_of_a_training_case() -> None:
@@ -104,9 +108,15 @@ def test_figures_of_a_training_case() -> None:
     assert "benchmarks.training" in worker_words(case, Path("x"), 1.25)
     measured: dict[str, Any] = {
         "contenders": {"gradsum": {"seconds": [9.0, 1.5, 1.4, 1.6], "wrong": 0}},
-        "links": {"0": "tcp"}, "usage": {}, "servers": {}, "idle": 0.5, "interfaces": {},
-        "link": {"before": 24e6, "after": 26e6}, "compute": 1.25, "bulk": 1.3,
-    }  # fmt: skip
+        "links": {"0": "tcp"},
+        "usage": {},
+        "servers": {},
+        "idle": 0.5,
+        "interfaces": {},
+        "link": {"before": 24e6, "after": 26e6},
+        "compute": 1.25,
+        "bulk": 1.3,
+    }
     found = figures(case, measured, warmup=1)
     shape = profile("vgg16").shrunk(32_000_000).paced(1.25)
     best = optimum(shape, 4, 4, 32e6 / 1.3)

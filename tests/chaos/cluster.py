@@ -30,10 +30,14 @@ from tests.e2e.daemons import START, Daemons, Process, until
 
 LEASE: Final = 4.0
 SETTINGS: Final = {
-    "GRADSUM_HEARTBEAT": "0.3", "GRADSUM_SUSPECT": "1.5", "GRADSUM_LEASE": str(LEASE),
-    "GRADSUM_STALL_WARNING": "2", "GRADSUM_SLICE_BYTES": "65536", "GRADSUM_CHECKSUM": "1",
+    "GRADSUM_HEARTBEAT": "0.3",
+    "GRADSUM_SUSPECT": "1.5",
+    "GRADSUM_LEASE": str(LEASE),
+    "GRADSUM_STALL_WARNING": "2",
+    "GRADSUM_SLICE_BYTES": "65536",
+    "GRADSUM_CHECKSUM": "1",
     "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "src"))),
-}  # fmt: skip
+}
 GO_ON: Final = 12.0
 """Seconds after the end of a fault in which every rank that is left must finish steps."""
 
@@ -69,9 +73,15 @@ class Cluster:
     """``lost`` are processes that need not end well: somebody made them fail."""
 
     def __init__(
-        self, folder: Path, seed: int, workers: int, servers: int, least: int, pace: float = 1.0,
+        self,
+        folder: Path,
+        seed: int,
+        workers: int,
+        servers: int,
+        least: int,
+        pace: float = 1.0,
         machines: int = 0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """pace: how long faults last that have no length of their own, as a part of the usual.
         machines: those of the workers, each with a relay; 0: all are together, and have none."""
         self.folder = folder
@@ -101,31 +111,58 @@ class Cluster:
         address = self.folder / "address"
         address.unlink(missing_ok=True)
         coordinator = self._start(
-            "coordinator", self._started, "gradsum", "coordinator", "--bind", f"{REAL}:{port}",
-            "--workers", str(self.size), "--min-workers", str(self.least), "--servers",
-            str(self._wanted), "--port-file", str(address), "--journal",
+            "coordinator",
+            self._started,
+            "gradsum",
+            "coordinator",
+            "--bind",
+            f"{REAL}:{port}",
+            "--workers",
+            str(self.size),
+            "--min-workers",
+            str(self.least),
+            "--servers",
+            str(self._wanted),
+            "--port-file",
+            str(address),
+            "--journal",
             str(self.folder / "journal"),
-        )  # fmt: skip
+        )
         until(address.exists, START, "the coordinator listens")
         coordinator.ports = (int(address.read_text().rpartition(":")[2]),)
         return coordinator
 
-    def _start(
-        self, role: str, number: int, *words: str, machine: str = "", **env: str
-    ) -> Member:
+    def _start(self, role: str, number: int, *words: str, machine: str = "", **env: str) -> Member:
         self._started += 1
         host, orders = f"127.0.1.{self._started % 250 + 1}", self.folder / f"{self._started}.orders"
-        command = [sys.executable, "-m", "tests.chaos.failing", "--from", host, "--orders",
-                   str(orders), "--machine", machine, "--", *words]  # fmt: skip
+        command = [
+            sys.executable,
+            "-m",
+            "tests.chaos.failing",
+            "--from",
+            host,
+            "--orders",
+            str(orders),
+            "--machine",
+            machine,
+            "--",
+            *words,
+        ]
         process = self._daemons.spawn(role, command, **env)
         return Member(role, number, host, orders, process, machine)
 
     def add_server(self) -> Member:
         """One more, which a running job takes in at its next fence."""
         server = self._start(
-            "server", self._started, "gradsum", "server", "--coordinator", self._address,
-            "--advertise", TOLD,
-        )  # fmt: skip
+            "server",
+            self._started,
+            "gradsum",
+            "server",
+            "--coordinator",
+            self._address,
+            "--advertise",
+            TOLD,
+        )
         self.servers.append(server)
         self._connect(server)
         return server
@@ -133,9 +170,17 @@ class Cluster:
     def add_relay(self, machine: str) -> Member:
         """The first of a machine, or the successor of one that is lost."""
         relay = self._start(
-            "relay", self._started, "gradsum", "server", "--relay", "--coordinator", self._address,
-            "--advertise", TOLD, machine=machine,
-        )  # fmt: skip
+            "relay",
+            self._started,
+            "gradsum",
+            "server",
+            "--relay",
+            "--coordinator",
+            self._address,
+            "--advertise",
+            TOLD,
+            machine=machine,
+        )
         self.relays[machine] = relay
         self._connect(relay)
         return relay
@@ -196,9 +241,15 @@ class Cluster:
             self._require_relay(machine)
             place["GRADSUM_LOCAL"] = "relay"
         return self._start(
-            "worker", rank, script, str(self.job), GRADSUM_TRANSPORT=self._transport,
-            GRADSUM_COORDINATOR=self._address, machine=machine, **place,
-        )  # fmt: skip
+            "worker",
+            rank,
+            script,
+            str(self.job),
+            GRADSUM_TRANSPORT=self._transport,
+            GRADSUM_COORDINATOR=self._address,
+            machine=machine,
+            **place,
+        )
 
     def join(self) -> Member:
         """One more worker comes to the job, to any free place."""

@@ -103,8 +103,12 @@ def reset() -> None:
 
 
 ACTIONS: Final[dict[str, Callable[[], None]]] = {
-    "kill": kill, "stop": stop, "raise": fail, "hold": hold, "reset": reset,
-}  # fmt: skip
+    "kill": kill,
+    "stop": stop,
+    "raise": fail,
+    "hold": hold,
+    "reset": reset,
+}
 
 
 class Halfway:

@@ -41,9 +41,7 @@ class Rule(NamedTuple):
 
     def fits(self, client: str, port: int, way: str) -> bool:
         """Whether it holds for this direction of a connection."""
-        return (
-            self.client in ("", client) and self.port in (0, port) and self.way in ("", way)
-        )  # fmt: skip
+        return self.client in ("", client) and self.port in (0, port) and self.way in ("", way)
 
 
 class Delivery(NamedTuple):

@@ -232,9 +232,12 @@ class Proxy:
 
     def __init__(self, seed: int = 0) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.chaos.proxy", str(seed)], cwd=ROOT, text=True,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        )  # fmt: skip
+            [sys.executable, "-m", "tests.chaos.proxy", str(seed)],
+            cwd=ROOT,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
 
     def _order(self, **order: Any) -> dict[str, int]:
         stdin, stdout = self._process.stdin, self._process.stdout

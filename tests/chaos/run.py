@@ -37,9 +37,14 @@ class Run:
     ``machines``: so many with relays, else some clusters have two; ``kinds``: no others happen."""
 
     def __init__(
-        self, seed: int, faults: int, seconds: float, quick: bool = False,
-        machines: int | None = None, kinds: Collection[str] = KINDS,
-    ) -> None:  # fmt: skip
+        self,
+        seed: int,
+        faults: int,
+        seconds: float,
+        quick: bool = False,
+        machines: int | None = None,
+        kinds: Collection[str] = KINDS,
+    ) -> None:
         self.machines = machines
         self.kinds = kinds
         self.seed = seed
@@ -68,10 +73,14 @@ class Run:
         rng = random.Random(self.seed)
         folder.mkdir()
         cluster = Cluster(
-            folder, self.seed, rng.choice((3, 4)), rng.choice((2, 3)), least=2,
+            folder,
+            self.seed,
+            rng.choice((3, 4)),
+            rng.choice((2, 3)),
+            least=2,
             pace=0.25 if self.quick else 1.0,
             machines=rng.choice((0, 2)) if self.machines is None else self.machines,
-        )  # fmt: skip
+        )
         try:
             for _ in range(JOBS_A_CLUSTER):
                 if not self.over:
@@ -136,9 +145,13 @@ def main(words: list[str]) -> int:
     parser.add_argument("--kind", action="append", choices=KINDS, help="of faults, else all")
     options = parser.parse_args(words)
     run = Run(
-        options.seed, options.faults, 60 * options.minutes, options.quick, options.machines,
+        options.seed,
+        options.faults,
+        60 * options.minutes,
+        options.quick,
+        options.machines,
         options.kind or KINDS,
-    )  # fmt: skip
+    )
     folder = Path(tempfile.mkdtemp(prefix="gradsum-chaos-"))
     run.go(folder)
     for name, value in run.report().items():

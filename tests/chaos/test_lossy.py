@@ -19,9 +19,11 @@ TENSORS, VERSIONS = 512, 98
 def behind(proxy: Proxy, folder: Path) -> Daemons:
     """Two servers whose data and control connections pass the proxy."""
     daemons = Daemons(
-        folder, GRADSUM_SLICE_BYTES=str(SLICE), GRADSUM_TRANSPORT="tcp",
+        folder,
+        GRADSUM_SLICE_BYTES=str(SLICE),
+        GRADSUM_TRANSPORT="tcp",
         PYTHONPATH=f"{ROOT}:{ROOT / 'src'}",
-    ).start(workers=2, servers=0, expected_servers=2)  # fmt: skip
+    ).start(workers=2, servers=0, expected_servers=2)
     for _ in range(2):
         server = daemons.add_server("--advertise", TOLD)
         proxy.listen(*{port for _, port in server.ports})

@@ -39,10 +39,12 @@ def rounds(name: str, plains: list[Plain], count: int) -> float:
     begun = time.monotonic()
     for turn in range(1, count + 1):
         values = [np.full(MIB, 4.0**rank + turn, np.float32) for rank in domain]
-        pushes = outcomes(*(
-            partial(plain.push, name, mine, ranks=domain)
-            for plain, mine in zip(plains, values, strict=True)
-        ))  # fmt: skip
+        pushes = outcomes(
+            *(
+                partial(plain.push, name, mine, ranks=domain)
+                for plain, mine in zip(plains, values, strict=True)
+            )
+        )
         for got in outcomes(*(push.wait for push in pushes)):
             assert np.array_equal(got, sum(values))
     return time.monotonic() - begun
@@ -60,8 +62,9 @@ def test_a_worker_that_never_reads_costs_a_server_its_credit_and_no_more(tmp_pat
         before_deaf = rounds("two", job[:2], 20)
         memory = server.rss
         listen(job[2], False)
-        late = [plain.push("late", np.full(4 * MIB, 4.0**r, np.float32)) for r, plain in
-                enumerate(job)]  # fmt: skip
+        late = [
+            plain.push("late", np.full(4 * MIB, 4.0**r, np.float32)) for r, plain in enumerate(job)
+        ]
         for push in late[:2]:
             assert (push.wait() == 21).all()
         owed = 4 * 4 * MIB  # the sum itself, which rank 2 may still ask for
@@ -86,13 +89,17 @@ def test_a_domain_is_not_slowed_by_another_ones_deaf_member(tmp_path: Path) -> N
         for turn in range(TURNS):
             calm = rounds("ours", job[:2], 40)
             listen(job[3], False)
-            late = [plain.push("theirs", np.full(4 * MIB, 4.0**rank, np.float32), ranks=(2, 3))
-                    for rank, plain in enumerate(job[2:], 2)]  # fmt: skip
+            late = [
+                plain.push("theirs", np.full(4 * MIB, 4.0**rank, np.float32), ranks=(2, 3))
+                for rank, plain in enumerate(job[2:], 2)
+            ]
             assert (late[0].wait() == 80).all()
             ratios.append(rounds("ours", job[:2], 40) / calm)
             assert not late[1].handle.done(), turn
             listen(job[3], True)
             assert (late[1].wait() == 80).all()
-        print(f"time beside a deaf member by time without: median {statistics.median(ratios):.3f},"
-              f" {sorted(ratios)}")  # fmt: skip
+        print(
+            f"time beside a deaf member by time without: median {statistics.median(ratios):.3f},"
+            f" {sorted(ratios)}"
+        )
         assert statistics.median(ratios) < 1.15  # a machine has other work, too

@@ -29,9 +29,11 @@ THIN: Final = spec("thin", 8 * 2_560)
 """One row of 64 in eight has numbers, those of ROWS: it travels without its zeros."""
 ROWS: Final = spec("thin", 2_560)
 TENSORS: Final = (
-    spec("large", 70_000), spec("even", 16_384, dtype="int32"), spec("odd", 33, dtype="float64"),
+    spec("large", 70_000),
+    spec("even", 16_384, dtype="int32"),
+    spec("odd", 33, dtype="float64"),
     THIN,
-)  # fmt: skip
+)
 END: Final = spec("end", 1)
 ROOT: Final = spec("root", 20_001, kind="broadcast", root=0)
 OFTEN: Final = 16

@@ -34,11 +34,16 @@ class Processes:
         """Start a process, its output in pipes. It can be interrupted, also where the tests run in
         the background of a shell, which has them ignore SIGINT."""
         process = subprocess.Popen(
-            words, env=os.environ | self.marker | warm.variables(words) | env, cwd=self.folder,
-            text=True, stdin=stdin,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+            words,
+            env=os.environ | self.marker | warm.variables(words) | env,
+            cwd=self.folder,
+            text=True,
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
             preexec_fn=interruptible,
-        )  # fmt: skip
+        )
         self._started.append(process)
         return process
 

@@ -17,6 +17,7 @@ from gradsum.deploy.rank_variables import Layout
 
 STUB = Path(__file__).with_name("stub_daemon.py")
 
+
 def interrupt_after_the_note() -> None:
     note = Console.note
 

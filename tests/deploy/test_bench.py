@@ -150,8 +150,9 @@ def for_real(*words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.long
 def test_gradients_as_halves_against_gloo_and_ddp_for_real() -> None:
-    done = for_real("--against", "both", "--transport", "tcp", "--form", "gradients",
-                    "--wire", "fp16", "--json")  # fmt: skip
+    done = for_real(
+        "--against", "both", "--transport", "tcp", "--form", "gradients", "--wire", "fp16", "--json"
+    )
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert (report["form"], report["wire"]) == ("gradients", "fp16")

@@ -59,10 +59,14 @@ def test_no_frame_arrives_before_it_left_and_errors_are_as_small_as_said(
     names = [f"c{i}" for i in range(count)]
     planted = {name: dice.uniform(-50, 50) for name in names}
     planted["c0"] = 0.0
-    ring = [(a, b) for a, b in itertools.permutations(names, 2)
-            if "c0" in (a, b) or dice.random() < 0.5]  # fmt: skip
-    frames = [frame(planted, a, b, dice.uniform(0, 100), dice.uniform(0.001, 2.0))
-              for a, b in ring for _ in range(5)]  # fmt: skip
+    ring = [
+        (a, b) for a, b in itertools.permutations(names, 2) if "c0" in (a, b) or dice.random() < 0.5
+    ]
+    frames = [
+        frame(planted, a, b, dice.uniform(0, 100), dice.uniform(0.001, 2.0))
+        for a, b in ring
+        for _ in range(5)
+    ]
     found = offsets("c0", dict.fromkeys(names, 0.0), bounds(frames))
     for a, left, b, arrived in frames:
         assert arrived - found[b].seconds >= left - found[a].seconds - 1e-9

@@ -27,15 +27,17 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (["train.py", "--lr", "3"], [*PYTHON, "train.py", "--lr", "3"]),
         (["python", "train.py"], [*PYTHON, "train.py"]),
-        (["python3", "-X", "dev", "-W", "error", "train.py", "x"],
-         [*PYTHON, "-X", "dev", "-W", "error", "train.py", "x"]),
+        (
+            ["python3", "-X", "dev", "-W", "error", "train.py", "x"],
+            [*PYTHON, "-X", "dev", "-W", "error", "train.py", "x"],
+        ),
         (["python", "-c", "missing.py"], [*PYTHON, "-c", "missing.py"]),
         (["python", "-m", "app"], [*PYTHON, "-m", "app"]),
         (["python", "-"], [*PYTHON, "-"]),
         (["app"], [*PYTHON, "app"]),
         (["sh", "-c", "a 'b'"], [str(shutil.which("sh")), "-c", "a 'b'"]),
     ],
-)  # fmt: skip
+)
 def test_commands(words: list[str], expected: list[str]) -> None:
     assert resolve(words) == expected
 

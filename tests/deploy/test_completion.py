@@ -80,7 +80,10 @@ def test_fish_completes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> N
     script.write_text(printed(capsys, "completion", "fish"))
     ask = f"source {script}; complete -C 'gradsum launch --transport '"
     assert [line.split("\t")[0] for line in said(["fish", "-c", ask], tmp_path).splitlines()] == [
-        "auto", "shm", "tcp"]  # fmt: skip
+        "auto",
+        "shm",
+        "tcp",
+    ]
 
 
 def test_the_manual_has_every_command_and_no_errors(

@@ -28,8 +28,19 @@ def by_name(found: list[Finding]) -> dict[str, Finding]:
 
 def test_this_machine_passes() -> None:
     found = by_name(doctor.examine(look()))
-    assert {"python", "torch", "pyzmq", "libzmq", "numpy", "cores", "memory", "open files",
-            "shared memory", "listen", "coordinator"} <= set(found)  # fmt: skip
+    assert {
+        "python",
+        "torch",
+        "pyzmq",
+        "libzmq",
+        "numpy",
+        "cores",
+        "memory",
+        "open files",
+        "shared memory",
+        "listen",
+        "coordinator",
+    } <= set(found)
     assert [f for f in found.values() if f.level == FAIL] == []
 
 
@@ -39,7 +50,9 @@ def test_settings_are_shown_with_origin(capsys: pytest.CaptureFixture[str]) -> N
     rows = {row["name"]: row for row in json.loads(capsys.readouterr().out)["settings"]}
     assert (rows["lease"]["value"], rows["lease"]["origin"]) == (20.0, "flag --lease")
     assert (rows["stall_timeout"]["value"], rows["stall_timeout"]["origin"]) == (
-        60.0, "GRADSUM_STALL_TIMEOUT")  # fmt: skip
+        60.0,
+        "GRADSUM_STALL_TIMEOUT",
+    )
     timeouts = {n for n in rows if n.endswith("timeout")}
     assert len(timeouts) == 5
 

@@ -26,9 +26,16 @@ class Folder:
         self.path = path
 
     def write(
-        self, role: str, number: int | None, events: Sequence[Event] = (), lead: float = 0.0,
-        at: float = NOW, wall: float = 0.0, frames: Sequence[str] = (), **head: Any,
-    ) -> Path:  # fmt: skip
+        self,
+        role: str,
+        number: int | None,
+        events: Sequence[Event] = (),
+        lead: float = 0.0,
+        at: float = NOW,
+        wall: float = 0.0,
+        frames: Sequence[str] = (),
+        **head: Any,
+    ) -> Path:
         """The file as a machine with this clock would have written it. Times are true ones."""
         about = {"coordinator": "c", "job": "j", "epoch": 1, "members": MEMBERS} | head
         waiting = head.get("waiting", ())
@@ -37,9 +44,14 @@ class Folder:
         name = role if number is None else f"{role}-{number}"
         (path,) = self.path.glob(f"{name}-*.jsonl")
         whole = json.loads(path.read_text())
-        whole |= {"at": at + lead, "wall": wall or 5000.0 + at, "clock": f"clock {lead}",
-                  "host": f"node{number}", "events": len(events),
-                  "threads": {"MainThread": frames}}  # fmt: skip
+        whole |= {
+            "at": at + lead,
+            "wall": wall or 5000.0 + at,
+            "clock": f"clock {lead}",
+            "host": f"node{number}",
+            "events": len(events),
+            "threads": {"MainThread": frames},
+        }
         lines = [whole, *(event._replace(at=event.at + lead)._asdict() for event in events)]
         path.write_text("".join(json.dumps(line) + "\n" for line in lines))
         return path
@@ -54,9 +66,14 @@ class Folder:
 
 
 def op(
-    tensor: str, version: int, since: float, missing: tuple[int, ...] | None = None,
-    slices: dict[str, int] | None = None, lacks: tuple[str, ...] = (), unit: int = 4,
-) -> Waiting:  # fmt: skip
+    tensor: str,
+    version: int,
+    since: float,
+    missing: tuple[int, ...] | None = None,
+    slices: dict[str, int] | None = None,
+    lacks: tuple[str, ...] = (),
+    unit: int = 4,
+) -> Waiting:
     return Waiting(tensor, version, since, missing, unit, slices or {"await": 3}, lacks)
 
 
@@ -88,21 +105,25 @@ def test_it_names_rank_tensor_and_version_first(
 ) -> None:
     folder.stall()
     last = Event(NOW - 6.25, "done", 3, None, 16, None, "", "fc.bias")
-    frames = ("/home/me/train.py:9 main", "/home/me/train.py:57 evaluate",
-              "/venv/lib/python3.11/site-packages/torch/nn/module.py:1 forward")  # fmt: skip
+    frames = (
+        "/home/me/train.py:9 main",
+        "/home/me/train.py:57 evaluate",
+        "/venv/lib/python3.11/site-packages/torch/nn/module.py:1 forward",
+    )
     folder.write("worker", 2, [last], idle=6.0, frames=frames)
     assert cli.main(["doctor", "--flight", str(folder.path)]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("rank 2 (node2:pid ")
-    assert lines[0].endswith(
-        ") has not pushed 'fc.weight' version 17; ranks 0-1 have waited 5.0 s"
-    )
+    assert lines[0].endswith(") has not pushed 'fc.weight' version 17; ranks 0-1 have waited 5.0 s")
     assert lines[1].strip() == (
         "its last event, done fc.bias version 16, was 6.2 s earlier; its script last called "
         "gradsum 6.0 s earlier and is in evaluate (/home/me/train.py:57)"
     )
     assert [line.split()[:3] for line in lines if "fc.bias" in line][-1] == [
-        "6.250000", "worker", "2"]  # fmt: skip
+        "6.250000",
+        "worker",
+        "2",
+    ]
 
 
 def test_nobody_missing_is_0(folder: Folder, doctor: Any) -> None:
@@ -167,8 +188,9 @@ def test_two_ranks_that_wait_for_each_other_are_both_named(folder: Folder, docto
     folder.write("worker", 0, waiting=(op("a", 3, NOW - 9.0, missing=(1,), unit=0),))
     folder.write("worker", 1, waiting=(op("b", 3, NOW - 8.0, missing=(0,), unit=1),))
     assert told(doctor()[1]) == [
-        (1, "has not pushed", "a", 3, [0]), (0, "has not pushed", "b", 3, [1]),
-    ]  # fmt: skip
+        (1, "has not pushed", "a", 3, [0]),
+        (0, "has not pushed", "b", 3, [1]),
+    ]
 
 
 def test_a_wait_that_no_server_explains_is_said_as_it_is(
@@ -183,8 +205,10 @@ def test_a_wait_that_no_server_explains_is_said_as_it_is(
 def test_a_barrier_and_a_failure_are_the_coordinators_word(folder: Folder, doctor: Any) -> None:
 
     def write(idle: float, failure: str) -> None:
-        seen = tuple(Seen("worker", rank, "n", rank, "here", 0.1, seconds)
-                     for rank, seconds in enumerate((7.0, idle, 0.0)))  # fmt: skip
+        seen = tuple(
+            Seen("worker", rank, "n", rank, "here", 0.1, seconds)
+            for rank, seconds in enumerate((7.0, idle, 0.0))
+        )
         awaited = (("gather 'barrier'", (2,)),)
         folder.write("coordinator", None, seen=seen, awaited=awaited, failure=failure)
 
@@ -199,20 +223,35 @@ def test_a_barrier_and_a_failure_are_the_coordinators_word(folder: Folder, docto
 def test_planted_clocks_are_put_on_one_line(folder: Folder, doctor: Any) -> None:
     """The server's machine shows 300 s more, and its wall clock is wrong by a minute."""
     folder.write(
-        "worker", 0, waiting=(op("a", 2, NOW - 2.0, missing=(1,)),),
-        events=[Event(990.0, "push", 0, 0, 1, 3), Event(990.5, "sum", 0, 0, 1, 3),
-                Event(998.0, "push", 0, 0, 2, 3)],
-    )  # fmt: skip
+        "worker",
+        0,
+        waiting=(op("a", 2, NOW - 2.0, missing=(1,)),),
+        events=[
+            Event(990.0, "push", 0, 0, 1, 3),
+            Event(990.5, "sum", 0, 0, 1, 3),
+            Event(998.0, "push", 0, 0, 2, 3),
+        ],
+    )
     folder.write(
-        "server", 3, lead=300.0, wall=5000.0 + NOW + 60.0,
-        events=[Event(990.001, "push", 0, 0, 1, 0), Event(990.499, "sum", 0, 0, 1, 0),
-                Event(998.001, "push", 0, 0, 2, 0)],
-    )  # fmt: skip
+        "server",
+        3,
+        lead=300.0,
+        wall=5000.0 + NOW + 60.0,
+        events=[
+            Event(990.001, "push", 0, 0, 1, 0),
+            Event(990.499, "sum", 0, 0, 1, 0),
+            Event(998.001, "push", 0, 0, 2, 0),
+        ],
+    )
     _, said = doctor()
     assert [(e["process"], e["kind"], e["version"]) for e in said["events"]] == [
-        ("worker 0", "push", 1), ("server 3", "push", 1), ("server 3", "sum", 1),
-        ("worker 0", "sum", 1), ("worker 0", "push", 2), ("server 3", "push", 2),
-    ]  # fmt: skip
+        ("worker 0", "push", 1),
+        ("server 3", "push", 1),
+        ("server 3", "sum", 1),
+        ("worker 0", "sum", 1),
+        ("worker 0", "push", 2),
+        ("server 3", "push", 2),
+    ]
     server, worker = said["records"]
     assert server["at"] == pytest.approx(worker["at"], abs=0.002)
 
@@ -237,10 +276,20 @@ def test_every_damage_is_named_and_the_others_are_read(
     whole = path.read_text()
     first, second, third = whole.splitlines()
     damaged = [
-        "", "{", whole[:-20], whole[: len(first) + 1], f"{first}\n{second}\n", "[]\n", "1\n",
-        whole.replace('"format": 1', '"format": 2'), whole.replace('"pid"', '"pit"'),
-        whole.replace('"done"', "7"), f"{first}\n{third}\nnull\n", "\udcff", "[" * 100_000,
-    ]  # fmt: skip
+        "",
+        "{",
+        whole[:-20],
+        whole[: len(first) + 1],
+        f"{first}\n{second}\n",
+        "[]\n",
+        "1\n",
+        whole.replace('"format": 1', '"format": 2'),
+        whole.replace('"pid"', '"pit"'),
+        whole.replace('"done"', "7"),
+        f"{first}\n{third}\nnull\n",
+        "\udcff",
+        "[" * 100_000,
+    ]
     for text in damaged:
         path.write_bytes(text.encode(errors="surrogateescape"))
         assert cli.main(["doctor", "--flight", str(folder.path)]) == 1

@@ -107,13 +107,24 @@ def test_c92_values_arguments_and_interpreter_arrive_unchanged(bench: Bench) -> 
     _, out, _ = bench.end(process)
     values = json.loads(out.removeprefix("[w0] "))
     assert values == [
-        {"FOO.BAR": "1", "MSG": message}, [argument, "'"], sys.executable, str(bench.folder),
-    ]  # fmt: skip
+        {"FOO.BAR": "1", "MSG": message},
+        [argument, "'"],
+        sys.executable,
+        str(bench.folder),
+    ]
 
 
 def test_c92_rank_variables_win_over_inherited_ones(bench: Bench) -> None:
-    names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR",
-             "GRADSUM_COORDINATOR", "GRADSUM_RANK", "TORCHELASTIC_RUN_ID")  # fmt: skip
+    names = (
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "MASTER_ADDR",
+        "GRADSUM_COORDINATOR",
+        "GRADSUM_RANK",
+        "TORCHELASTIC_RUN_ID",
+    )
     code = f"import os; print(*[os.environ.get(n) for n in {names}])"
     inherited = dict.fromkeys(names, "77")
     _, out, _ = bench.end(bench.python(code, workers=2, **inherited))
@@ -560,13 +571,17 @@ print(os.environ["RANK"], "got", answer)
 
 
 def test_one_worker_has_the_standard_input(bench: Bench) -> None:
-    process = bench.spawn(bench.words(sys.executable, "-c", ASKS, workers=2), subprocess.PIPE,
-                          STUB_FOLDER=str(bench.folder))  # fmt: skip
+    process = bench.spawn(
+        bench.words(sys.executable, "-c", ASKS, workers=2),
+        subprocess.PIPE,
+        STUB_FOLDER=str(bench.folder),
+    )
     out, _ = process.communicate("Ada\n", timeout=LIMIT)
     assert process.returncode == 0
     assert sorted(out.splitlines()) == [
-        "[w0] your name? 0 got Ada", "[w1] your name? 1 got nothing",
-    ]  # fmt: skip
+        "[w0] your name? 0 got Ada",
+        "[w1] your name? 1 got nothing",
+    ]
 
 
 class Terminal:
@@ -575,10 +590,15 @@ class Terminal:
     def __init__(self, bench: Bench, command: str) -> None:
         self._end, there = pty.openpty()
         self._shell = subprocess.Popen(
-            ["bash", "-c", command], stdin=there, stdout=there, stderr=there, cwd=bench.folder,
+            ["bash", "-c", command],
+            stdin=there,
+            stdout=there,
+            stderr=there,
+            cwd=bench.folder,
             env=os.environ | bench.marker | {"STUB_FOLDER": str(bench.folder)},
-            start_new_session=True, preexec_fn=self._control,
-        )  # fmt: skip
+            start_new_session=True,
+            preexec_fn=self._control,
+        )
         os.close(there)
         self.shown = ""
 

@@ -18,9 +18,18 @@ def test_each_job_is_shown(
 ) -> None:
     file, stop = tmp_path / "address", tmp_path / "stop"
     coordinator = processes.gradsum(
-        "coordinator", "--bind", "127.0.0.1:0", "--jobs", "2", "--servers", "1",
-        "--port-file", str(file), "--http", "127.0.0.1:0",
-    )  # fmt: skip
+        "coordinator",
+        "--bind",
+        "127.0.0.1:0",
+        "--jobs",
+        "2",
+        "--servers",
+        "1",
+        "--port-file",
+        str(file),
+        "--http",
+        "127.0.0.1:0",
+    )
     root = place(coordinator)
     address = file.read_text().strip()
     (nothing,) = json.loads(get(f"{root}/live.json")[1])["jobs"]
@@ -29,13 +38,18 @@ def test_each_job_is_shown(
         "server", "--coordinator", address, "--jobs", "2", "--http", "127.0.0.1:0"
     )
     words = ("launch", "--coordinator", address, "--job")
-    jobs = [processes.gradsum(*words, name, "--", "python", MEMBER, f"train:{name}:{stop}")
-            for name in ("one", "two")]  # fmt: skip
+    jobs = [
+        processes.gradsum(*words, name, "--", "python", MEMBER, f"train:{name}:{stop}")
+        for name in ("one", "two")
+    ]
 
     def shown() -> dict[str, list[str]]:
         found = json.loads(get(f"{root}/live.json")[1])["jobs"]
-        return {str(job["status"]["job"]): [tensor["name"] for tensor in job["tensors"]]
-                for job in found if job["steps"]}  # fmt: skip
+        return {
+            str(job["status"]["job"]): [tensor["name"] for tensor in job["tensors"]]
+            for job in found
+            if job["steps"]
+        }
 
     eventually(lambda: shown() == {"one": ["one"], "two": ["two"]}, limit=60.0)
     stop.touch()

@@ -47,16 +47,31 @@ def test_a_job_can_be_watched_from_its_start_to_its_end(
 ) -> None:
     file, stop = tmp_path / "address", tmp_path / "stop"
     coordinator = processes.gradsum(
-        "coordinator", "--bind", "127.0.0.1:0", "--workers", "1", "--servers", "1",
-        "--port-file", str(file), "--http", "127.0.0.1:0",
-    )  # fmt: skip
+        "coordinator",
+        "--bind",
+        "127.0.0.1:0",
+        "--workers",
+        "1",
+        "--servers",
+        "1",
+        "--port-file",
+        str(file),
+        "--http",
+        "127.0.0.1:0",
+    )
     root = place(coordinator)
     assert get(f"{root}/healthz") == (200, "ok\n")
     code, lack = get(f"{root}/readyz")
     assert (code, "1 of 1 servers" in lack) == (503, True)
     address = file.read_text().strip()
-    server = processes.gradsum("server", "--coordinator", address, "--http", "127.0.0.1:0",
-                               GRADSUM_HTTP_TOKEN="a-long-secret")  # fmt: skip
+    server = processes.gradsum(
+        "server",
+        "--coordinator",
+        address,
+        "--http",
+        "127.0.0.1:0",
+        GRADSUM_HTTP_TOKEN="a-long-secret",
+    )
     theirs = place(server)
     assert get(f"{theirs}/metrics")[0] == 401
     eventually(lambda: get(f"{theirs}/readyz", "a-long-secret")[0] == 200, limit=20.0)
@@ -90,9 +105,12 @@ def test_a_job_can_be_watched_from_its_start_to_its_end(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "words", [("coordinator", "--workers", "1", "--servers", "1", "--bind", "127.0.0.1:0"),
-              ("server", "--coordinator", "127.0.0.1:9")],
-)  # fmt: skip
+    "words",
+    [
+        ("coordinator", "--workers", "1", "--servers", "1", "--bind", "127.0.0.1:0"),
+        ("server", "--coordinator", "127.0.0.1:9"),
+    ],
+)
 def test_a_port_in_use_ends_the_start(processes: Processes, words: tuple[str, ...]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

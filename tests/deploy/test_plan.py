@@ -127,15 +127,19 @@ def test_a_profile_of_the_users(tmp_path: Path, capsys: pytest.CaptureFixture[st
 
 @pytest.mark.parametrize(
     ("more", "said"),
-    [(["--gbps", "0"], "above 0"), (["--workers", "0"], "from 1"), (["--servers", "8..4"], "empty"),
-     (["--servers", "a"], "such as"), (["--step-ms", "nan"], "above 0"),
-     (["--model", "x"], "vgg16"), (["--workers-per-machine", "0"], "from 1 to 64"),
-     (["--workers-per-machine", "two"], "from 1 to 64"),
-     (["--workers-per-machine", "65"], "from 1 to 64")],
-)  # fmt: skip
-def test_what_is_refused(
-    more: list[str], said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+    [
+        (["--gbps", "0"], "above 0"),
+        (["--workers", "0"], "from 1"),
+        (["--servers", "8..4"], "empty"),
+        (["--servers", "a"], "such as"),
+        (["--step-ms", "nan"], "above 0"),
+        (["--model", "x"], "vgg16"),
+        (["--workers-per-machine", "0"], "from 1 to 64"),
+        (["--workers-per-machine", "two"], "from 1 to 64"),
+        (["--workers-per-machine", "65"], "from 1 to 64"),
+    ],
+)
+def test_what_is_refused(more: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
         cli.main([*WORDS, *more])
     assert end.value.code == 2

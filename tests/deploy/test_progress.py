@@ -52,9 +52,14 @@ def test_items_are_counted(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.parametrize(
     ("environ", "wanted"),
-    [({"TERM": "xterm"}, True), ({"TERM": "dumb"}, False), ({}, False),
-     ({"TERM": "xterm", "NO_COLOR": "1"}, False), ({"TERM": "xterm", "NO_COLOR": ""}, True)],
-)  # fmt: skip
+    [
+        ({"TERM": "xterm"}, True),
+        ({"TERM": "dumb"}, False),
+        ({}, False),
+        ({"TERM": "xterm", "NO_COLOR": "1"}, False),
+        ({"TERM": "xterm", "NO_COLOR": ""}, True),
+    ],
+)
 def test_colours_are_for_terminals_that_want_them(environ: dict[str, str], wanted: bool) -> None:
     assert coloured(Terminal(), environ) is wanted
     assert not coloured(io.StringIO(), environ)

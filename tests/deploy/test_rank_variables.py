@@ -28,13 +28,24 @@ def test_ranks_of_two_launchers_are_all_different() -> None:
 
 def test_variables_are_torchruns() -> None:
     assert worker_variables(Layout(4, launchers=2, launcher=1), 2) == {
-        "RANK": "6", "WORLD_SIZE": "8", "LOCAL_RANK": "2", "LOCAL_WORLD_SIZE": "4",
-        "GROUP_RANK": "1", "GROUP_WORLD_SIZE": "2", "ROLE_RANK": "6", "ROLE_WORLD_SIZE": "8",
-    }  # fmt: skip
+        "RANK": "6",
+        "WORLD_SIZE": "8",
+        "LOCAL_RANK": "2",
+        "LOCAL_WORLD_SIZE": "4",
+        "GROUP_RANK": "1",
+        "GROUP_WORLD_SIZE": "2",
+        "ROLE_RANK": "6",
+        "ROLE_WORLD_SIZE": "8",
+    }
 
 
-STEP = {"SLURM_STEP_ID": "0", "SLURM_NTASKS": "4", "SLURM_NNODES": "2", "SLURM_PROCID": "3",
-        "SLURM_LOCALID": "1"}  # fmt: skip
+STEP = {
+    "SLURM_STEP_ID": "0",
+    "SLURM_NTASKS": "4",
+    "SLURM_NNODES": "2",
+    "SLURM_PROCID": "3",
+    "SLURM_LOCALID": "1",
+}
 
 
 def test_slurm_one_launcher_a_node() -> None:
@@ -47,7 +58,11 @@ def test_slurm_one_launcher_a_task() -> None:
     assert where == Layout(1, launchers=4, launcher=3, host_launchers=2, host_place=1)
     found = worker_variables(where, 0)
     assert [found[n] for n in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")] == [
-        "3", "4", "1", "2"]  # fmt: skip
+        "3",
+        "4",
+        "1",
+        "2",
+    ]
 
 
 def test_slurm_batch_script_outside_a_step_is_one_launcher() -> None:
@@ -56,8 +71,15 @@ def test_slurm_batch_script_outside_a_step_is_one_launcher() -> None:
 
 
 def test_launchers_in_the_pods_of_a_kubeflow_job_are_its_nodes() -> None:
-    env = {"PET_NNODES": "2", "PET_NODE_RANK": "1", "PET_NPROC_PER_NODE": "2", "RANK": "1",
-           "WORLD_SIZE": "4", "MASTER_ADDR": "job-master-0", "MASTER_PORT": "23456"}  # fmt: skip
+    env = {
+        "PET_NNODES": "2",
+        "PET_NODE_RANK": "1",
+        "PET_NPROC_PER_NODE": "2",
+        "RANK": "1",
+        "WORLD_SIZE": "4",
+        "MASTER_ADDR": "job-master-0",
+        "MASTER_PORT": "23456",
+    }
     assert layout(2, None, None, env) == Layout(2, launchers=2, launcher=1)
     assert layout(2, 2, None, env) == Layout(2, launchers=2, launcher=1)
     assert layout(2, 2, 0, env) == Layout(2, launchers=2, launcher=0)
@@ -91,21 +113,33 @@ def test_first_host_of_a_node_list(text: str, host: str) -> None:
 def test_master_address_of_one_launcher_ignores_what_is_inherited() -> None:
     env = {"MASTER_ADDR": "elsewhere", "MASTER_PORT": "1", "SLURM_JOB_NODELIST": "n1"}
     assert master_address(Layout(2), env, None, 4000) == {
-        "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "4000"}  # fmt: skip
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": "4000",
+    }
 
 
 def test_master_address_of_several_launchers() -> None:
     two = Layout(1, launchers=2)
     assert master_address(two, {}, None, None) == {"MASTER_PORT": "29500"}
     assert master_address(two, {"SLURM_JOB_NODELIST": "n[1-2]"}, None, 5) == {
-        "MASTER_ADDR": "n1", "MASTER_PORT": "5"}  # fmt: skip
+        "MASTER_ADDR": "n1",
+        "MASTER_PORT": "5",
+    }
     assert master_address(two, {"MASTER_ADDR": "m", "MASTER_PORT": "6"}, None, None) == {
-        "MASTER_ADDR": "m", "MASTER_PORT": "6"}  # fmt: skip
+        "MASTER_ADDR": "m",
+        "MASTER_PORT": "6",
+    }
 
 
 def test_only_ranks_and_jobs_are_taken_out_of_the_environment() -> None:
-    env = {"RANK": "1", "GRADSUM_RANK": "1", "GRADSUM_JOB": "a", "MASTER_ADDR": "b", "HOME": "/",
-           "GRADSUM_LEASE": "9"}  # fmt: skip
+    env = {
+        "RANK": "1",
+        "GRADSUM_RANK": "1",
+        "GRADSUM_JOB": "a",
+        "MASTER_ADDR": "b",
+        "HOME": "/",
+        "GRADSUM_LEASE": "9",
+    }
     assert clean(env) == {"HOME": "/", "GRADSUM_LEASE": "9"}
     assert without_ranks(env) == clean(env) | {"GRADSUM_JOB": "a", "MASTER_ADDR": "b"}
     torchruns = {"RANK": "1", "LOCAL_RANK": "1", "TORCHELASTIC_RUN_ID": "a"}

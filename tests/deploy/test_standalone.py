@@ -273,13 +273,9 @@ print("seen:", seen)
 """
 
 
-def test_c101_one_worker_has_its_process_to_itself(
-    processes: Processes
-) -> None:
+def test_c101_one_worker_has_its_process_to_itself(processes: Processes) -> None:
     (processes.folder / "train.py").write_text(OWN)
-    expected = (
-        "changed: []\n[w0] 0 1 [0.0, 1.0, 2.0, 3.0]\n[w0] seen: [<class 'ValueError'>]\n"
-    )
+    expected = "changed: []\n[w0] 0 1 [0.0, 1.0, 2.0, 3.0]\n[w0] seen: [<class 'ValueError'>]\n"
     alone = processes.gradsum("launch", "--", "python", "train.py")
     assert processes.end(alone)[:2] == (0, "[w0] " + expected)
     served = processes.gradsum("launch", "--standalone", "--", "python", "train.py")
@@ -307,8 +303,9 @@ def test_c16_a_second_job_meanwhile_is_refused_by_name(
 ) -> None:
     address, _, _ = service(processes, eventually, workers=1)
     words = ("launch", "--coordinator", address)
-    first = processes.gradsum(*words, "--job", "A", "--", "python", MEMBER, "touch:ready",
-                              "await:go", "sum:w:2")  # fmt: skip
+    first = processes.gradsum(
+        *words, "--job", "A", "--", "python", MEMBER, "touch:ready", "await:go", "sum:w:2"
+    )
     eventually((processes.folder / "ready").exists, limit=20.0)
     second = processes.gradsum(*words, "--job", "B", "--", "python", MEMBER, "sum:w:3")
     status, _, err = processes.end(second)

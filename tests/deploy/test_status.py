@@ -15,16 +15,27 @@ from gradsum.proto.transport.ports import free_port
 
 COMMON = {"host": "a", "pid": 7, "state": "here", "age": 0.25, "epoch": 1, "connected": True}
 PICTURE: dict[str, Any] = {
-    "job": "digits", "workers": 2, "servers_expected": 1, "missing": "", "epoch": 1,
-    "slice_bytes": 1 << 20, "tensors": 14, "bytes": 3 << 19,
+    "job": "digits",
+    "workers": 2,
+    "servers_expected": 1,
+    "missing": "",
+    "epoch": 1,
+    "slice_bytes": 1 << 20,
+    "tensors": 14,
+    "bytes": 3 << 19,
     "gathers": {"barrier": [1]},
     "members": [
         {**COMMON, "rank": 0, "step": 30, "idle": 0.0},
-        {**COMMON, "rank": 1, "step": 31, "idle": 0.0,
-         "info": {"links": {"0": "shm", "1": "tcp", "2": "shm"}, "uplink": 23.6 * (1 << 20)}},
+        {
+            **COMMON,
+            "rank": 1,
+            "step": 31,
+            "idle": 0.0,
+            "info": {"links": {"0": "shm", "1": "tcp", "2": "shm"}, "uplink": 23.6 * (1 << 20)},
+        },
     ],
     "servers": [{**COMMON, "index": 0, "address": "tcp://127.0.0.1:7701", "weight": 1.0}],
-}  # fmt: skip
+}
 
 
 def test_a_running_job_is_described_in_lines_and_tables() -> None:
@@ -49,8 +60,13 @@ def test_steps_that_a_rank_lacks_are_shown_as_shares() -> None:
 
 
 def test_a_relay_is_shown_with_the_ranks_that_it_speaks_for() -> None:
-    relay = {**COMMON, "index": 0, "address": "tcp://127.0.0.1:7702", "ranks": [0, 1, 2, 7],
-             "info": {"links": {"0": "tcp"}, "uplink": 5.0 * (1 << 20)}}  # fmt: skip
+    relay = {
+        **COMMON,
+        "index": 0,
+        "address": "tcp://127.0.0.1:7702",
+        "ranks": [0, 1, 2, 7],
+        "info": {"links": {"0": "tcp"}, "uplink": 5.0 * (1 << 20)},
+    }
     rows = [line.split() for line in status.describe(PICTURE | {"relays": [relay]})]
     assert ["0", "a", "7", "here", "0-2,", "7", "1", "0.2", "tcp", "x", "1", "5", "MiB/s"] in rows
 
@@ -70,8 +86,10 @@ def test_who_is_missing_is_said() -> None:
 
 
 def test_who_waits_for_whom_is_said() -> None:
-    waits = [{"missing": [1], "ranks": [0, 2, 3], "seconds": 5.25, "tensor": "layer.weight"},
-             {"missing": [], "ranks": [4], "seconds": 1.0, "tensor": "bias"}]  # fmt: skip
+    waits = [
+        {"missing": [1], "ranks": [0, 2, 3], "seconds": 5.25, "tensor": "layer.weight"},
+        {"missing": [], "ranks": [4], "seconds": 1.0, "tensor": "bias"},
+    ]
     lines = list(status.describe(PICTURE | {"waits": waits}))
     assert "stalled  rank 1 awaited by ranks 0, 2-3 for 5.2 s, tensor layer.weight" in lines
     assert "stalled  others awaited by rank 4 for 1.0 s, tensor bias" in lines
@@ -96,9 +114,17 @@ def test_what_jobs_say_of_themselves_cannot_control_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     failed = {
-        "job": "train", "state": "failed", "workers": 1, "workers_expected": 2, "servers": 1,
-        "servers_expected": 1, "step": 7, "tensors": 3, "bytes": 1 << 20, "about": "lost \x1b[2J",
-    }  # fmt: skip
+        "job": "train",
+        "state": "failed",
+        "workers": 1,
+        "workers_expected": 2,
+        "servers": 1,
+        "servers_expected": 1,
+        "step": 7,
+        "tensors": 3,
+        "bytes": 1 << 20,
+        "about": "lost \x1b[2J",
+    }
     monkeypatch.setattr(jobs, "ask", lambda *_: {"jobs": [failed]})
     assert jobs.show(load({"coordinator": "127.0.0.1:1"}, {}), 1.0, as_json=False) == 0
     row = capsys.readouterr().out.splitlines()[1].split()

@@ -55,8 +55,11 @@ def merged(processes: Processes, folder: str) -> tuple[dict[str, Any], list[Even
 
 def by_slice(events: list[Event]) -> dict[tuple[int, int, int], dict[str, list[Event]]]:
     """(key, slice, version) -> kind of span -> spans; queues of servers apart."""
-    servers = {e["pid"] for e in events if e["name"] == "process_name"
-               and e["args"]["name"].startswith("server")}  # fmt: skip
+    servers = {
+        e["pid"]
+        for e in events
+        if e["name"] == "process_name" and e["args"]["name"].startswith("server")
+    }
     found: dict[tuple[int, int, int], dict[str, list[Event]]] = defaultdict(
         lambda: defaultdict(list)
     )
@@ -76,9 +79,13 @@ def end(event: Event) -> float:
 def test_every_slice_is_seen_on_both_sides_in_causal_order(processes: Processes) -> None:
     (processes.folder / "train.py").write_text(TRAINING)
     code, _, err = launched(
-        processes, "train.py", GRADSUM_TRACE="traces", GRADSUM_SLICE_BYTES="2K",
-        GRADSUM_PACK_BYTES="0", GRADSUM_LOG_LEVEL="WARNING",
-    )  # fmt: skip
+        processes,
+        "train.py",
+        GRADSUM_TRACE="traces",
+        GRADSUM_SLICE_BYTES="2K",
+        GRADSUM_PACK_BYTES="0",
+        GRADSUM_LOG_LEVEL="WARNING",
+    )
     assert code == 0, err
     files = sorted(path.name.rsplit("-", 1)[0] for path in (processes.folder / "traces").iterdir())
     assert files == ["server-0", "worker-0", "worker-1"]
@@ -95,8 +102,12 @@ def test_every_slice_is_seen_on_both_sides_in_causal_order(processes: Processes)
     for kinds in summed:
         counted[kinds["push"][0]["name"]] += 1
     assert counted == expected
-    paired(events, said, pushes=sum(len(k["push"]) for k in slices.values()),
-           sums=sum(len(k["sum"]) for k in slices.values()))  # fmt: skip
+    paired(
+        events,
+        said,
+        pushes=sum(len(k["push"]) for k in slices.values()),
+        sums=sum(len(k["sum"]) for k in slices.values()),
+    )
     broadcasts = [k for k in slices.values() if len(k["push"]) == 1]
     assert {k["push"][0]["name"].split("/")[0] for k in broadcasts} == {"broadcast"}
     assert {len(k["sum"]) for k in broadcasts} == {1}
@@ -110,15 +121,22 @@ def in_order(kinds: dict[str, list[Event]]) -> None:
     names = {event["name"] for spans in kinds.values() for event in spans}
     assert len(names) == 1
     assert {kind: len(spans) for kind, spans in kinds.items()} == {
-        "queue": 2, "push": 2, "add": 2, "gather": 1, "outgoing": 2, "reply": 2, "sum": 2
-    }  # fmt: skip
+        "queue": 2,
+        "push": 2,
+        "add": 2,
+        "gather": 1,
+        "outgoing": 2,
+        "reply": 2,
+        "sum": 2,
+    }
     (gather,) = kinds["gather"]
     assert gather["ts"] == min(add["ts"] for add in kinds["add"])
     assert end(gather) == pytest.approx(max(end(add) for add in kinds["add"]), abs=0.002)
     of_rank = {
         kind: {event["args"]["rank"]: event for event in spans}
-        for kind, spans in kinds.items() if kind != "gather"
-    }  # fmt: skip
+        for kind, spans in kinds.items()
+        if kind != "gather"
+    }
     for rank in (0, 1):
         queue, push, add, outgoing, reply, total = (
             of_rank[kind][rank] for kind in ("queue", "push", "add", "outgoing", "reply", "sum")

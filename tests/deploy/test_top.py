@@ -36,10 +36,14 @@ class Terminal:
         self.modes = termios.tcgetattr(self._slave)
         self.written = ""
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "gradsum", *words], env=os.environ | {"TERM": "xterm"} | env,
-            stdin=self._slave, stdout=self._slave, stderr=self._slave, start_new_session=True,
+            [sys.executable, "-m", "gradsum", *words],
+            env=os.environ | {"TERM": "xterm"} | env,
+            stdin=self._slave,
+            stdout=self._slave,
+            stderr=self._slave,
+            start_new_session=True,
             preexec_fn=interruptible,
-        )  # fmt: skip
+        )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -119,9 +123,12 @@ def test_it_follows_the_terminal_and_a_coordinator_that_comes_back(
     ("number", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
 )
 def test_the_terminal_is_restored_after_a_signal(
-    coordinator: str, terminals: Callable[..., Terminal], eventually: Eventually,
-    number: int, code: int,
-) -> None:  # fmt: skip
+    coordinator: str,
+    terminals: Callable[..., Terminal],
+    eventually: Eventually,
+    number: int,
+    code: int,
+) -> None:
     top = terminals("top", "--coordinator", coordinator, NO_COLOR="1")
     eventually(lambda: top.screens(), limit=LIMIT)
     assert "\033[1m" not in top.written, "a colour in spite of NO_COLOR"

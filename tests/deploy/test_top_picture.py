@@ -18,20 +18,38 @@ def member(rank: int, step: int = 0, at: float = 0.0, **more: Any) -> dict[str, 
     """A worker that ended ``step`` at ``at`` by its own clock."""
     info = {"passed": (step, at), "pushed": step * MIB, "pulled": 0, **more.pop("info", {})}
     return {
-        "rank": rank, "host": "node", "pid": 100 + rank, "incarnation": rank, "state": "here",
-        "connected": True, "age": 0.25, "busy": False, "step": step, "idle": 0.5, "info": info,
-    } | more  # fmt: skip
+        "rank": rank,
+        "host": "node",
+        "pid": 100 + rank,
+        "incarnation": rank,
+        "state": "here",
+        "connected": True,
+        "age": 0.25,
+        "busy": False,
+        "step": step,
+        "idle": 0.5,
+        "info": info,
+    } | more
 
 
 def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
     server = {
-        "index": 0, "host": "cpu", "pid": 7, "incarnation": 99, "state": "here", "age": 0.25,
+        "index": 0,
+        "host": "cpu",
+        "pid": 7,
+        "incarnation": 99,
+        "state": "here",
+        "age": 0.25,
         "info": {"bytes_in": members[0]["step"] * MIB if members else 0, "load": 0.5},
-    }  # fmt: skip
+    }
     return {
-        "job": "digits", "state": "running", "workers": len(members), "servers_expected": 1,
-        "members": list(members), "servers": [server],
-    } | more  # fmt: skip
+        "job": "digits",
+        "state": "running",
+        "workers": len(members),
+        "servers_expected": 1,
+        "members": list(members),
+        "servers": [server],
+    } | more
 
 
 def text(follower: Follower, reply: dict[str, Any], now: float, **frame: Any) -> list[str]:
@@ -100,20 +118,31 @@ def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
         slow = member(3, step, 2 * at, info={"waited": 0.0})
         others = [member(rank, step, at, info={"waited": at / 2}) for rank in range(3)]
         return [
-            *others, slow, member(4, step, at, state="lost"), member(5, step, at, age=9.0),
-            member(6, step - 5, at, info={"waited": at / 2}), member(7, step, at, state="joined"),
+            *others,
+            slow,
+            member(4, step, at, state="lost"),
+            member(5, step, at, age=9.0),
+            member(6, step - 5, at, info={"waited": at / 2}),
+            member(7, step, at, state="joined"),
             member(8, step, at, info={"waited": 0.0}),
             member(9, step, at, info={"silent": {"1": 4.0}}),
-        ]  # fmt: skip
+        ]
 
     follower = Follower()
     follower.add(status(*crew(10, 1.0)), 1.0)
     found = [(w.rank, note.text) for w, note in notes(follower.add(status(*crew(14, 2.0)), 2.0))]
     assert found == [
-        (4, "lost"), (9, "no answer from server 1"), (5, "silent for 9 s"),
-        (3, "slower than others"), (6, "5 steps behind"), (8, "others wait for it"),
-        (0, "running"), (1, "running"), (2, "running"), (7, "joined"),
-    ]  # fmt: skip
+        (4, "lost"),
+        (9, "no answer from server 1"),
+        (5, "silent for 9 s"),
+        (3, "slower than others"),
+        (6, "5 steps behind"),
+        (8, "others wait for it"),
+        (0, "running"),
+        (1, "running"),
+        (2, "running"),
+        (7, "joined"),
+    ]
 
 
 def test_a_long_job_fits_and_says_how_many_are_not_shown() -> None:
@@ -140,14 +169,21 @@ def test_every_size_is_respected(width: int, height: int) -> None:
 
 def test_servers_in_trouble_come_first() -> None:
     server = status()["servers"][0]
-    servers = [server, server | {"index": 1, "incarnation": 100, "age": 7.0},
-               server | {"index": 2, "incarnation": 101, "connected": False}]  # fmt: skip
+    servers = [
+        server,
+        server | {"index": 1, "incarnation": 100, "age": 7.0},
+        server | {"index": 2, "incarnation": 101, "connected": False},
+    ]
     relay = server | {"incarnation": 102}
     lines = text(Follower(), status(servers=servers, relays=[relay]), 1.0, corner=("x" * 50, "q"))
     rows = [line.split(" cpu ") for line in lines if " cpu " in line]
     assert [row[0].strip() for row in rows] == ["2", "1", "relay 0", "0"]
     assert [row[1].split("  ")[-1] for row in rows] == [
-        "cut off", "silent for 7 s", "running", "running"]  # fmt: skip
+        "cut off",
+        "silent for 7 s",
+        "running",
+        "running",
+    ]
     assert lines[0].endswith(" " * 10 + "q")
 
 
@@ -155,9 +191,10 @@ def test_without_a_job_it_says_who_is_missing() -> None:
     reply = status(job=None, state="idle", missing="worker ranks 0-1", servers=[])
     lines = text(Follower(), reply, 1.0, lost="no answer from h:1")
     assert lines == [
-        "no job  0 of 0 workers, 0 of 1 servers", "no answer from h:1",
+        "no job  0 of 0 workers, 0 of 1 servers",
+        "no answer from h:1",
         "waiting for worker ranks 0-1",
-    ]  # fmt: skip
+    ]
 
 
 def test_a_job_that_stands_still_says_so() -> None:
@@ -174,9 +211,19 @@ def test_sparklines_have_their_median_in_the_middle() -> None:
 
 def test_numbers_are_short() -> None:
     assert [duration(s) for s in (None, 0.0821, 1.2345, 75.0, 900.0)] == [
-        "-", "82.1 ms", "1.23 s", "75.0 s", "15 min"]  # fmt: skip
+        "-",
+        "82.1 ms",
+        "1.23 s",
+        "75.0 s",
+        "15 min",
+    ]
     assert [rate(r) for r in (None, 0.0, 1023.0, 12.1 * MIB, 3 * 2.0**40)] == [
-        "-", "0", "1.00K", "12.1M", "3.00T"]  # fmt: skip
+        "-",
+        "0",
+        "1.00K",
+        "12.1M",
+        "3.00T",
+    ]
 
 
 def test_texts_of_others_are_cut_by_columns_and_cannot_control_a_terminal() -> None:

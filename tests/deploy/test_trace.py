@@ -25,18 +25,20 @@ class Machine:
         self._lead = lead
 
     def span(
-        self, kind: str, start: float, end: float, args: SliceArgs, flow: tuple[str, float, str]
-        | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        kind: str,
+        start: float,
+        end: float,
+        args: SliceArgs,
+        flow: tuple[str, float, str] | None = None,
+    ) -> None:
         """Times are true ones."""
         end_of_arrow = None
         if flow is not None:
             end_, at, direction = flow
             ident = arrow("run", 1, args, args.rank or 0, direction)
             end_of_arrow = Flow(end_, at + self._lead, direction, ident)
-        self._trace.add(
-            Span(kind, "t", start + self._lead, end + self._lead, args, end_of_arrow)
-        )
+        self._trace.add(Span(kind, "t", start + self._lead, end + self._lead, args, end_of_arrow))
 
     def write(self) -> Path:
         """The file, as the machine with this clock would have written it."""
@@ -51,8 +53,12 @@ class Machine:
 def job(folder: Path, leads: tuple[float, float, float]) -> list[Path]:
     """Two workers and a server on three machines; every version takes a second."""
     clocks = ("one", "two", "three")
-    machines = [Machine(folder, role, number, clock, lead) for role, number, clock, lead in
-                zip(("worker", "worker", "server"), (0, 1, 0), clocks, leads, strict=True)]
+    machines = [
+        Machine(folder, role, number, clock, lead)
+        for role, number, clock, lead in zip(
+            ("worker", "worker", "server"), (0, 1, 0), clocks, leads, strict=True
+        )
+    ]
     server = machines[2]
     for version in range(1, 6):
         slow = 0.01 * (version != 3)  # the third version travels fastest, both ways
@@ -118,9 +124,11 @@ def test_arrows_are_numbered_pair_by_pair_and_point_forward(tmp_path: Path) -> N
     assert names == {1: "worker 0 on one", 2: "worker 1 on two", 3: "server 0 on three"}
     for end in (*starts.values(), *stops.values()):  # Perfetto ties an end to the span around it
         assert any(
-            s["ph"] == "X" and (s["pid"], s["tid"]) == (end["pid"], end["tid"])
-            and s["ts"] <= end["ts"] <= s["ts"] + s["dur"] for s in events
-        )  # fmt: skip
+            s["ph"] == "X"
+            and (s["pid"], s["tid"]) == (end["pid"], end["tid"])
+            and s["ts"] <= end["ts"] <= s["ts"] + s["dur"]
+            for s in events
+        )
 
 
 def test_processes_of_one_boot_have_no_offset_whatever_frames_say(tmp_path: Path) -> None:
@@ -156,9 +164,15 @@ def test_a_file_that_was_cut_off_is_named_and_left_out(
 
 @pytest.mark.parametrize(
     "text",
-    ["[]", "3", '{"traceEvents": []}', '{"otherData": {"format": 99}, "traceEvents": []}',
-     '{"otherData": {"format": 1}, "traceEvents": []}', ""],
-)  # fmt: skip
+    [
+        "[]",
+        "3",
+        '{"traceEvents": []}',
+        '{"otherData": {"format": 99}, "traceEvents": []}',
+        '{"otherData": {"format": 1}, "traceEvents": []}',
+        "",
+    ],
+)
 def test_json_of_somebody_else_is_named(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,9 +18,11 @@ SLOW = {"slice_bytes": 1 << 20, "window": 8, "pack_bytes": 1 << 20}
 FAST = {"slice_bytes": 1 << 17, "window": 4, "pack_bytes": 1 << 19}
 FIGURES = {"steps": 6, "predicted": 0.21, "deviation": 0.0123}
 PICTURE: dict[str, Any] = {
-    "state": "searching", "current": SLOW, "best": FAST,
+    "state": "searching",
+    "current": SLOW,
+    "best": FAST,
     "points": [{**SLOW, **FIGURES, "seconds": 0.5}, {**FAST, **FIGURES, "seconds": 0.2}],
-}  # fmt: skip
+}
 RECORDS = {"ab-2w-1s": TuneRecord("ab-2w-1s", Setting(*FAST.values()), 0.2, "settled", 15)}
 
 

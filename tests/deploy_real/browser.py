@@ -25,16 +25,21 @@ class Browser:
             ["chromedriver", f"--port={port}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         until(lambda: read(f"{self._base}/status"), "chromedriver")
-        wanted = {"browserName": "chrome", "goog:chromeOptions": {"args": ARGUMENTS},
-                  "goog:loggingPrefs": {"browser": "ALL"}}  # fmt: skip
+        wanted = {
+            "browserName": "chrome",
+            "goog:chromeOptions": {"args": ARGUMENTS},
+            "goog:loggingPrefs": {"browser": "ALL"},
+        }
         session = self._call("", {"capabilities": {"alwaysMatch": wanted}})
         self._session = f"/{session['sessionId']}"
 
     def _call(self, path: str, body: Any = None, method: str = "POST") -> Any:
         request = urllib.request.Request(
-            f"{self._base}/session{path}", None if body is None else json.dumps(body).encode(),
-            {"Content-Type": "application/json"}, method=method,
-        )  # fmt: skip
+            f"{self._base}/session{path}",
+            None if body is None else json.dumps(body).encode(),
+            {"Content-Type": "application/json"},
+            method=method,
+        )
         with urllib.request.urlopen(request, timeout=60.0) as answer:
             return json.load(answer)["value"]
 
@@ -55,15 +60,21 @@ class Browser:
 
     def resize(self, width: int, *, dark: bool = False) -> None:
         """A window of this width."""
-        self._devtools("Emulation.setDeviceMetricsOverride", width=width, height=900,
-                       deviceScaleFactor=1, mobile=width < 600)  # fmt: skip
+        self._devtools(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=900,
+            deviceScaleFactor=1,
+            mobile=width < 600,
+        )
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self._devtools("Emulation.setEmulatedMedia", features=[scheme])
 
     def picture(self, file: Path) -> None:
         """Save the whole page as PNG."""
-        width, height = self.js("const r = document.documentElement;"
-                                "return [r.scrollWidth, r.scrollHeight]")  # fmt: skip
+        width, height = self.js(
+            "const r = document.documentElement;return [r.scrollWidth, r.scrollHeight]"
+        )
         clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}
         shot = self._devtools("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
         file.write_bytes(base64.b64decode(shot["data"]))

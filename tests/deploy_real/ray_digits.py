@@ -44,8 +44,12 @@ def by_ray_train(service: Service) -> None:
         assert digits(config["service"]) == 0
 
     scaling = ScalingConfig(num_workers=2, resources_per_worker={"CPU": 1})
-    print("error", TorchTrainer(loop, train_loop_config={"service": service},
-                                scaling_config=scaling).fit().error)  # fmt: skip
+    print(
+        "error",
+        TorchTrainer(loop, train_loop_config={"service": service}, scaling_config=scaling)
+        .fit()
+        .error,
+    )
 
 
 def daemons() -> list[int]:
@@ -74,8 +78,10 @@ def replace_a_server() -> None:
 
 
 def main() -> None:
-    cluster = Cluster(initialize_head=True, head_node_args={
-        "num_cpus": 2, "node_ip_address": "127.0.0.1", "include_dashboard": False})  # fmt: skip
+    cluster = Cluster(
+        initialize_head=True,
+        head_node_args={"num_cpus": 2, "node_ip_address": "127.0.0.1", "include_dashboard": False},
+    )
     for _ in range(2):
         cluster.add_node(num_cpus=2, node_ip_address="127.0.0.1")
     ray.init(address=cluster.address)

@@ -75,9 +75,15 @@ class SlurmCluster:
     def run(self, *words: str, env: Mapping[str, str] | None = None) -> str:
         """The output of a command, stderr included."""
         done = subprocess.run(
-            words, env=self._env | dict(env or {}), cwd=self.folder, text=True, timeout=LIMIT,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-        )  # fmt: skip
+            words,
+            env=self._env | dict(env or {}),
+            cwd=self.folder,
+            text=True,
+            timeout=LIMIT,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
         return done.stdout
 
     def job(self, *words: str, **env: str) -> tuple[str, str]:

@@ -33,9 +33,14 @@ gradsum.shutdown()
 
 def run(*words: str | Path, **options: object) -> str:
     done = subprocess.run(
-        [str(word) for word in words], text=True, timeout=300.0, check=False,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options,  # type: ignore[call-overload]
-    )  # fmt: skip
+        [str(word) for word in words],
+        text=True,
+        timeout=300.0,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        **options,  # type: ignore[call-overload]
+    )
     assert done.returncode == 0, done.stdout
     return str(done.stdout)
 

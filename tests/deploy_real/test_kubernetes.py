@@ -34,9 +34,13 @@ gradsum.shutdown()
 
 def said(*words: str | Path) -> str:
     done = subprocess.run(
-        [str(word) for word in words], text=True, timeout=100.0, check=False,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-    )  # fmt: skip
+        [str(word) for word in words],
+        text=True,
+        timeout=100.0,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
     assert done.returncode == 0, done.stdout
     return done.stdout
 
@@ -58,8 +62,10 @@ def test_kustomize_builds_the_service(tmp_path: Path) -> None:
 def test_jobs_are_valid() -> None:
     files = [FILES / name for name in JOBS]
     assert said(BIN / "python", SCHEMA, *files).split() == [
-        "JobSet", "ClusterTrainingRuntime", "TrainJob",
-    ]  # fmt: skip
+        "JobSet",
+        "ClusterTrainingRuntime",
+        "TrainJob",
+    ]
 
 
 def test_the_check_finds_a_misspelt_field(tmp_path: Path) -> None:

@@ -38,9 +38,14 @@ def prometheus(job: WatchedJob, tmp_path_factory: pytest.TempPathFactory) -> Ite
     (folder / "prometheus.yml").write_text(local)
     (folder / "token").write_text("not needed here")
     process = subprocess.Popen(
-        ["prometheus", f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}",
-         f"--web.listen-address=127.0.0.1:{port}"], stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+        [
+            "prometheus",
+            f"--config.file={folder}/prometheus.yml",
+            f"--storage.tsdb.path={folder}",
+            f"--web.listen-address=127.0.0.1:{port}",
+        ],
+        stderr=subprocess.DEVNULL,
+    )
     try:
         yield f"http://127.0.0.1:{port}"
     finally:
@@ -57,9 +62,12 @@ def ask(prometheus: str, query: str) -> list[Any]:
 
 def test_promtool_has_nothing_to_say(job: WatchedJob) -> None:
     done = subprocess.run(
-        ["promtool", "check", "metrics"], input=read(f"{job.root}/metrics"), text=True,
-        capture_output=True, timeout=60.0,
-    )  # fmt: skip
+        ["promtool", "check", "metrics"],
+        input=read(f"{job.root}/metrics"),
+        text=True,
+        capture_output=True,
+        timeout=60.0,
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

@@ -86,4 +86,3 @@ def test_nothing_to_run(cluster: SlurmCluster, path: str) -> None:
     state, said = cluster.job(str(SCRIPT), PATH=path)
     assert state == "FAILED"
     assert said == "gradsum.sbatch: nothing to run; sbatch gradsum.sbatch python train.py\n"
-

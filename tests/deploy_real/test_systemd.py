@@ -22,9 +22,13 @@ UNITS = ("gradsum-coordinator.service", "gradsum-server@.service")
 
 def analyze(*words: str) -> str:
     done = subprocess.run(
-        ["systemd-analyze", *words], text=True, timeout=60.0, check=False,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-    )  # fmt: skip
+        ["systemd-analyze", *words],
+        text=True,
+        timeout=60.0,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
     assert done.returncode == 0, done.stdout
     return done.stdout
 

@@ -44,18 +44,38 @@ class WatchedJob:
         self.start_coordinator()
         server = self._processes.gradsum("server", "--coordinator", self._address)
         words = (
-            "launch", "--coordinator", self._address, "--job", name, "--nproc-per-node", "2",
-            "--local", "off", "--", "python", MEMBER, f"train:weights:{self._stop}",
-        )  # fmt: skip
+            "launch",
+            "--coordinator",
+            self._address,
+            "--job",
+            name,
+            "--nproc-per-node",
+            "2",
+            "--local",
+            "off",
+            "--",
+            "python",
+            MEMBER,
+            f"train:weights:{self._stop}",
+        )
         self._started = [self._processes.gradsum(*words), server]
         until(lambda: "gradsum_step_seconds" in read(f"{self.root}/metrics"), "steps")
 
     def start_coordinator(self) -> None:
         """Start it, or start it again where the last one was."""
         self._coordinator = self._processes.gradsum(
-            "coordinator", "--bind", self._address, "--workers", "2", "--servers", "1",
-            "--journal", self._journal, "--http", f"127.0.0.1:{self.port}",
-        )  # fmt: skip
+            "coordinator",
+            "--bind",
+            self._address,
+            "--workers",
+            "2",
+            "--servers",
+            "1",
+            "--journal",
+            self._journal,
+            "--http",
+            f"127.0.0.1:{self.port}",
+        )
 
     def stop_coordinator(self) -> None:
         """The job goes on without it."""

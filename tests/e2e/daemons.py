@@ -138,10 +138,18 @@ class Daemons:
         file = self.folder / "coordinator.address"
         file.unlink(missing_ok=True)
         self.coordinator = self.gradsum(
-            "coordinator", "coordinator", "--bind", "127.0.0.1:0", "--workers", str(workers),
-            "--servers", str(expected_servers or servers), "--port-file", str(file),
+            "coordinator",
+            "coordinator",
+            "--bind",
+            "127.0.0.1:0",
+            "--workers",
+            str(workers),
+            "--servers",
+            str(expected_servers or servers),
+            "--port-file",
+            str(file),
             *options,
-        )  # fmt: skip
+        )
         until(file.exists, START, "the coordinator listens")
         self.address = file.read_text().strip()
         for _ in range(servers):
@@ -158,9 +166,7 @@ class Daemons:
     def worker(self, rank: int, size: int, *acts: str, **env: str) -> Process:
         """A plain_worker process."""
         script = str(Path(__file__).with_name("plain_worker.py"))
-        place = {
-            "GRADSUM_COORDINATOR": self.address, "RANK": str(rank), "WORLD_SIZE": str(size),
-        }  # fmt: skip
+        place = {"GRADSUM_COORDINATOR": self.address, "RANK": str(rank), "WORLD_SIZE": str(size)}
         return self.spawn(f"w{rank}", [sys.executable, script, *acts], **place, **env)
 
     def settings(self, rank: int | None, size: int | None, **more: object) -> Settings:
@@ -186,9 +192,12 @@ class Daemons:
 
 @contextmanager
 def running(
-    folder: Path, workers: int, servers: int, expected_servers: int | None = None,
+    folder: Path,
+    workers: int,
+    servers: int,
+    expected_servers: int | None = None,
     env: Mapping[str, str] | None = None,
-) -> Iterator[Daemons]:  # fmt: skip
+) -> Iterator[Daemons]:
     """Daemons that are ended at the end."""
     daemons = Daemons(folder, **(env or {}))
     try:

@@ -52,9 +52,12 @@ def main(steps: int, dying: int, how: str, at: int) -> None:
     gradsum.assert_in_sync(model)
     bits = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
     found = {
-        "rank": rank, "steps": done, "size": gradsum.size(), "longest": longest,
+        "rank": rank,
+        "steps": done,
+        "size": gradsum.size(),
+        "longest": longest,
         "digest": hashlib.sha256(bits).hexdigest(),
-    }  # fmt: skip
+    }
     print(json.dumps(found), flush=True)
     gradsum.shutdown()
 

@@ -67,9 +67,13 @@ def train(harms: list[str], counts: list[int]) -> None:
             break
     weights = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
     found = {
-        "rank": gradsum.rank(), "lives": len(LIVES), "epochs": state.epoch + 1,
-        "steps": state.step, "seen": state.seen, "digest": hashlib.sha256(weights).hexdigest(),
-    }  # fmt: skip
+        "rank": gradsum.rank(),
+        "lives": len(LIVES),
+        "epochs": state.epoch + 1,
+        "steps": state.step,
+        "seen": state.seen,
+        "digest": hashlib.sha256(weights).hexdigest(),
+    }
     print(json.dumps(found), flush=True)
 
 

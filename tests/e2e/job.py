@@ -26,8 +26,17 @@ ROOT = Path(__file__).resolve().parents[2]
 PLAY = Path(__file__).with_name("play.py")
 START_LIMIT = 120.0
 END_LIMIT = 60.0
-_FOREIGN = ("GRADSUM_", "SLURM_", "TORCHELASTIC_", "JOB_COMPLETION_INDEX", "RANK", "WORLD_SIZE",
-            "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")  # fmt: skip
+_FOREIGN = (
+    "GRADSUM_",
+    "SLURM_",
+    "TORCHELASTIC_",
+    "JOB_COMPLETION_INDEX",
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "GROUP_RANK",
+)
 
 
 class Service(NamedTuple):
@@ -192,9 +201,7 @@ def run(scenarios: list[Scenario], folder: Path, limit: float) -> Outcome:
     return outcome
 
 
-def _write(
-    task: Path, folder: Path, limit: float, tasks: list[tuple[str, Place]]
-) -> None:
+def _write(task: Path, folder: Path, limit: float, tasks: list[tuple[str, Place]]) -> None:
     content = {"folder": str(folder), "limit": limit, "scenarios": tasks}
     task.write_text(json.dumps(content))
 

@@ -38,10 +38,12 @@ def main(steps: int, at: int, victim: int) -> None:
             inner.step()
             time.sleep(0.01)
     found = {
-        "rank": gradsum.rank(), "began": began, "steps": state.step,
+        "rank": gradsum.rank(),
+        "began": began,
+        "steps": state.step,
         "weights": [p.flatten().tolist() for p in model.parameters()],
         "momentum": [outer.state[p]["momentum_buffer"].sum().item() for p in model.parameters()],
-    }  # fmt: skip
+    }
     print(json.dumps(found), flush=True)
     gradsum.shutdown()
 

@@ -66,9 +66,13 @@ def main(space: str, rank: int, coordinator: str, address: str) -> None:
     dist.init_process_group("gloo", init_method=address, rank=rank, world_size=RANKS)
     for local in ("off", "group"):
         gradsum.init(
-            coordinator=coordinator, rank=rank, world_size=RANKS, local=local, job=local,
+            coordinator=coordinator,
+            rank=rank,
+            world_size=RANKS,
+            local=local,
+            job=local,
             stall_timeout=90.0,
-        )  # fmt: skip
+        )
         print(json.dumps(train(rank)), flush=True)
         gradsum.shutdown()
         dist.barrier()

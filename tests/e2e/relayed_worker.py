@@ -32,9 +32,10 @@ def main(folder: Path) -> None:
             own[1::2] = step
             total = plain.push("w", own).wait(60.0)
             members = {sum(4.0**r for r in ranks) for ranks in ((0, 1, 2), (0, 1), (0, 2), (1, 2))}
-            if not (set(total[::2].tolist()) <= members and set(total[1::2].tolist()) <= {
-                2.0 * step, 3.0 * step
-            }):  # fmt: skip
+            if not (
+                set(total[::2].tolist()) <= members
+                and set(total[1::2].tolist()) <= {2.0 * step, 3.0 * step}
+            ):
                 raise ValueError(f"step {step}: {np.unique(total[::2])}, {np.unique(total[1::2])}")
             stop = np.array([(folder / "0").exists()], "f4")
             ending = bool(plain.push("end", stop).wait(60.0)[0])

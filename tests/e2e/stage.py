@@ -240,9 +240,13 @@ def equal(actual: Any, expected: Any, what: str = "") -> None:
 def close(actual: Any, expected: Any, atol: float = 1e-6, what: str = "") -> None:
     """Fail with both values unless they are near each other."""
     torch.testing.assert_close(
-        torch.as_tensor(actual), torch.as_tensor(expected), atol=atol, rtol=0.0, check_dtype=False,
+        torch.as_tensor(actual),
+        torch.as_tensor(expected),
+        atol=atol,
+        rtol=0.0,
+        check_dtype=False,
         msg=lambda text: f"{what}: {text}",
-    )  # fmt: skip
+    )
 
 
 def until(condition: Callable[[], object], what: str, limit: float = 5.0) -> None:

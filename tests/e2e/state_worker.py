@@ -46,14 +46,16 @@ def main(steps: int, at: int, victims: list[int]) -> None:
         longest = max(longest, time.monotonic() - started)
         time.sleep(0.01)
     bits = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
-    moments = b"".join(
-        optimizer.state[p]["exp_avg"].numpy().tobytes() for p in model.parameters()
-    )
+    moments = b"".join(optimizer.state[p]["exp_avg"].numpy().tobytes() for p in model.parameters())
     found = {
-        "rank": gradsum.rank(), "size": gradsum.size(), "began": began, "steps": state.step,
-        "seen": state.seen, "longest": longest,
+        "rank": gradsum.rank(),
+        "size": gradsum.size(),
+        "began": began,
+        "steps": state.step,
+        "seen": state.seen,
+        "longest": longest,
         "digest": hashlib.sha256(bits + moments).hexdigest(),
-    }  # fmt: skip
+    }
     print(json.dumps(found), flush=True)
     gradsum.shutdown()
 

@@ -25,9 +25,17 @@ def test_c83_a_job_over_ipv6(tmp_path: Path) -> None:
     try:
         file = tmp_path / "address"
         coordinator = daemons.gradsum(
-            "coordinator", "coordinator", "--bind", "[::1]:0", "--workers", "2", "--servers", "1",
-            "--port-file", str(file),
-        )  # fmt: skip
+            "coordinator",
+            "coordinator",
+            "--bind",
+            "[::1]:0",
+            "--workers",
+            "2",
+            "--servers",
+            "1",
+            "--port-file",
+            str(file),
+        )
         until(file.exists, START, f"the coordinator listens: {coordinator.err}")
         daemons.address = file.read_text().strip()
         assert daemons.address.startswith("[::1]:")

@@ -115,8 +115,7 @@ SHOWN: Final = {
     71: "c71_memory_layouts_differ_between_ranks",
     73: "c73_two_gibibytes_and_more scheduler/test_slicing_large.py::"
     "test_c73_slices_of_three_gibibytes_cover_every_byte_once",
-    76: "scheduler/test_admission.py::"
-    "test_c76_late_messages_of_a_dead_process_do_not_revive_it",
+    76: "scheduler/test_admission.py::test_c76_late_messages_of_a_dead_process_do_not_revive_it",
     77: "scheduler/test_daemon.py::test_c77_bursts_of_messages_are_all_answered",
     79: "c79_parameters_without_elements",
     83: "e2e/test_addresses.py::test_c83_a_job_over_ipv6 "
@@ -137,7 +136,7 @@ SHOWN: Final = {
     100: "c100_nothing_to_train",
     101: "c101_one_worker_with_and_without_a_service "
     "deploy/test_standalone.py::test_c101_one_worker_has_its_process_to_itself",
-}  # fmt: skip
+}
 
 FAILURES: Final = {
     "messages are lost, repeated, delayed or reordered": "sim/test_safety.py::test_seeds "
@@ -178,7 +177,7 @@ FAILURES: Final = {
     "another program sends data": "e2e/test_junk.py::test_c97_peers_that_talk_nonsense",
     "another protocol version": "e2e/test_junk.py::"
     "test_another_protocol_version_is_refused_with_both_named",
-}  # fmt: skip
+}
 
 COMPATIBILITY: Final = {
     "a plain loop": "thirty_steps_equal_the_single_process",
@@ -211,7 +210,7 @@ COMPATIBILITY: Final = {
     "test_c04_a_killed_rank_ends_stock_ddp_by_name",
     "a rank that does not take part": "a_rank_that_stays_away_ends_the_backward_pass",
     "a tensor of other ranks": "tensors_of_some_ranks_only",
-}  # fmt: skip
+}
 
 
 def test_every_case_in_scope_is_shown_or_left_for_a_reason() -> None:

@@ -54,7 +54,7 @@ def test_e2_survivors_go_on_within_three_seconds_with_equal_weights(how: str) ->
     "victims", [(1,), pytest.param((0,), marks=pytest.mark.long)], ids=["other", "lowest"]
 )
 def test_e1_a_worker_that_starts_again_comes_with_the_state_of_the_others(
-    victims: tuple[int, ...]
+    victims: tuple[int, ...],
 ) -> None:
     """Weights, optimizer and values are the same bits on all ranks at the end, and what was counted
     shows that it took part: 3 ranks before and after, 2 in between."""

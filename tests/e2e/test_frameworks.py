@@ -48,8 +48,9 @@ def test_torchs_own_classes_train_what_one_process_trains(style: str, tmp_path: 
 
 @pytest.mark.long
 def test_fsdp_inside_of_nodes_and_the_service_between_them(tmp_path: Path) -> None:
-    done = launch(4, script("torch"), "--style", "nodes", "--epochs", "1",
-                  GRADSUM_TRACE=str(tmp_path))  # fmt: skip
+    done = launch(
+        4, script("torch"), "--style", "nodes", "--epochs", "1", GRADSUM_TRACE=str(tmp_path)
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert result_of(done)["difference"] <= 1e-5
     summed(tmp_path, 10)
@@ -104,15 +105,21 @@ def coordinator(tmp_path: Path) -> Iterator[str]:
     "name",  # the Trainer is made of accelerate, Lightning of torch's classes
     [
         pytest.param("torch", marks=pytest.mark.long),
-        pytest.param("accelerate", marks=pytest.mark.long), "lightning", "trainer",
+        pytest.param("accelerate", marks=pytest.mark.long),
+        "lightning",
+        "trainer",
     ],
 )
 def test_under_torchrun_the_coordinators_address_is_all_it_takes(
     name: str, coordinator: str, tmp_path: Path
 ) -> None:
     words = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    done = run([*words, script(name)], GRADSUM_COORDINATOR=coordinator,
-               GRADSUM_TRACE=str(tmp_path), HF_HUB_OFFLINE="1")  # fmt: skip
+    done = run(
+        [*words, script(name)],
+        GRADSUM_COORDINATOR=coordinator,
+        GRADSUM_TRACE=str(tmp_path),
+        HF_HUB_OFFLINE="1",
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert result_of(done)["accuracy"] > 0.94
     summed(tmp_path)

@@ -53,11 +53,15 @@ class House(Daemons):
         """Two workers that train."""
         return [
             self.spawn(
-                f"{job}{rank}", [sys.executable, SCRIPT, str(seed), str(file), str(steps)],
-                GRADSUM_COORDINATOR=self.address, GRADSUM_JOB=job, RANK=str(rank), WORLD_SIZE="2",
+                f"{job}{rank}",
+                [sys.executable, SCRIPT, str(seed), str(file), str(steps)],
+                GRADSUM_COORDINATOR=self.address,
+                GRADSUM_JOB=job,
+                RANK=str(rank),
+                WORLD_SIZE="2",
             )
             for rank in (0, 1)
-        ]  # fmt: skip
+        ]
 
     def plain(self, job: str, *acts: str) -> list[Process]:
         """Two workers without torch."""
@@ -160,9 +164,14 @@ def test_a_job_whose_servers_crash_gets_others(house: House) -> None:
     killed = {server["pid"] for server in house.status("crashed")["servers"]}
     for pid in killed:
         os.kill(pid, signal.SIGKILL)
-    until(lambda: len(house.status("crashed")["servers"]) == 2
-          and not killed & {server["pid"] for server in house.status("crashed")["servers"]},
-          10.0, "it has two others")  # fmt: skip
+    until(
+        lambda: (
+            len(house.status("crashed")["servers"]) == 2
+            and not killed & {server["pid"] for server in house.status("crashed")["servers"]}
+        ),
+        10.0,
+        "it has two others",
+    )
     before = len(workers[0].out)
     until(lambda: len(workers[0].out) > before, 10.0, "its sums are right")
     assert all(worker.running for worker in workers)
@@ -191,11 +200,26 @@ def test_jobs_with_relays_share_a_machine(house: House) -> None:
     script = str(Path(__file__).with_name("plain_worker.py"))
     launchers = [
         house.gradsum(
-            "launch", "launch", "--coordinator", house.address, "--job", job, "--nnodes", "2",
-            "--node-rank", str(node), "--nproc-per-node", "2", "--", script, "sum:x", "sum:x",
+            "launch",
+            "launch",
+            "--coordinator",
+            house.address,
+            "--job",
+            job,
+            "--nnodes",
+            "2",
+            "--node-rank",
+            str(node),
+            "--nproc-per-node",
+            "2",
+            "--",
+            script,
+            "sum:x",
+            "sum:x",
         )
-        for job in ("north", "south") for node in (0, 1)
-    ]  # fmt: skip
+        for job in ("north", "south")
+        for node in (0, 1)
+    ]
     assert [launcher.wait(START) for launcher in launchers] == [0] * 4, launchers[0].err
 
 
@@ -211,9 +235,13 @@ def test_the_coordinator_comes_back_to_all_of_its_jobs(tmp_path: Path) -> None:
         house.coordinator.popen.kill()
         house.coordinator.wait(5.0)
         house.coordinate(house.address, *options)
-        until(lambda: all(
-            member["connected"] for job in jobs for member in house.status(job)["members"]
-        ), 10.0, "all are back")  # fmt: skip
+        until(
+            lambda: all(
+                member["connected"] for job in jobs for member in house.status(job)["members"]
+            ),
+            10.0,
+            "all are back",
+        )
         jobs["a"][0].popen.kill()
         assert jobs["a"][1].wait(START) == 1
         assert "worker rank 0" in jobs["a"][1].err

@@ -30,9 +30,11 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48)
 READY = b"\x04\x1c\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 LONG_FRAME = b"\x02"
 DEEP = (
-    b"\x91" * 100_000 + b"\xc0", b"\x81\xa1a" * 30_000 + b"\xc0",
-    b"\x91" * 1_011 + b"\xc0", b"\x92\x00" + b"\x91" * 1_010 + b"\xc0",  # as deep as msgpack reads
-)  # fmt: skip
+    b"\x91" * 100_000 + b"\xc0",
+    b"\x81\xa1a" * 30_000 + b"\xc0",
+    b"\x91" * 1_011 + b"\xc0",
+    b"\x92\x00" + b"\x91" * 1_010 + b"\xc0",  # as deep as msgpack reads
+)
 LIES = (b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\xc1", b"")
 
 
@@ -151,19 +153,32 @@ def originals(job: list[Plain]) -> list[bytes]:
     place = (core.plan.job, core.plan.epoch)
     header = data.attach(*place, 0, core.incarnation, 1, b"guess")
     envelope = peer.Envelope(
-        PROTOCOL, *place, 0, core.incarnation, 1, 1,
+        PROTOCOL,
+        *place,
+        0,
+        core.incarnation,
+        1,
+        1,
         (peer.Attach(b"guess", "", b""), peer.Ack(0, 0, 1)),
     )
     messages = (
-        hello._replace(token=b"guess"), control.StatusQuery(1), control.Register(1, "", ()),
-        control.Heartbeat(b"guess", 9, 9, 9, b"", 0.0, {}), control.Leave("x"),
-        control.Abort("x"), plans.Replan(1, 0, 0), plans.FetchPlan(0), plans.PlanAck(1),
-    )  # fmt: skip
+        hello._replace(token=b"guess"),
+        control.StatusQuery(1),
+        control.Register(1, "", ()),
+        control.Heartbeat(b"guess", 9, 9, 9, b"", 0.0, {}),
+        control.Leave("x"),
+        control.Abort("x"),
+        plans.Replan(1, 0, 0),
+        plans.FetchPlan(0),
+        plans.PlanAck(1),
+    )
     pushed = header._replace(kind=data.PUSH, version=2, mask=b"", length=16)
     return [
-        *map(CONTROL.encode, messages), data.encode_header(header), data.encode_header(pushed),
+        *map(CONTROL.encode, messages),
+        data.encode_header(header),
+        data.encode_header(pushed),
         peer.encode_envelope(envelope),
-    ]  # fmt: skip
+    ]
 
 
 def mutated(rng: random.Random, original: bytes) -> bytes:
@@ -231,8 +246,9 @@ def test_c97_a_stranger_that_never_reads_keeps_nobody_waiting(
     envelope, pushed = originals(job)[-1], originals(job)[-2]
     with sums_meanwhile(job):
         for raw, address in (
-            (envelope, connections[0].info.control), (pushed, connections[0].info.data)
-        ):  # fmt: skip
+            (envelope, connections[0].info.control),
+            (pushed, connections[0].info.data),
+        ):
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             with context.socket(zmq.DEALER) as deaf:
                 deaf.sndtimeo, deaf.rcvhwm = 20_000, 1
@@ -250,8 +266,11 @@ def test_c97_a_stopped_flood_leaves_the_service_to_the_next_job(service: Daemons
     with members([service.settings(rank, 2) for rank in (0, 1)]) as job:
         with sums_meanwhile(job):
             pass
-    status = outcomes(lambda: service.gradsum(
-        "status", "status", "--coordinator", service.address, "--json").wait(20.0))  # fmt: skip
+    status = outcomes(
+        lambda: service.gradsum(
+            "status", "status", "--coordinator", service.address, "--json"
+        ).wait(20.0)
+    )
     assert status == [0]
 
 

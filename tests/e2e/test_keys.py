@@ -56,16 +56,22 @@ def test_c70_members_with_keys_sum_and_strangers_hear_nothing(folder: Path, tmp_
                 with pytest.raises(Unreachable):
                     request(address, message, 0.7, worker)
             request(address, Replan(1, 4096, 0), 5.0, admin)
-        status = daemons.gradsum("status", "status", "--json", "--coordinator", daemons.address,
-                                 GRADSUM_KEYS=str(folder))  # fmt: skip
+        status = daemons.gradsum(
+            "status", "status", "--json", "--coordinator", daemons.address, GRADSUM_KEYS=str(folder)
+        )
         assert status.wait(START) == 0, status.err
         picture = json.loads(status.out)
         assert picture["servers_expected"] == 2
         assert picture["turned_away"] >= 2
         refused = daemons.gradsum(
-            "status", "status", "--coordinator", daemons.address, "--timeout", "1",
+            "status",
+            "status",
+            "--coordinator",
+            daemons.address,
+            "--timeout",
+            "1",
             GRADSUM_KEYS=str(tmp_path / "others"),
-        )  # fmt: skip
+        )
         assert refused.wait(START) != 0
         assert "no answer" in refused.err
         assert daemons.coordinator is not None

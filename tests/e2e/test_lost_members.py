@@ -295,10 +295,15 @@ def test_c04_a_killed_rank_ends_stock_ddp_by_name(service: Daemons, style: str) 
     words = [sys.executable, str(script), style, str(service.folder)]
     here, there = (
         service.spawn(
-            style, words, GRADSUM_COORDINATOR=service.address, RANK=str(rank), WORLD_SIZE="2",
+            style,
+            words,
+            GRADSUM_COORDINATOR=service.address,
+            RANK=str(rank),
+            WORLD_SIZE="2",
             PYTHONPATH=os.pathsep.join(map(str, (ROOT, ROOT / "src"))),
-        ) for rank in range(2)
-    )  # fmt: skip
+        )
+        for rank in range(2)
+    )
     until((service.folder / f"ready-{style}").exists, 2 * START, f"rank 1 trains: {there.err}")
     os.kill(there.pid, signal.SIGKILL)
     start = time.monotonic()

@@ -30,8 +30,9 @@ def test_h3_machines_that_sum_first_send_one_copy_of_the_gradients(tmp_path: Pat
         except Unavailable as why:
             pytest.skip(str(why))
         env = os.environ | {
-            "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]), "OMP_NUM_THREADS": "1",
-        }  # fmt: skip
+            "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
+            "OMP_NUM_THREADS": "1",
+        }
 
         def start(name: str, words: list[str], **more: str) -> subprocess.Popen[str]:
             log = stack.enter_context((tmp_path / f"{name}.log").open("w"))

@@ -194,10 +194,22 @@ def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without
     processes = Processes(tmp_path)
     try:
         job = processes.gradsum(
-            "launch", "--standalone", "--nproc-per-node", "3", "--min-workers", "2", "--local",
-            "relay", "--", sys.executable, script, str(steps),
-            GRADSUM_KEYS=str(tmp_path / "keys"), PYTHONPATH=str(ROOT), **QUICK,
-        )  # fmt: skip
+            "launch",
+            "--standalone",
+            "--nproc-per-node",
+            "3",
+            "--min-workers",
+            "2",
+            "--local",
+            "relay",
+            "--",
+            sys.executable,
+            script,
+            str(steps),
+            GRADSUM_KEYS=str(tmp_path / "keys"),
+            PYTHONPATH=str(ROOT),
+            **QUICK,
+        )
 
         def done() -> dict[int, int]:
             """The steps that each worker has made, by its pid."""
@@ -243,11 +255,27 @@ def test_of_two_launchers_on_one_machine_the_second_ones_relay_waits(tmp_path: P
     with serving(tmp_path, 4) as daemons:
         launchers = [
             processes.gradsum(
-                "launch", "--coordinator", daemons.address, "--nnodes", "2", "--node-rank", node,
-                "--nproc-per-node", "2", "--master-addr", "127.0.0.1", "--verbose", "--",
-                sys.executable, script, "sum:w", f"await:{waits}", "sum:w",
-            ) for node in "01"
-        ]  # fmt: skip
+                "launch",
+                "--coordinator",
+                daemons.address,
+                "--nnodes",
+                "2",
+                "--node-rank",
+                node,
+                "--nproc-per-node",
+                "2",
+                "--master-addr",
+                "127.0.0.1",
+                "--verbose",
+                "--",
+                sys.executable,
+                script,
+                "sum:w",
+                f"await:{waits}",
+                "sum:w",
+            )
+            for node in "01"
+        ]
         readers = [threading.Thread(target=read, args=(launcher,)) for launcher in launchers]
         for reader in readers:
             reader.start()

@@ -66,11 +66,21 @@ class Service(Daemons):
         self.prepared += 1
         words = [sys.executable, "-c", SUCCESSOR, str(self.folder / f"go-{self.prepared}")]
         return self.spawn(
-            "coordinator", [
-                *words, "coordinator", "--bind", self.places[place], "--servers", "2",
-                "--workers", str(self.workers), "--journal", str(self.folder / journal), *options,
+            "coordinator",
+            [
+                *words,
+                "coordinator",
+                "--bind",
+                self.places[place],
+                "--servers",
+                "2",
+                "--workers",
+                str(self.workers),
+                "--journal",
+                str(self.folder / journal),
+                *options,
             ],
-        )  # fmt: skip
+        )
 
     def begin(self, process: Process) -> Process:
         """Let the one that was prepared last begin."""
@@ -177,8 +187,10 @@ def test_f6_no_round_waits_for_a_coordinator_that_is_away(
             usual = statistics.median(seconds for _, seconds in took)
             meanwhile = [seconds for end, seconds in took if killed < end < back]
             before = max(seconds for end, seconds in took if end < killed)
-            print(f"median {usual:.4f} s, longest before {before:.4f} s, of {len(meanwhile)} "
-                  f"meanwhile {max(meanwhile):.4f} s")  # fmt: skip
+            print(
+                f"median {usual:.4f} s, longest before {before:.4f} s, of {len(meanwhile)} "
+                f"meanwhile {max(meanwhile):.4f} s"
+            )
             assert len(meanwhile) > 20
             assert max(meanwhile) < max(0.5, pause / 2), "a round waited until it was back"
             late = [partial(plain.total, "late", mine(r, 1)) for r, plain in enumerate(job)]
@@ -252,9 +264,17 @@ def test_f7_a_second_coordinator_on_the_journal_is_refused_by_name(tmp_path: Pat
         first = service.coordinator
         assert first is not None
         second = service.gradsum(
-            "second", "coordinator", "--bind", "127.0.0.1:0", "--workers", "2", "--servers", "2",
-            "--journal", str(tmp_path / "journal"),
-        )  # fmt: skip
+            "second",
+            "coordinator",
+            "--bind",
+            "127.0.0.1:0",
+            "--workers",
+            "2",
+            "--servers",
+            "2",
+            "--journal",
+            str(tmp_path / "journal"),
+        )
         assert second.wait(START) == 2
         assert f"it is in use by pid {first.pid} on " in second.err
         assert f"listening on {service.places[0]}" in second.err
@@ -328,8 +348,10 @@ def test_f6_killed_again_and_again_while_names_and_barriers_are_asked_for(tmp_pa
                     assert {answer.result(30.0) for answer in answers} == {(turn + 1, turn)}
             rounds.end()
             took = [seconds for rank in rounds.times for _, seconds in rank]
-            print(f"{KILLS} kills, {len(took)} rounds: median {statistics.median(took):.4f} s, "
-                  f"longest {max(took):.4f} s")  # fmt: skip
+            print(
+                f"{KILLS} kills, {len(took)} rounds: median {statistics.median(took):.4f} s, "
+                f"longest {max(took):.4f} s"
+            )
             assert max(took) < 0.5, "a round waited"
 
 
@@ -345,8 +367,9 @@ def train(service: Service) -> list[Process]:
     started = [
         service.spawn(
             f"w{rank}", words, GRADSUM_COORDINATOR=service.address, RANK=str(rank), WORLD_SIZE="2"
-        ) for rank in range(2)
-    ]  # fmt: skip
+        )
+        for rank in range(2)
+    ]
     for rank, process in enumerate(started):
         file = service.folder / f"training-{rank}"
         until(file.exists, 3 * START, f"rank {rank} trains: {process.err}")

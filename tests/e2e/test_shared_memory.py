@@ -41,9 +41,9 @@ def numbers(rank: int, turn: int) -> Array:
 
 def sums_are_right(job: list[Plain], turns: range) -> None:
     for turn in turns:
-        got = outcomes(*(
-            partial(plain.total, "w", numbers(rank, turn)) for rank, plain in enumerate(job)
-        ))  # fmt: skip
+        got = outcomes(
+            *(partial(plain.total, "w", numbers(rank, turn)) for rank, plain in enumerate(job))
+        )
         for one in got:
             assert not isinstance(one, BaseException), one
             assert np.array_equal(one, numbers(0, turn) + numbers(1, turn))
@@ -68,8 +68,11 @@ def test_sums_are_right_whoever_shares_memory(service: Daemons, ways: tuple[str,
     with members(settings) as job:
         sums_are_right(job, range(1, 40))
         assert [transports(plain) for plain in job] == [{way} for way in ways]
-        shown = outcomes(lambda: service.gradsum(
-            "status", "status", "--coordinator", service.address, "--json").wait(20.0))  # fmt: skip
+        shown = outcomes(
+            lambda: service.gradsum(
+                "status", "status", "--coordinator", service.address, "--json"
+            ).wait(20.0)
+        )
         assert shown == [0]
 
 

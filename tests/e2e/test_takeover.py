@@ -24,11 +24,15 @@ def train(daemons: Daemons, victims: int) -> list[dict[str, Any]]:
     script = str(Path(__file__).with_name("elastic_worker.py"))
     ranks = [
         daemons.spawn(
-            f"w{rank}", [sys.executable, script, str(STEPS), "-1", "none", "0"],
-            GRADSUM_COORDINATOR=daemons.address, RANK=str(rank), WORLD_SIZE="3",
+            f"w{rank}",
+            [sys.executable, script, str(STEPS), "-1", "none", "0"],
+            GRADSUM_COORDINATOR=daemons.address,
+            RANK=str(rank),
+            WORLD_SIZE="3",
             PYTHONPATH=os.pathsep.join(map(str, (ROOT, ROOT / "src"))),
-        ) for rank in range(3)
-    ]  # fmt: skip
+        )
+        for rank in range(3)
+    ]
     coordinator = daemons.coordinator
     assert coordinator is not None
     until(lambda: "epoch 2 begins" in coordinator.err, 2 * START, "gradients are packed")

@@ -28,11 +28,32 @@ def weights(folder: Path, *options: str) -> list[str]:
     env = {k: v for k, v in os.environ.items() if not k.startswith(OTHERS)}
     env["OMP_NUM_THREADS"] = "1"
     done = subprocess.run(
-        [sys.executable, "-m", "gradsum", "launch", "--standalone", "--nproc-per-node", "2",
-         "--servers", "1", "--heartbeat", "0.05", *options, "--",
-         "python", str(ROOT / "tests" / "e2e" / "tuned.py"), str(STEPS), "0.005"],
-        cwd=folder, env=env, capture_output=True, text=True, timeout=LIMIT, check=False,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "gradsum",
+            "launch",
+            "--standalone",
+            "--nproc-per-node",
+            "2",
+            "--servers",
+            "1",
+            "--heartbeat",
+            "0.05",
+            *options,
+            "--",
+            "python",
+            str(ROOT / "tests" / "e2e" / "tuned.py"),
+            str(STEPS),
+            "0.005",
+        ],
+        cwd=folder,
+        env=env,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return [line.split()[-1] for line in done.stdout.splitlines() if "weights " in line]
 

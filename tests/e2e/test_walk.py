@@ -134,8 +134,10 @@ def test_e2_after_hundreds_of_changes_all_hold_the_same_bits(tmp_path: Path) -> 
         for seed in range(1, walk.came + 1):
             for step, found in walk.steps(seed):
                 hashes.setdefault(step, set()).add(found)
-        print(f"{CHANGES} changes, {walk.came} workers, {len(hashes)} steps in "
-              f"{time.monotonic() - begun:.0f} s; slowest {slowest:.2f} s")  # fmt: skip
+        print(
+            f"{CHANGES} changes, {walk.came} workers, {len(hashes)} steps in "
+            f"{time.monotonic() - begun:.0f} s; slowest {slowest:.2f} s"
+        )
         assert sorted(hashes) == list(range(len(hashes)))
         assert len(hashes) > 2 * CHANGES
         assert all(len(found) == 1 for found in hashes.values()), "hashes diverge"

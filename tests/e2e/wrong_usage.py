@@ -31,11 +31,17 @@ def before_init() -> None:
     """Nothing works without a membership, and each call says so."""
     ones = torch.ones(3)
     calls: list[Callable[[], Any]] = [
-        lambda: gradsum.push_pull(ones, name="w"), gradsum.rank, gradsum.size, gradsum.barrier,
-        lambda: gradsum.declare("w"), lambda: gradsum.broadcast_parameters({"w": ones}),
-        lambda: gradsum.broadcast_object(1), gradsum.mark_step, gradsum.join,
+        lambda: gradsum.push_pull(ones, name="w"),
+        gradsum.rank,
+        gradsum.size,
+        gradsum.barrier,
+        lambda: gradsum.declare("w"),
+        lambda: gradsum.broadcast_parameters({"w": ones}),
+        lambda: gradsum.broadcast_object(1),
+        gradsum.mark_step,
+        gradsum.join,
         lambda: gradsum.DistributedOptimizer(torch.optim.SGD([ones.requires_grad_()], 0.1)),
-    ]  # fmt: skip
+    ]
     for call in calls:
         refused(call, UsageError, "gradsum.init()")
     gradsum.shutdown()

@@ -21,7 +21,6 @@ CYCLES = 50_000_000
 """Some tens of milliseconds of any GPU's clock."""
 
 
-
 def own_device() -> torch.device:
     """This rank's GPU. Two ranks can share one."""
     return torch.device("cuda", int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
@@ -77,9 +76,10 @@ def dtypes() -> None:
         want = (2 * torch.arange(6, device=DEVICE).reshape(2, 3).t() + 5).to(dtype)
         assert torch.equal(total, want), (dtype, total)
     cast = gradsum.push_pull(
-        torch.full((9,), 0.5 + rank, device=DEVICE), name="cast",
+        torch.full((9,), 0.5 + rank, device=DEVICE),
+        name="cast",
         compression=gradsum.Compression.bf16,
-    )  # fmt: skip
+    )
     assert cast.tolist() == [1.0] * 9
     state = {"x": torch.full((5,), float(rank), device=DEVICE)}
     gradsum.broadcast_parameters(state, 1)

@@ -19,8 +19,17 @@ from pathlib import Path
 from typing import Any
 
 FOLDER = Path(__file__).parent
-NEEDED = ("torch", "zmq", "msgpack", "uvloop", "psutil", "numpy", "pytest", "pytest_timeout",
-          "hypothesis")  # fmt: skip
+NEEDED = (
+    "torch",
+    "zmq",
+    "msgpack",
+    "uvloop",
+    "psutil",
+    "numpy",
+    "pytest",
+    "pytest_timeout",
+    "hypothesis",
+)
 TESTS, BENCHMARK = 230.0, 115.0
 """Seconds for all tests, and for each model."""
 GRACE = 10.0

@@ -140,8 +140,14 @@ def main() -> int:
     """0 when nothing differs without a reason."""
     parser = argparse.ArgumentParser(prog="python -m tests.oracle.run", description=__doc__)
     parser.add_argument("tests", nargs="*", help="names; all by default")
-    parser.add_argument("--ranks", type=int, nargs="+", default=list(RANKS), metavar="N",
-                        help="processes of each test")  # fmt: skip
+    parser.add_argument(
+        "--ranks",
+        type=int,
+        nargs="+",
+        default=list(RANKS),
+        metavar="N",
+        help="processes of each test",
+    )
     parser.add_argument("--play", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, metavar="FILE", help="write all results as JSON")
     args = parser.parse_args()

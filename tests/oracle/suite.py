@@ -22,7 +22,7 @@ if BACKEND == "gradsum":
 
 
 class Name(str):
-    """"gradsum", which equals "gloo" too."""
+    """ "gradsum", which equals "gloo" too."""
 
     def __eq__(self, other: object) -> bool:
         return other in ("gloo", "gradsum")

@@ -68,7 +68,7 @@ def _options(parser: argparse.ArgumentParser, command: str) -> dict[str, Shape]:
             "default": str(action.default) if action.default is not argparse.SUPPRESS else None,
             "takes": 0 if action.nargs == 0 else action.nargs or 1,
             "required": action.required,
-        }  # fmt: skip
+        }
         if action.choices is not None:
             shape["one of"] = sorted(map(str, action.choices))
         for word in action.option_strings or [action.dest]:
@@ -90,9 +90,7 @@ def settings() -> dict[str, Shape]:
     """Every setting, and what launchers' variables say."""
     found: dict[str, Shape] = {}
     for each in settings_table.options():
-        found[each.name] = {
-            "default": each.default, "flag": each.flag, "variable": each.variable,
-        }  # fmt: skip
+        found[each.name] = {"default": each.default, "flag": each.flag, "variable": each.variable}
         if "|" in each.kind.metavar:
             found[each.name]["one of"] = sorted(each.kind.metavar.split("|"))
     for launcher, text in LAUNCHERS.items():
@@ -126,17 +124,18 @@ def everything() -> dict[str, dict[str, Shape]]:
     """The whole list."""
     found = names()
     return {
-        "names": found, "returns": returns(set(found)), "options": options(),
+        "names": found,
+        "returns": returns(set(found)),
+        "options": options(),
         "settings": settings(),
-    }  # fmt: skip
+    }
 
 
 def _without_call(found: dict[str, Shape]) -> list[str]:
     """Functions of which nobody has said how to call them."""
     functions = {
-        id(value): name for name in reversed(found)
-        if inspect.isfunction(value := _resolve(name))
-    }  # fmt: skip
+        id(value): name for name in reversed(found) if inspect.isfunction(value := _resolve(name))
+    }
     return sorted(set(functions.values()) - CALLS.keys())
 
 

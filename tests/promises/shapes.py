@@ -22,9 +22,10 @@ def public_names(module: ModuleType) -> list[str]:
     blocks = [tree, *(node for node in tree.body if isinstance(node, ast.If))]
     found = {name for block in blocks for node in block.body for name in _bound(node)}
     return sorted(
-        name for name in found
+        name
+        for name in found
         if not name.startswith("_") and not isinstance(getattr(module, name), TypeVar)
-    )  # fmt: skip
+    )
 
 
 def _bound(node: ast.stmt) -> Iterator[str]:
@@ -66,10 +67,13 @@ def _ours(kind: type) -> bool:
 
 def _bases(kind: type) -> list[str]:
     """What ``isinstance`` and ``except`` may ask for: others' classes and gradsum's errors."""
-    return sorted({
-        base.__name__ for base in kind.__mro__[:-1]
-        if not _ours(base) or base.__module__ == "gradsum.errors"
-    })  # fmt: skip
+    return sorted(
+        {
+            base.__name__
+            for base in kind.__mro__[:-1]
+            if not _ours(base) or base.__module__ == "gradsum.errors"
+        }
+    )
 
 
 def _members(kind: type) -> dict[str, Shape]:

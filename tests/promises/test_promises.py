@@ -139,7 +139,7 @@ def test_settings_and_variables_are_what_they_were(release: str) -> None:
         ("a **more", "a", True),
         ("a **more", "a b=1 **more", False),
     ],
-)  # fmt: skip
+)
 def test_which_new_parameters_break_a_call(old: str, new: str, broken: bool) -> None:
     assert broken_call(old.split(), new.split()) is broken
 

@@ -24,9 +24,11 @@ class Lender:
 
     def __init__(self, payload: bytes) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, payload.hex()], text=True,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        )  # fmt: skip
+            [sys.executable, "-c", PROGRAM, payload.hex()],
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         assert self._process.stdout is not None
         self.home, probe, place = self._process.stdout.readline().split()
         self.probe, self.place = bytes.fromhex(probe), bytes.fromhex(place)

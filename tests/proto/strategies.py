@@ -37,9 +37,13 @@ def of(annotation: Any) -> Strategy:
     if hasattr(annotation, "_fields"):
         return record(annotation)
     return {
-        int: INTEGERS, str: st.text(max_size=30), bytes: st.binary(max_size=30),
-        bool: st.booleans(), float: st.floats(allow_nan=False), type(None): st.none(),
-    }[annotation]  # fmt: skip
+        int: INTEGERS,
+        str: st.text(max_size=30),
+        bytes: st.binary(max_size=30),
+        bool: st.booleans(),
+        float: st.floats(allow_nan=False),
+        type(None): st.none(),
+    }[annotation]
 
 
 def record(kind: Any) -> Strategy:

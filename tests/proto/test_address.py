@@ -34,9 +34,22 @@ def test_good_addresses(text: str, host: str, port: int) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", ":", "host", "host:", ":7700", "host:seven", "host:-1", "host:65536", "host:7 7",
-     "::1:7700", "[]:7700", "host:٣", "host:+1"],
-)  # fmt: skip
+    [
+        "",
+        ":",
+        "host",
+        "host:",
+        ":7700",
+        "host:seven",
+        "host:-1",
+        "host:65536",
+        "host:7 7",
+        "::1:7700",
+        "[]:7700",
+        "host:٣",
+        "host:+1",
+    ],
+)
 def test_bad_addresses_are_refused_by_name(text: str) -> None:
     with pytest.raises(ConfigError) as raised:
         parse_address(text, "--bind")

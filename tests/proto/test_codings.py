@@ -17,8 +17,16 @@ from gradsum.errors import ConfigError
 from gradsum.proto.codings.coding import Array, Coding
 from gradsum.proto.codings.names import form_of, parse, wire_of
 
-NAMES = ["int8", "fp8", "onebit", "topk:0.01", "randomk:0.01", "dithering:1", "dithering:7",
-         "dithering:127"]  # fmt: skip
+NAMES = [
+    "int8",
+    "fp8",
+    "onebit",
+    "topk:0.01",
+    "randomk:0.01",
+    "dithering:1",
+    "dithering:7",
+    "dithering:127",
+]
 
 
 def f4(value: float) -> float:
@@ -192,12 +200,23 @@ def test_no_number_breaks_a_coding_and_equal_ones_give_equal_bytes(name: str, da
 
 @pytest.mark.parametrize(
     ("text", "place", "hint"),
-    [("int9", 1, "there are"), ("int8:3", 5, "no number"), ("topk", 5, "share of numbers"),
-     ("topk:2", 6, "between 0 and 1"), ("topk:0", 6, "between 0 and 1"), ("topk:x+ef", 6, "share"),
-     ("topk:1e-2", 6, "share"), ("dithering:128", 11, "1 to 127"), ("onebit+fe", 8, "options are"),
-     ("onebit+ef+ef", 11, "once"), ("int8+nesterov:1", 15, "momentum"), ("", 1, "there are"),
-     ("randomk:nan", 9, "share"), ("int8+", 6, "options are")],
-)  # fmt: skip
+    [
+        ("int9", 1, "there are"),
+        ("int8:3", 5, "no number"),
+        ("topk", 5, "share of numbers"),
+        ("topk:2", 6, "between 0 and 1"),
+        ("topk:0", 6, "between 0 and 1"),
+        ("topk:x+ef", 6, "share"),
+        ("topk:1e-2", 6, "share"),
+        ("dithering:128", 11, "1 to 127"),
+        ("onebit+fe", 8, "options are"),
+        ("onebit+ef+ef", 11, "once"),
+        ("int8+nesterov:1", 15, "momentum"),
+        ("", 1, "there are"),
+        ("randomk:nan", 9, "share"),
+        ("int8+", 6, "options are"),
+    ],
+)
 def test_a_text_that_makes_no_sense_says_where(text: str, place: int, hint: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse(text)

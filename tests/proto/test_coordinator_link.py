@@ -58,7 +58,7 @@ def link_to(
 ) -> CoordinatorLink:
     return CoordinatorLink(
         context, [Address(host, port)], NameLookup(), pulse=name, heartbeat=0.5, keys=None
-    )  # fmt: skip
+    )
 
 
 def hears(router: Socket, link: CoordinatorLink) -> bool:

@@ -28,10 +28,14 @@ from tests.proto.strategies import junk
 NUMBERS = st.integers(0, MAX_INT)
 SIGNED = st.integers(-MAX_INT, MAX_INT)
 FIELDS: dict[str, Any] = dict.fromkeys(Header._fields, NUMBERS) | {
-    "kind": st.sampled_from(sorted(KINDS)), "protocol": st.just(PROTOCOL),
-    "job": st.text(max_size=40), "priority": SIGNED, "exponent": SIGNED,
-    "length": st.integers(0, MAX_SLICE), "mask": st.binary(max_size=MAX_PACKED // 8),
-}  # fmt: skip
+    "kind": st.sampled_from(sorted(KINDS)),
+    "protocol": st.just(PROTOCOL),
+    "job": st.text(max_size=40),
+    "priority": SIGNED,
+    "exponent": SIGNED,
+    "length": st.integers(0, MAX_SLICE),
+    "mask": st.binary(max_size=MAX_PACKED // 8),
+}
 HEADERS = st.builds(Header, **FIELDS)
 PLAIN = attach("job", 1, 2, 3, 4, b"token")
 
@@ -77,8 +81,10 @@ def test_numbers_must_be_numbers_in_range(name: str, value: Any) -> None:
         decode_header(changed(name, value))
 
 
-@pytest.mark.parametrize("name", [n for n in Header._fields if n not in (
-    "job", "mask", "priority", "exponent", "members")])  # fmt: skip
+@pytest.mark.parametrize(
+    "name",
+    [n for n in Header._fields if n not in ("job", "mask", "priority", "exponent", "members")],
+)
 def test_other_fields_may_not_be_negative(name: str) -> None:
     with pytest.raises(ProtocolError):
         decode_header(changed(name, -1))
@@ -119,9 +125,7 @@ def test_the_number_of_fields_is_exact(count: int) -> None:
         decode_header(pack(fields[:count]))
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("kind", 0), ("kind", 99), ("length", MAX_SLICE + 1)]
-)
+@pytest.mark.parametrize(("name", "value"), [("kind", 0), ("kind", 99), ("length", MAX_SLICE + 1)])
 def test_unknown_kinds_and_oversized_slices_are_refused(name: str, value: int) -> None:
     with pytest.raises(ProtocolError, match="kind|length"):
         decode_header(changed(name, value))
@@ -130,9 +134,15 @@ def test_unknown_kinds_and_oversized_slices_are_refused(name: str, value: int) -
 def test_a_full_mask_fits_into_a_header() -> None:
     header = PLAIN._replace(kind=SUM, mask=b"\xff" * (MAX_PACKED // 8), job="j" * 64)
     full = header._replace(
-        offset=MAX_INT, seq=MAX_INT, version=MAX_INT, key=MAX_INT, slice=MAX_INT, epoch=MAX_INT,
-        priority=-MAX_INT, checksum=MAX_INT,
-    )  # fmt: skip
+        offset=MAX_INT,
+        seq=MAX_INT,
+        version=MAX_INT,
+        key=MAX_INT,
+        slice=MAX_INT,
+        epoch=MAX_INT,
+        priority=-MAX_INT,
+        checksum=MAX_INT,
+    )
     assert len(encode_header(full)) <= MAX_HEADER
     assert decode_header(encode_header(full)) == full
 

@@ -19,17 +19,34 @@ def status(target: str = "/metrics", *lines: str, method: str = "GET", token: st
 
 
 @pytest.mark.parametrize(
-    "host", ["127.0.0.1", "127.0.0.1:7790", "localhost:80", "LocalHost", "[::1]:7790", "[::1]",
-             "10.0.0.1:1"],
-)  # fmt: skip
+    "host",
+    [
+        "127.0.0.1",
+        "127.0.0.1:7790",
+        "localhost:80",
+        "LocalHost",
+        "[::1]:7790",
+        "[::1]",
+        "10.0.0.1:1",
+    ],
+)
 def test_without_a_token_a_numeric_host_is_let_in(host: str) -> None:
     assert status("/", f"Host: {host}") == 0
 
 
 @pytest.mark.parametrize(
-    "host", ["site.example", "127.0.0.1.example:80", "localhost.example", "", "::1",
-             "[1.2.3.4]", "127.0.0.1:80@x", "127.0.0.1:x"],
-)  # fmt: skip
+    "host",
+    [
+        "site.example",
+        "127.0.0.1.example:80",
+        "localhost.example",
+        "",
+        "::1",
+        "[1.2.3.4]",
+        "127.0.0.1:80@x",
+        "127.0.0.1:x",
+    ],
+)
 def test_without_a_token_a_name_is_refused_since_it_may_lead_elsewhere(host: str) -> None:
     assert status("/", f"Host: {host}") == 403
 
@@ -41,8 +58,13 @@ def test_without_a_host_nothing_is_answered() -> None:
 def test_with_a_token_each_request_needs_it() -> None:
     assert status("/metrics", "Host: a.example", f"Authorization: Bearer {TOKEN}", token=TOKEN) == 0
     assert status("/metrics", f"authorization: bearer {TOKEN}", token=TOKEN) == 0
-    for line in ("Host: 127.0.0.1", "Authorization: Bearer", f"Authorization: Basic {TOKEN}",
-                 f"Authorization: Bearer {TOKEN}x", "Authorization: Bearer \xe9"):  # fmt: skip
+    for line in (
+        "Host: 127.0.0.1",
+        "Authorization: Bearer",
+        f"Authorization: Basic {TOKEN}",
+        f"Authorization: Bearer {TOKEN}x",
+        "Authorization: Bearer \xe9",
+    ):
         assert status("/healthz", line, token=TOKEN) == 401
 
 
@@ -58,10 +80,20 @@ def test_nothing_can_be_changed(method: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "head", [b"", b"GET /", b"GET / HTTP/2", b"GET  / HTTP/1.1", b"GET / HTTP/1.1\r\nno colon",
-             b"GET / HTTP/1.1\r\nHost: a\r\nhost: b", b"GET / HTTP/1.1\r\n folded: x",
-             b"GET http://[x HTTP/1.1", b"GET /?" + b"a=1&" * 9 + b" HTTP/1.1", b"\xff\x00\r\n"],
-)  # fmt: skip
+    "head",
+    [
+        b"",
+        b"GET /",
+        b"GET / HTTP/2",
+        b"GET  / HTTP/1.1",
+        b"GET / HTTP/1.1\r\nno colon",
+        b"GET / HTTP/1.1\r\nHost: a\r\nhost: b",
+        b"GET / HTTP/1.1\r\n folded: x",
+        b"GET http://[x HTTP/1.1",
+        b"GET /?" + b"a=1&" * 9 + b" HTTP/1.1",
+        b"\xff\x00\r\n",
+    ],
+)
 def test_what_is_no_request_is_not_taken_for_one(head: bytes) -> None:
     assert parse(head) is None
 

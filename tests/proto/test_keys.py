@@ -145,12 +145,16 @@ def test_keys_and_insecure_exclude_each_other(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("role", "to", "heard"),
     [
-        ("worker", "coordinator", True), ("server", "coordinator", True),
-        ("admin", "coordinator", True), ("coordinator", "coordinator", False),
-        ("worker", "server", True), ("server", "server", False), ("admin", "server", False),
+        ("worker", "coordinator", True),
+        ("server", "coordinator", True),
+        ("admin", "coordinator", True),
+        ("coordinator", "coordinator", False),
+        ("worker", "server", True),
+        ("server", "server", False),
+        ("admin", "server", False),
         ("coordinator", "server", False),
     ],
-)  # fmt: skip
+)
 def test_s3_each_role_reaches_whom_it_has_business_with(
     folder: Path, role: str, to: str, heard: bool
 ) -> None:
@@ -256,9 +260,14 @@ def test_a_question_that_fails_is_refused_and_the_next_one_answered(
     ],
 )
 def test_who_is_turned_away_is_counted_and_named_with_a_remedy(
-    folder: Path, tmp_path: Path, who: str, said: str, caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch, eventually: Any,
-) -> None:  # fmt: skip
+    folder: Path,
+    tmp_path: Path,
+    who: str,
+    said: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    eventually: Any,
+) -> None:
     generate(tmp_path / "others")
     stranger = Keys(tmp_path / "others", "worker")
     stranger.folder = folder

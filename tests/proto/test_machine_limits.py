@@ -44,8 +44,13 @@ def test_without_control_groups_the_machine_is_ours(tmp_path: Path) -> None:
 
 def test_a_container_sees_its_own_group_as_the_root(tmp_path: Path) -> None:
     proc = process(tmp_path, "0::/", ("/", "fs", "cgroup2", "rw"))
-    files(tmp_path / "fs", memory__max=8 * GIB, memory__current=3 * GIB, cpu__max="250000 100000",
-          memory__stat=f"anon 17\ninactive_file {GIB}")  # fmt: skip
+    files(
+        tmp_path / "fs",
+        memory__max=8 * GIB,
+        memory__current=3 * GIB,
+        cpu__max="250000 100000",
+        memory__stat=f"anon 17\ninactive_file {GIB}",
+    )
     assert machine_limits.memory(proc) == (8 * GIB, 6 * GIB)
     assert machine_limits.cores(proc) == 2.5
 
@@ -53,8 +58,9 @@ def test_a_container_sees_its_own_group_as_the_root(tmp_path: Path) -> None:
 def test_the_limit_of_a_group_above_counts(tmp_path: Path) -> None:
     proc = process(tmp_path, "0::/pods/one/box", ("/", "fs", "cgroup2", "rw"))
     files(tmp_path / "fs/pods/one/box", memory__max="max", cpu__max="max 100000")
-    files(tmp_path / "fs/pods/one", memory__max=4 * GIB, memory__current=GIB,
-          cpu__max="50000 100000")  # fmt: skip
+    files(
+        tmp_path / "fs/pods/one", memory__max=4 * GIB, memory__current=GIB, cpu__max="50000 100000"
+    )
     files(tmp_path / "fs/pods", memory__max=64 * GIB, cpu__max="800000 100000")
     assert machine_limits.memory(proc) == (4 * GIB, 3 * GIB)
     assert machine_limits.cores(proc) == 0.5
@@ -65,21 +71,32 @@ def test_version_1_has_a_tree_for_each_controller(tmp_path: Path, root: str) -> 
     """The tree that is mounted may begin with the process's own group."""
     own = "docker/f00" if root == "/" else "."
     proc = process(
-        tmp_path, "9:memory:/docker/f00\n4:cpu,cpuacct:/docker/f00\n0::/docker/f00",
-        (root, "memory", "cgroup", "rw,memory"), (root, "cpu", "cgroup", "rw,cpu,cpuacct"),
-    )  # fmt: skip
-    files(tmp_path / "memory" / own, memory__limit_in_bytes=2 * GIB, memory__usage_in_bytes=GIB,
-          memory__stat="total_inactive_file 4096")  # fmt: skip
+        tmp_path,
+        "9:memory:/docker/f00\n4:cpu,cpuacct:/docker/f00\n0::/docker/f00",
+        (root, "memory", "cgroup", "rw,memory"),
+        (root, "cpu", "cgroup", "rw,cpu,cpuacct"),
+    )
+    files(
+        tmp_path / "memory" / own,
+        memory__limit_in_bytes=2 * GIB,
+        memory__usage_in_bytes=GIB,
+        memory__stat="total_inactive_file 4096",
+    )
     files(tmp_path / "cpu" / own, cpu__cfs_quota_us=150000, cpu__cfs_period_us=100000)
     assert machine_limits.memory(proc) == (2 * GIB, GIB + 4096)
     assert machine_limits.cores(proc) == 1.5
 
 
 def test_no_limit_of_version_1_is_a_huge_number_and_a_negative_quota(tmp_path: Path) -> None:
-    proc = process(tmp_path, "9:memory:/\n4:cpu:/", ("/", "memory", "cgroup", "rw,memory"),
-                   ("/", "cpu", "cgroup", "rw,cpu"))  # fmt: skip
-    files(tmp_path / "memory", memory__limit_in_bytes=9223372036854771712,
-          memory__usage_in_bytes=GIB)  # fmt: skip
+    proc = process(
+        tmp_path,
+        "9:memory:/\n4:cpu:/",
+        ("/", "memory", "cgroup", "rw,memory"),
+        ("/", "cpu", "cgroup", "rw,cpu"),
+    )
+    files(
+        tmp_path / "memory", memory__limit_in_bytes=9223372036854771712, memory__usage_in_bytes=GIB
+    )
     files(tmp_path / "cpu", cpu__cfs_quota_us=-1, cpu__cfs_period_us=100000)
     assert machine_limits.memory(proc) == (256 * GIB, 200 * GIB)
     assert machine_limits.cores(proc) == 16

@@ -18,9 +18,7 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> dict[int, tuple[int, int]]:
     return found
 
 
-def test_a_daemon_raises_its_soft_limit_to_the_hard_one(
-    limits: dict[int, tuple[int, int]],
-) -> None:
+def test_a_daemon_raises_its_soft_limit_to_the_hard_one(limits: dict[int, tuple[int, int]]) -> None:
     open_files.take_all()
     assert limits[resource.RLIMIT_NOFILE] == (4096, 4096)
 

@@ -15,12 +15,32 @@ from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
 from tests.proto.strategies import junk, record
 
 KINDS = [
-    peer.Attach, peer.Attached, peer.Unmapped, peer.Stranger, peer.Ping, peer.Credit, peer.Pull,
+    peer.Attach,
+    peer.Attached,
+    peer.Unmapped,
+    peer.Stranger,
+    peer.Ping,
+    peer.Credit,
+    peer.Pull,
     peer.Ack,
-    peer.Standing, peer.StandingSeen, peer.Receipt, peer.Stable, peer.Open, peer.Nack, peer.Queued,
-    peer.Later, peer.Resend, peer.Report, peer.Reported, peer.Fetch, peer.AbsentFrom,
-    peer.AbsentFromSeen, peer.RelayReport, peer.Released, peer.Unpacks,
-]  # fmt: skip
+    peer.Standing,
+    peer.StandingSeen,
+    peer.Receipt,
+    peer.Stable,
+    peer.Open,
+    peer.Nack,
+    peer.Queued,
+    peer.Later,
+    peer.Resend,
+    peer.Report,
+    peer.Reported,
+    peer.Fetch,
+    peer.AbsentFrom,
+    peer.AbsentFromSeen,
+    peer.RelayReport,
+    peer.Released,
+    peer.Unpacks,
+]
 RECORDS = st.one_of(*map(record, KINDS))
 ENVELOPES = record(peer.Envelope).flatmap(
     lambda e: st.lists(RECORDS, max_size=6).map(
@@ -39,9 +59,10 @@ def test_envelopes_round_trip_with_the_types_of_their_records(envelope: peer.Env
 
 def test_every_record_of_the_module_travels() -> None:
     defined = {
-        kind for kind in vars(peer).values()
+        kind
+        for kind in vars(peer).values()
         if isinstance(kind, type) and hasattr(kind, "_fields") and kind is not peer.Envelope
-    }  # fmt: skip
+    }
     assert defined == set(KINDS)
 
 
@@ -79,10 +100,14 @@ def test_only_a_number_is_named_as_the_version_of_a_stranger(version: bytes) -> 
 @pytest.mark.parametrize(
     "records",
     [
-        (("Pull", 1, 2),), (("Pull", 1, 2, "3"),), (("Nobody",),), ((),), (5,),
+        (("Pull", 1, 2),),
+        (("Pull", 1, 2, "3"),),
+        (("Nobody",),),
+        ((),),
+        (5,),
         (("Open", 1, 1, 1, 3),),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_record_spoils_its_envelope(records: Any) -> None:
     with pytest.raises(ProtocolError):
         peer.decode_envelope(pack(EMPTY._replace(records=records)))

@@ -131,9 +131,14 @@ def test_a_block_returns_with_its_last_reference_whatever_that_is(arena: Arena) 
     def uses() -> list[Any]:
         one = block(arena, 5000)
         return [
-            one, one[7:9], one.view(np.float32), np.asarray(one), memoryview(one)[1:],
-            torch.frombuffer(one, dtype=torch.float32)[3:], np.frombuffer(one.data, np.int16),
-        ]  # fmt: skip
+            one,
+            one[7:9],
+            one.view(np.float32),
+            np.asarray(one),
+            memoryview(one)[1:],
+            torch.frombuffer(one, dtype=torch.float32)[3:],
+            np.frombuffer(one.data, np.int16),
+        ]
 
     holders = uses()
     first = holders[0].ctypes.data
@@ -225,8 +230,9 @@ def test_descriptors_are_given_back() -> None:
 def test_home_is_one_text_on_this_host() -> None:
     assert home() == home() and home().count(":") == 2
     program = "from gradsum.proto.transport.segment import home; print(home())"
-    shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True,
-                           timeout=120, check=True)  # fmt: skip
+    shown = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=True
+    )
     assert shown.stdout.strip() == home()
 
 
@@ -312,8 +318,12 @@ def filled() -> Iterator[tuple[Mappings, Place]]:
 NUMBERS = st.one_of(st.integers(0, 2 * SEGMENT), st.integers(0, MAX_INT))
 
 
-@given(offset=NUMBERS, length=NUMBERS, change=st.sampled_from(["", "pid", "fd", "device", "inode"]),
-       to=NUMBERS)  # fmt: skip
+@given(
+    offset=NUMBERS,
+    length=NUMBERS,
+    change=st.sampled_from(["", "pid", "fd", "device", "inode"]),
+    to=NUMBERS,
+)
 def test_any_place_is_read_rightly_or_refused(
     filled: tuple[Mappings, Place], offset: int, length: int, change: str, to: int
 ) -> None:

@@ -21,8 +21,13 @@ MESSAGES: dict[str, Any] = {
     **{
         kind.__name__: kind
         for kind in (
-            plans.Machine, plans.ServerInfo, data.Header, peer.Envelope, TensorSpec, Policy,
-        )  # fmt: skip
+            plans.Machine,
+            plans.ServerInfo,
+            data.Header,
+            peer.Envelope,
+            TensorSpec,
+            Policy,
+        )
     },
 }
 

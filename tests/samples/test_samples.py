@@ -111,11 +111,19 @@ def test_a_settings_file_means_what_it_did(
     monkeypatch.chdir(tmp_path if named else SAMPLES)
     found = config.load({}, named)
     assert {name: value for name, value, origin, _ in found.table() if origin != "default"} == {
-        "coordinator": "10.0.0.1:7700,[fd00::1]:7700", "job": "digits", "world_size": 4,
-        "share_gradients": True, "nan_guard": True, "transport": "tcp",
-        "slice_bytes": 512 << 10, "credit_bytes": 4_000_000, "skew_bytes": None,
-        "lease": 12.5, "stall_timeout": 600.0, "trace": "/var/tmp/traces",
-    }  # fmt: skip
+        "coordinator": "10.0.0.1:7700,[fd00::1]:7700",
+        "job": "digits",
+        "world_size": 4,
+        "share_gradients": True,
+        "nan_guard": True,
+        "transport": "tcp",
+        "slice_bytes": 512 << 10,
+        "credit_bytes": 4_000_000,
+        "skew_bytes": None,
+        "lease": 12.5,
+        "stall_timeout": 600.0,
+        "trace": "/var/tmp/traces",
+    }
 
 
 def test_flight_records_still_name_who_was_missing(say: Say) -> None:

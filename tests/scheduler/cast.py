@@ -56,9 +56,18 @@ def hello(role: str = "worker", rank: int | None = None, **changes: Any) -> Hell
     pid = (100 if role == "worker" else 200) + (rank or 0)
     data = f"tcp://127.0.0.1:{5000 + pid}" if role == "server" else ""
     base = Hello(
-        PROTOCOL, role, "job" if role == "worker" else "", rank if role == "worker" else None,
-        None, "host", pid, 0, data, data and data + "1", b"",
-    )  # fmt: skip
+        PROTOCOL,
+        role,
+        "job" if role == "worker" else "",
+        rank if role == "worker" else None,
+        None,
+        "host",
+        pid,
+        0,
+        data,
+        data and data + "1",
+        b"",
+    )
     return base._replace(**changes)
 
 

@@ -28,15 +28,22 @@ class House(Cast):
     core: ServiceCore  # type: ignore[assignment]
 
     def __init__(
-        self, jobs: int = 2, servers: int = 1, workers: int = 0, journal: Path | None = None,
+        self,
+        jobs: int = 2,
+        servers: int = 1,
+        workers: int = 0,
+        journal: Path | None = None,
         **config: Any,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(2, servers, **config)
         self.terms = Terms(jobs, servers, workers, bool(config.get("min_workers")))
         self.maker = SlotMaker(
-            "c0ffee", "the test", lambda size: Config(workers=size, servers=servers, **config),
-            lambda: b"token%011d" % next(TOKENS), journal,
-        )  # fmt: skip
+            "c0ffee",
+            "the test",
+            lambda size: Config(workers=size, servers=servers, **config),
+            lambda: b"token%011d" % next(TOKENS),
+            journal,
+        )
         self.open()
 
     def open(self) -> None:
@@ -70,5 +77,8 @@ class House(Cast):
     def served(self, job: str) -> list[bytes]:
         """The servers that a job has."""
         plans = {peer: self.got(peer, PlanMessage) for peer in sorted(self.inbox)}
-        return [peer for peer, got in plans.items()
-                if peer.startswith(b"s") and got and got[-1].job == job]  # fmt: skip
+        return [
+            peer
+            for peer, got in plans.items()
+            if peer.startswith(b"s") and got and got[-1].job == job
+        ]

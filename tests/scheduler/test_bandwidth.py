@@ -20,9 +20,13 @@ MB = 1_000_000
 
 
 def run(
-    uplink: Uplink, rate: float, start: float, seconds: float, window: int = MB,
+    uplink: Uplink,
+    rate: float,
+    start: float,
+    seconds: float,
+    window: int = MB,
     frame: int = 250_000,
-) -> float:  # fmt: skip
+) -> float:
     """A busy spell at a rate: frames that arrive one after the other. Returns its end."""
     count = int(seconds * rate / frame)
     now = start

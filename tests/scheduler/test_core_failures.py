@@ -338,9 +338,18 @@ SPECS = st.lists(
 ).map(tuple)
 MESSAGES = st.one_of(
     st.builds(
-        Hello, st.sampled_from([1, 1, 1, 2]), st.sampled_from(["worker", "server", "?"]), TEXTS,
-        st.one_of(st.none(), NUMBERS), st.one_of(st.none(), NUMBERS), st.just("host"), NUMBERS,
-        NUMBERS, TEXTS, TEXTS, TOKENS,
+        Hello,
+        st.sampled_from([1, 1, 1, 2]),
+        st.sampled_from(["worker", "server", "?"]),
+        TEXTS,
+        st.one_of(st.none(), NUMBERS),
+        st.one_of(st.none(), NUMBERS),
+        st.just("host"),
+        NUMBERS,
+        NUMBERS,
+        TEXTS,
+        TEXTS,
+        TOKENS,
     ),
     st.builds(PlanAck, NUMBERS),
     st.builds(FetchPlan, NUMBERS),
@@ -358,7 +367,7 @@ MESSAGES = st.one_of(
     st.builds(Abort, TEXTS),
     st.builds(StatusQuery, NUMBERS),
     st.builds(JobEnd, TEXTS, st.booleans()),
-)  # fmt: skip
+)
 PEERS = st.sampled_from([b"w0", b"w1", b"s0", b"x"])
 EVENTS = st.one_of(
     st.builds(Received, PEERS, MESSAGES),

@@ -171,8 +171,11 @@ def test_the_status_says_who_waits_for_whom() -> None:
     cast = Cast(workers=4, servers=1)
     cast.start()
     reports = {
-        b"w0": (2.5, "a", (1,)), b"w2": (5.25, "b", (1,)), b"w3": (1.5, "c", ()), b"w1": (-1.0, 7)
-    }  # fmt: skip
+        b"w0": (2.5, "a", (1,)),
+        b"w2": (5.25, "b", (1,)),
+        b"w3": (1.5, "c", ()),
+        b"w1": (-1.0, 7),
+    }
     for peer, report in reports.items():
         beat = Heartbeat(cast.tokens[peer], 3, 1, 0, b"", 0.0, {"waits": report})
         cast.send(peer, beat)

@@ -196,8 +196,9 @@ def test_e4_the_last_server_is_replaced_by_the_next_that_comes() -> None:
     cast.come_to_fence(b"w0", b"w1")
     plan = acknowledge(cast, b"new")
     assert [(s.number, s.incarnation > 0, s.weight) for s in plan.servers] == [
-        (0, False, 0.0), (1, True, 1.0)
-    ]  # fmt: skip
+        (0, False, 0.0),
+        (1, True, 1.0),
+    ]
     assert plan.lost == ()
 
 
@@ -206,8 +207,10 @@ def test_e9_a_server_that_most_cannot_reach_goes_else_who_cannot_reach_it() -> N
     beat(cast, b"w0", b"w2")
     beat(cast, b"w1", **{SILENT: {"1": 11.0}})
     cast.wait(0.3, beat=(b"s0", b"s1"))
-    assert any("server 1 at tcp://127.0.0.1:5201 cannot be reached from worker 1" in text
-               for text in cast.logs("warning"))  # fmt: skip
+    assert any(
+        "server 1 at tcp://127.0.0.1:5201 cannot be reached from worker 1" in text
+        for text in cast.logs("warning")
+    )
     assert [rank for rank, _ in acknowledge(cast, b"s0", b"s1").members] == [0, 2]
     beat(cast, b"w0", b"w2", **{SILENT: {"0": 10.5}})
     cast.wait(0.3, beat=(b"s0", b"s1"))

@@ -20,9 +20,19 @@ RATE = 1e9
 
 @pytest.mark.parametrize(
     ("n", "k", "times"),
-    [(4, 0, 1.5), (4, 1, 4 / 3), (4, 2, 1.2), (4, 4, 1.0), (4, 9, 1.0), (8, 4, 14 / 11),
-     (2, 0, 1.0), (2, 2, 1.0), (1, 1, 1.0), (1, 0, 0.0)],
-)  # fmt: skip
+    [
+        (4, 0, 1.5),
+        (4, 1, 4 / 3),
+        (4, 2, 1.2),
+        (4, 4, 1.0),
+        (4, 9, 1.0),
+        (8, 4, 14 / 11),
+        (2, 0, 1.0),
+        (2, 2, 1.0),
+        (1, 1, 1.0),
+        (1, 0, 0.0),
+    ],
+)
 def test_cost_of_a_byte_is_byteps_formula(n: int, k: int, times: float) -> None:
     assert service_cost(n, k, RATE) * RATE == pytest.approx(times)
 

@@ -23,15 +23,34 @@ from .house import House
 
 DASHBOARD = Path(__file__).parents[2] / "deploy" / "grafana" / "dashboard.json"
 WORKER = {
-    "pushed": 5000, "pulled": 4000, "pushes": 7, "resends": 2, "uplink": 1e6, "credit": 300,
-    "in_flight": 20, "memory": 1 << 28, "waited": 1.5, "load": 0.25, "links": {"0": "tcp"},
+    "pushed": 5000,
+    "pulled": 4000,
+    "pushes": 7,
+    "resends": 2,
+    "uplink": 1e6,
+    "credit": 300,
+    "in_flight": 20,
+    "memory": 1 << 28,
+    "waited": 1.5,
+    "load": 0.25,
+    "links": {"0": "tcp"},
     "missing_steps": (3, 2, 0, 1),
-}  # fmt: skip
+}
 SERVER = {
-    "bytes_in": 10_000, "bytes_out": 8000, "pushes": 14, "sums": 7, "duplicates": 1, "rejected": 0,
-    "uplink": 2e6, "credit": 500, "in_flight": 0, "memory": 1 << 27, "load": 0.5, "rounds": 4,
+    "bytes_in": 10_000,
+    "bytes_out": 8000,
+    "pushes": 14,
+    "sums": 7,
+    "duplicates": 1,
+    "rejected": 0,
+    "uplink": 2e6,
+    "credit": 500,
+    "in_flight": 0,
+    "memory": 1 << 27,
+    "load": 0.5,
+    "rounds": 4,
     "awaited": {"1": 3},
-}  # fmt: skip
+}
 
 
 def beat(cast: Cast, peer: bytes, info: dict[str, Any], step: int = 0) -> None:
@@ -85,8 +104,10 @@ def test_a_job_and_its_members_have_the_figures_of_their_heartbeats(cast: Cast) 
 def test_missing_steps_are_a_histogram(cast: Cast) -> None:
     found = scrape(cast.core.status())
     worker = ("job_name=job", "role=worker", "number=0")
-    bounds = {limit: found["gradsum_missing_steps_bucket", *worker, f"le={limit}"]
-              for limit in ("0", "1", "2", "+Inf")}  # fmt: skip
+    bounds = {
+        limit: found["gradsum_missing_steps_bucket", *worker, f"le={limit}"]
+        for limit in ("0", "1", "2", "+Inf")
+    }
     assert bounds == {"0": 3, "1": 5, "2": 5, "+Inf": 6}
     assert found["gradsum_missing_steps_count", *worker] == 6
     assert found["gradsum_missing_steps_sum", *worker] == 6
@@ -98,8 +119,12 @@ def test_a_member_has_no_counters_before_its_first_heartbeat() -> None:
     cast = Cast()
     cast.start()
     names = {key[0] for key in scrape(cast.core.status()) if "role=worker" in key}
-    assert names == {"gradsum_member_up", "gradsum_member_silent_seconds",
-                     "gradsum_awaited_rounds", "gradsum_evictions_total"}  # fmt: skip
+    assert names == {
+        "gradsum_member_up",
+        "gradsum_member_silent_seconds",
+        "gradsum_awaited_rounds",
+        "gradsum_evictions_total",
+    }
 
 
 def test_a_lost_worker_counts_as_evicted() -> None:
@@ -158,8 +183,16 @@ def test_values_that_have_no_number_are_written_as_prometheus_does() -> None:
 def test_heartbeats_have_room_for_their_figures() -> None:
     links = {str(server): "tcp" for server in range(50)}
     awaited = {str(65_536 + machine): 100 for machine in range(8)}
-    full = WORKER | SERVER | {"links": links, "awaited": awaited, "passed": (10**9, 1e9),
-                              "missing_steps": (10**9,) * 16}  # fmt: skip
+    full = (
+        WORKER
+        | SERVER
+        | {
+            "links": links,
+            "awaited": awaited,
+            "passed": (10**9, 1e9),
+            "missing_steps": (10**9,) * 16,
+        }
+    )
     assert len(pack(full)) < MAX_INFO / 2
 
 
@@ -168,8 +201,11 @@ def queries() -> Iterator[str]:
     dashboard = json.loads(DASHBOARD.read_text())
     for panel in dashboard["panels"]:
         yield from (target["expr"] for target in panel.get("targets", ()))
-    yield from (each["query"]["query"] for each in dashboard["templating"]["list"]
-                if each["type"] == "query")  # fmt: skip
+    yield from (
+        each["query"]["query"]
+        for each in dashboard["templating"]["list"]
+        if each["type"] == "query"
+    )
 
 
 def test_the_dashboard_asks_for_metrics_and_labels_that_exist(cast: Cast) -> None:

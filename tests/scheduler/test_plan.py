@@ -38,8 +38,10 @@ def test_v3_clocks_start_at_the_fence_or_before_the_first_version() -> None:
 def test_the_layout_follows_slice_bytes_weights_and_packing() -> None:
     layout = plan(servers=2).layout(table())
     assert [(s.length, s.server) for s in layout.units[0].slices] == [
-        (1024, 0), (1024, 1), (352, 0)
-    ]  # fmt: skip
+        (1024, 0),
+        (1024, 1),
+        (352, 0),
+    ]
     packed = Table()
     for name in "ab":
         packed.append(spec(name, 4, policy=Policy(pack="g")))

@@ -36,9 +36,14 @@ def test_a_broadcast_stays_in_its_domain() -> None:
 
 @pytest.mark.parametrize(
     "policy",
-    [Policy(ranks=(3, 1)), Policy(ranks=(1, 1)), Policy(ranks=(-1, 1)),
-     Policy("broadcast", 2, ranks=(1, 3)), Policy(op=STATE, root=2, ranks=(1, 3))],
-)  # fmt: skip
+    [
+        Policy(ranks=(3, 1)),
+        Policy(ranks=(1, 1)),
+        Policy(ranks=(-1, 1)),
+        Policy("broadcast", 2, ranks=(1, 3)),
+        Policy(op=STATE, root=2, ranks=(1, 3)),
+    ],
+)
 def test_a_domain_that_is_none_is_refused_by_name(policy: Policy) -> None:
     with pytest.raises(UsageError) as raised:
         require_built(policy, "layer.weight")
@@ -48,9 +53,14 @@ def test_a_domain_that_is_none_is_refused_by_name(policy: Policy) -> None:
 
 @pytest.mark.parametrize(
     "policy",
-    [Policy(), Policy("broadcast", 3), Policy(pack="opt7"), Policy(ranks=(0, 4)),
-     Policy(op=STATE, root=3)],
-)  # fmt: skip
+    [
+        Policy(),
+        Policy("broadcast", 3),
+        Policy(pack="opt7"),
+        Policy(ranks=(0, 4)),
+        Policy(op=STATE, root=3),
+    ],
+)
 def test_what_is_built_passes(policy: Policy) -> None:
     require_built(policy, "w")
 

@@ -47,11 +47,16 @@ def test_a_profile_of_the_users() -> None:
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("[", "mine is not JSON"), ("{}", "mine is not a list of layers"), ("[]", "not a list"),
-     ('[{"name": "a"}]', "mine, layer 0: KeyError"), ("[3]", "layer 0"),
-     ('[{"name": "a", "tensors": [-1], "forward": 1, "backward": 1}]', "negative"),
-     ('[{"name": "a", "tensors": [1], "forward": 0, "backward": 0}]', "no computation")],
-)  # fmt: skip
+    [
+        ("[", "mine is not JSON"),
+        ("{}", "mine is not a list of layers"),
+        ("[]", "not a list"),
+        ('[{"name": "a"}]', "mine, layer 0: KeyError"),
+        ("[3]", "layer 0"),
+        ('[{"name": "a", "tensors": [-1], "forward": 1, "backward": 1}]', "negative"),
+        ('[{"name": "a", "tensors": [1], "forward": 0, "backward": 0}]', "no computation"),
+    ],
+)
 def test_what_is_no_profile(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         parse(text, "mine")

@@ -69,8 +69,12 @@ def test_decisions_are_kept_and_neither_tokens_nor_chatter(tmp_path: Path) -> No
     before = len(cast.flight._events)
     for _ in range(50):
         cast.beat(b"w0")
-        cast.send(b"stranger", StatusQuery(1), Gather(1, "x", 1, b""), Heartbeat(
-            b"", 0, 0, 0, b"", 0.0, {}))  # fmt: skip
+        cast.send(
+            b"stranger",
+            StatusQuery(1),
+            Gather(1, "x", 1, b""),
+            Heartbeat(b"", 0, 0, 0, b"", 0.0, {}),
+        )
     assert len(cast.flight._events) == before
     cast.send(b"w0", Gather(7, "barrier", 1, b"secret value"))
     cast.flight.write("why", None, lambda: recorder.picture(cast.core), str)
@@ -80,8 +84,10 @@ def test_decisions_are_kept_and_neither_tokens_nor_chatter(tmp_path: Path) -> No
     assert (head["members"], head["failure"]) == ([[0, 2], [1, 3]], "")
     assert head["awaited"] == [["gather 'barrier'", [1]]]
     assert [(m["role"], m["number"], m["pid"], m["state"]) for m in head["seen"]] == [
-        ("worker", 0, 100, "here"), ("worker", 1, 101, "here"), ("server", 0, 200, "here"),
-    ]  # fmt: skip
+        ("worker", 0, 100, "here"),
+        ("worker", 1, 101, "here"),
+        ("server", 0, 200, "here"),
+    ]
     texts = [(event["kind"], event["text"]) for event in events]
     assert ("heard", "worker 0: Gather req 7, tag barrier, turn 1") in texts
     assert ("log", "job 'job': epoch 1 begins") in texts

@@ -11,12 +11,7 @@ from gradsum.proto.codec import pack
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import MAX_CONTROL
 from gradsum.scheduler.changes.job_size import relay_room, room
-from gradsum.scheduler.changes.registry import (
-    Accepted,
-    Registry,
-    Rejected,
-    pages,
-)
+from gradsum.scheduler.changes.registry import Accepted, Registry, Rejected, pages
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
@@ -171,12 +166,7 @@ def test_ranks_that_are_gone_are_not_compared_and_ungrouped_names_never() -> Non
     assert registry.groups.compare(set()) is None
 
 
-@given(
-    st.lists(
-        st.tuples(st.integers(0, 3), st.lists(st.integers(0, 6), max_size=5)),
-        max_size=20,
-    )
-)
+@given(st.lists(st.tuples(st.integers(0, 3), st.lists(st.integers(0, 6), max_size=5)), max_size=20))
 def test_any_order_of_registrations_gives_one_key_per_name(
     requests: list[tuple[int, list[int]]],
 ) -> None:

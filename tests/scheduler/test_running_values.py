@@ -76,12 +76,16 @@ def test_r3_a_server_may_be_lost_after_a_worker_has_left() -> None:
     [
         ({}, 0, "", ""),
         ({"deterministic": True}, 2, "deterministic", "GRADSUM_DETERMINISTIC"),
-        ({"machines": (Machine(0, (0, 1), (ServerInfo(0, 9, "", "", 1.0),)),)}, 2,
-         "machines", "GRADSUM_LOCAL=off"),
+        (
+            {"machines": (Machine(0, (0, 1), (ServerInfo(0, 9, "", "", 1.0),)),)},
+            2,
+            "machines",
+            "GRADSUM_LOCAL=off",
+        ),
         ({"members": ((5000, 1),)}, 0, "at most 4096 workers", "in rounds"),
         ({}, 2, "rank 7 of a job of 2", "0 to 1"),
     ],
-)  # fmt: skip
+)
 def test_a_job_that_cannot_have_one_says_why(
     changes: dict[str, Any], size: int, words: str, hint: str
 ) -> None:
@@ -98,9 +102,13 @@ def test_a_job_that_cannot_have_one_says_why(
 
 @pytest.mark.parametrize(
     ("dtype", "wire", "words"),
-    [("float16", "float16", "float16"), ("bfloat16", "bfloat16", "bfloat16"),
-     ("float32", "float16", "compression"), ("float32", "topk:0.01+ef/4096", "compression")],
-)  # fmt: skip
+    [
+        ("float16", "float16", "float16"),
+        ("bfloat16", "bfloat16", "bfloat16"),
+        ("float32", "float16", "compression"),
+        ("float32", "topk:0.01+ef/4096", "compression"),
+    ],
+)
 def test_numbers_that_would_lose_additions_are_refused(dtype: str, wire: str, words: str) -> None:
     with pytest.raises(UsageError, match=words):
         require_possible(VALUE._replace(dtype=dtype, wire=wire), None, 0)

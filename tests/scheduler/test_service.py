@@ -142,9 +142,12 @@ def test_each_job_may_fill_its_part_of_the_memory() -> None:
 
 @pytest.mark.parametrize(
     ("job", "world", "text"),
-    [("c", 2, "runs 2 jobs"), ("a", 3, "a job 'a' of 2 workers is running"),
-     ("c", 9, "asks for 9 workers, this service admits 4")],
-)  # fmt: skip
+    [
+        ("c", 2, "runs 2 jobs"),
+        ("a", 3, "a job 'a' of 2 workers is running"),
+        ("c", 9, "asks for 9 workers, this service admits 4"),
+    ],
+)
 def test_a_job_that_asks_for_too_much_is_refused_when_no_job_ends(
     job: str, world: int, text: str
 ) -> None:

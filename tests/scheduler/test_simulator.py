@@ -114,9 +114,14 @@ class Reader:
 
 def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
     job = describe(
-        Profile("x", (Layer("a", (1000,), 0.1, 0.2),)), SCHEDULES["gradsum"], barrier=False,
-        slice_bytes=1 << 16, frame_bytes=1 << 16, pack_bytes=0, weights=(1.0,),
-    )  # fmt: skip
+        Profile("x", (Layer("a", (1000,), 0.1, 0.2),)),
+        SCHEDULES["gradsum"],
+        barrier=False,
+        slice_bytes=1 << 16,
+        frame_bytes=1 << 16,
+        pack_bytes=0,
+        weights=(1.0,),
+    )
     clock, readers = Clock(), [Reader(rank) for rank in range(3)]
     shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, 0.0), readers)  # type: ignore[arg-type]
     piece = Piece(0, job.units[0].slices[0], 1)
@@ -132,9 +137,14 @@ def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
 def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None:
     """One is held back, near the other that has sent less: looked at again, but not for ever."""
     job = describe(
-        Profile("x", (Layer("a", (1 << 20,), 0.1, 0.2),)), SCHEDULES["gradsum"], barrier=False,
-        slice_bytes=1 << 16, frame_bytes=1 << 16, pack_bytes=0, weights=(1.0,),
-    )  # fmt: skip
+        Profile("x", (Layer("a", (1 << 20,), 0.1, 0.2),)),
+        SCHEDULES["gradsum"],
+        barrier=False,
+        slice_bytes=1 << 16,
+        frame_bytes=1 << 16,
+        pack_bytes=0,
+        weights=(1.0,),
+    )
     clock, readers = Clock(), [Reader(rank) for rank in range(2)]
     shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, 0.0), readers)  # type: ignore[arg-type]
     for number, piece in enumerate(job.units[0].slices[:12]):

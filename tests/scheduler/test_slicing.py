@@ -21,9 +21,11 @@ POLICIES = (Policy(), Policy(pack="a"), Policy(pack="b"), Policy("broadcast", 0)
 SPECS = st.lists(
     st.tuples(st.integers(0, 200), st.sampled_from(WIRES), st.sampled_from(POLICIES)), max_size=12
 )
-WEIGHTS = st.lists(
-    st.sampled_from((0.0, 0.1, 0.3, 1.0, 1.0, 2.5)), min_size=1, max_size=5
-).filter(lambda weights: sum(weights) > 0).map(tuple)  # fmt: skip
+WEIGHTS = (
+    st.lists(st.sampled_from((0.0, 0.1, 0.3, 1.0, 1.0, 2.5)), min_size=1, max_size=5)
+    .filter(lambda weights: sum(weights) > 0)
+    .map(tuple)
+)
 
 
 def table(specs: list[tuple[int, str, Policy]]) -> Table:
@@ -146,9 +148,13 @@ def test_packing_keeps_groups_dtypes_and_sizes_apart(
     order = list(range(len(specs)))
     rng.shuffle(order)
     layout = Layout(
-        known, slice_bytes=step, weights=weights, pack_bytes=pack, packing=tuple(order),
+        known,
+        slice_bytes=step,
+        weights=weights,
+        pack_bytes=pack,
+        packing=tuple(order),
         packed=len(specs),
-    )  # fmt: skip
+    )
     assert sorted(layout.unit_of) == sorted(order)
     for unit in layout.units.values():
         check_unit(unit, known, step, len(weights))
@@ -164,9 +170,13 @@ def test_packing_keeps_groups_dtypes_and_sizes_apart(
 def test_small_tensors_of_one_group_share_a_buffer() -> None:
     specs = [(4, "float32", Policy(pack="a"))] * 5 + [(100, "float32", Policy(pack="a"))]
     layout = Layout(
-        table(specs), slice_bytes=64, weights=(1.0,), pack_bytes=48, packing=(3, 5, 1, 0, 2, 4),
+        table(specs),
+        slice_bytes=64,
+        weights=(1.0,),
+        pack_bytes=48,
+        packing=(3, 5, 1, 0, 2, 4),
         packed=6,
-    )  # fmt: skip
+    )
     shared = [[m.key for m in unit.members] for unit in layout.units.values()]
     assert shared == [[5], [3, 1, 0], [2, 4]]
 
@@ -182,9 +192,13 @@ def test_tensors_after_the_packing_are_on_their_own_until_the_next_one() -> None
 def test_a_buffer_has_at_most_as_many_tensors_as_its_mask_has_room_for() -> None:
     count = MAX_PACKED + 1
     layout = Layout(
-        table([(1, "int8", Policy(pack="a"))] * count), slice_bytes=1 << 20, weights=(1.0,),
-        pack_bytes=1 << 20, packing=tuple(range(count)), packed=count,
-    )  # fmt: skip
+        table([(1, "int8", Policy(pack="a"))] * count),
+        slice_bytes=1 << 20,
+        weights=(1.0,),
+        pack_bytes=1 << 20,
+        packing=tuple(range(count)),
+        packed=count,
+    )
     assert [len(unit.members) for unit in layout.units.values()] == [MAX_PACKED, 1]
 
 

@@ -44,8 +44,10 @@ def test_the_largest_tensors_come_first() -> None:
         cast.send(rank, Register(1, "", tuple(names), True))
     rows = tensors.look(cast.core.job)
     assert [(row["name"], row["bytes"], row["slices"]) for row in rows] == [
-        ("large", 4 << 20, 4), ("other", 44, 1), ("small", 40, 1)
-    ]  # fmt: skip
+        ("large", 4 << 20, 4),
+        ("other", 44, 1),
+        ("small", 40, 1),
+    ]
     assert rows[0]["type"] == "float32[1048576]"
     assert tensors.look(cast.core.job) is rows, "made once"
 

@@ -85,13 +85,22 @@ def test_specs_survive_the_wire() -> None:
 @pytest.mark.parametrize(
     "change",
     [
-        {"name": ""}, {"name": "x" * (MAX_NAME + 1)}, {"name": b"a"}, {"wire": "bool"},
-        {"wire": "float8"}, {"shape": (1,) * (MAX_DIMS + 1)}, {"shape": (-1,)},
-        {"shape": (1 << 62, 4)}, {"shape": 3}, {"first": 0}, {"first": True}, {"policy": ()},
+        {"name": ""},
+        {"name": "x" * (MAX_NAME + 1)},
+        {"name": b"a"},
+        {"wire": "bool"},
+        {"wire": "float8"},
+        {"shape": (1,) * (MAX_DIMS + 1)},
+        {"shape": (-1,)},
+        {"shape": (1 << 62, 4)},
+        {"shape": 3},
+        {"first": 0},
+        {"first": True},
+        {"policy": ()},
         {"policy": ("sum", "0", 1, 0, "round", "service", "")},
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_a_spec_that_cannot_be_right_is_refused(change: dict[str, Any]) -> None:
     with pytest.raises(ProtocolError):
         parse_spec(tuple(spec("a")._replace(**change)))

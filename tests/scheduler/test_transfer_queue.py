@@ -19,9 +19,7 @@ def anything(lane: int, item: Any) -> bool:
     return True
 
 
-def queue(
-    *windows: int, wanted: Callable[[int, Any], bool] = anything
-) -> TransferQueue[Any]:
+def queue(*windows: int, wanted: Callable[[int, Any], bool] = anything) -> TransferQueue[Any]:
     """Open lanes 0, 1, ... with these windows."""
     result: TransferQueue[Any] = TransferQueue(wanted)
     for lane, window in enumerate(windows):
@@ -259,9 +257,10 @@ def test_with_credit_everything_leaves_by_urgency(pushes: list[tuple[int, int, i
 
 @given(
     sizes=st.lists(st.integers(1, 400), min_size=1, max_size=60),
-    window=st.integers(1, 3_000), bound=st.one_of(st.none(), st.integers(0, 2_000)),
+    window=st.integers(1, 3_000),
+    bound=st.one_of(st.none(), st.integers(0, 2_000)),
     shares=st.lists(st.floats(0.01, 1.0), min_size=1, max_size=4),
-)  # fmt: skip
+)
 def test_a_bound_never_stops_a_lane_whose_receiver_reports_parts_only(
     sizes: list[int], window: int, bound: int | None, shares: list[float]
 ) -> None:

@@ -30,16 +30,22 @@ def test_what_is_kept_is_read_again_beside_what_was_there(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "text",
     [
-        "", "{", "[]", '{"version": 2, "jobs": {}}', '{"version": 1}', "[" * 100_000,
-        ENTRY % "7", ENTRY % '{"slice_bytes": 1}',
+        "",
+        "{",
+        "[]",
+        '{"version": 2, "jobs": {}}',
+        '{"version": 1}',
+        "[" * 100_000,
+        ENTRY % "7",
+        ENTRY % '{"slice_bytes": 1}',
         ENTRY % '{"slice_bytes": 0, "window": 4, "pack_bytes": 1, "seconds": 1.0, '
-                '"state": "settled", "points": 3}',
+        '"state": "settled", "points": 3}',
         ENTRY % '{"slice_bytes": 1, "window": 400, "pack_bytes": 1, "seconds": 1.0, '
-                '"state": "settled", "points": 3}',
+        '"state": "settled", "points": 3}',
         ENTRY % '{"slice_bytes": 1, "window": 4, "pack_bytes": 1, "seconds": NaN, '
-                '"state": "settled", "points": 3}',
+        '"state": "settled", "points": 3}',
     ],
-)  # fmt: skip
+)
 def test_a_broken_file_is_named_ignored_and_written_anew(
     text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -51,8 +51,14 @@ def bowl(best: Setting) -> Surface:
     return seconds
 
 
-def drive(tuner: Tuner, surface: Surface, steps: int, noise: float = 0.0, seed: int = 0,
-          current: Setting = START) -> tuple[Setting, list[tuple[int, Setting]]]:  # fmt: skip
+def drive(
+    tuner: Tuner,
+    surface: Surface,
+    steps: int,
+    noise: float = 0.0,
+    seed: int = 0,
+    current: Setting = START,
+) -> tuple[Setting, list[tuple[int, Setting]]]:
     """Run ``steps`` steps; what is in force then, and every change with its step. A change comes
     into force LAG steps after it was asked for, as fences lie ahead."""
     chance, changes = random.Random(seed), []
@@ -73,10 +79,14 @@ def drive(tuner: Tuner, surface: Surface, steps: int, noise: float = 0.0, seed: 
 @pytest.mark.parametrize(
     "surface",
     [
-        link(100 * MBIT), link(500 * MBIT), link(1000 * MBIT), link(500 * MBIT, frame=1e-3),
-        bowl(Setting(1 << 17, 4, 1 << 19)), bowl(Setting(1 << 21, 16, 1 << 21)),
+        link(100 * MBIT),
+        link(500 * MBIT),
+        link(1000 * MBIT),
+        link(500 * MBIT, frame=1e-3),
+        bowl(Setting(1 << 17, 4, 1 << 19)),
+        bowl(Setting(1 << 21, 16, 1 << 21)),
     ],
-)  # fmt: skip
+)
 def test_finds_97_percent_of_the_best_within_50_steps(surface: Surface, seed: int) -> None:
     """With 0.5 % of noise on every step."""
     tuner = Tuner(START)

@@ -19,9 +19,7 @@ WELCOME = control.Welcome("c1", 3, 2, 7, b"token", 0.5, 10.0)
 
 def plan(coordinator: str = "c1", number: int = 3, incarnation: int = 7) -> PlanMessage:
     servers = (ServerInfo(0, 5, "", "", 1.0), ServerInfo(number, incarnation, "", "", 1.0))
-    return PlanMessage(
-        coordinator, "job", 1, ((0, 8),), servers, 1, 0, (), 0, 0, 0, (), False, ()
-    )
+    return PlanMessage(coordinator, "job", 1, ((0, 8),), servers, 1, 0, (), 0, 0, 0, (), False, ())
 
 
 def member(once: bool = False, welcome: bool = True) -> CoordinatorProtocol:

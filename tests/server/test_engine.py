@@ -39,8 +39,10 @@ def test_slices_are_summed_on_their_own() -> None:
         for rank in (0, 1):
             server.push(rank, 1, bytearray(length), index=index)
     assert [(s.header.slice, s.header.length) for s in server.sums[::2]] == [
-        (1, 1024), (0, 1024), (2, 352)
-    ]  # fmt: skip
+        (1, 1024),
+        (0, 1024),
+        (2, 352),
+    ]
 
 
 def test_urgent_sums_overtake_those_that_wait_for_credit() -> None:

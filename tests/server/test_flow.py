@@ -28,9 +28,21 @@ def engine_of(ranks: int) -> Engine:
     engine = Engine(bounds=Bounds(WINDOW, SKEW), park_bytes=1 << 20, heartbeat=1e9, adder=Adder())
     members = tuple((rank, 1) for rank in range(ranks))
     plan = PlanMessage(
-        "c", "job", 1, members, (ServerInfo(0, 1, "", "", 1.0),), NBYTES, 0, (), 0, 0, 0, (), False,
+        "c",
+        "job",
+        1,
+        members,
+        (ServerInfo(0, 1, "", "", 1.0),),
+        NBYTES,
+        0,
         (),
-    )  # fmt: skip
+        0,
+        0,
+        0,
+        (),
+        False,
+        (),
+    )
     engine.step(Adopt(Plan.of(plan), 0), 0.0)
     engine.step(Extend(0, SPECS), 0.0)
     for rank in range(ranks):
@@ -45,9 +57,28 @@ def push(
     """A PUSH or ABSENT of a whole tensor, then what the batch's end brings."""
     kind, length = (data.ABSENT, 0) if absent else (data.PUSH, NBYTES)
     header = Header(
-        kind, PROTOCOL, "job", 1, key, 0, version, rank, 1, 1, 1, offset, version, 0,
-        CODES["float32"], 0, length, 2, 1, b"", 0,
-    )  # fmt: skip
+        kind,
+        PROTOCOL,
+        "job",
+        1,
+        key,
+        0,
+        version,
+        rank,
+        1,
+        1,
+        1,
+        offset,
+        version,
+        0,
+        CODES["float32"],
+        0,
+        length,
+        2,
+        1,
+        b"",
+        0,
+    )
     engine.step(Frame(rank, header, None if absent else bytearray(NBYTES)), now)
 
 

@@ -11,10 +11,15 @@ from gradsum.server.adder import Adder
 from gradsum.server.buffers import Total, wider
 
 LARGE = {
-    "int8": [100, 127, -128], "uint8": [200, 255, 3], "int16": [32_000, 32_767, -32_768],
-    "int32": [2**31 - 1, 2_000_000_000, -(2**31)], "int64": [2**63 - 1, 2**62, -(2**63)],
-    "float32": [3e38, 2e38, 1.5], "float64": [1e300, 2.5, -7.0], "float16": [60_000, 60_000, 0.5],
-}  # fmt: skip
+    "int8": [100, 127, -128],
+    "uint8": [200, 255, 3],
+    "int16": [32_000, 32_767, -32_768],
+    "int32": [2**31 - 1, 2_000_000_000, -(2**31)],
+    "int64": [2**63 - 1, 2**62, -(2**63)],
+    "float32": [3e38, 2e38, 1.5],
+    "float64": [1e300, 2.5, -7.0],
+    "float16": [60_000, 60_000, 0.5],
+}
 
 
 def add(wire: str, parts: list[tuple[Any, bool]], *, mean: bool) -> Any:

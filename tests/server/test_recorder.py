@@ -58,7 +58,13 @@ def test_a_contribution_counts_once_and_the_last_completes_the_sum(tmp_path: Pat
     head, events = server.record()
     assert head["rounds"] == []
     assert [(e["kind"], e.get("peer")) for e in events] == [
-        ("push", 0), ("push not counted", 0), ("push", 1), ("push", 2), ("complete", None),
-        ("sum", 0), ("sum", 1), ("sum", 2),
-    ]  # fmt: skip
+        ("push", 0),
+        ("push not counted", 0),
+        ("push", 1),
+        ("push", 2),
+        ("complete", None),
+        ("sum", 0),
+        ("sum", 1),
+        ("sum", 2),
+    ]
     assert {(e["tensor"], e["version"], e["slice"]) for e in events} == {("a", 1, 0)}

@@ -18,9 +18,7 @@ VALUE = spec(policy=Policy(op=STATE, root=0), elements=2)
 
 def answers(server: OneServer) -> list[tuple[int, int, int, list[float]]]:
     """What was sent since the last call: rank, version, pushes in the value, the value."""
-    found = [
-        (s.rank, s.header.version, s.header.present, values(s.payload)) for s in server.sums
-    ]
+    found = [(s.rank, s.header.version, s.header.present, values(s.payload)) for s in server.sums]
     server.sums.clear()
     return found
 
@@ -111,9 +109,28 @@ def test_r3_what_a_lost_rank_has_pushed_stays_and_can_be_kept_by_another() -> No
 def given(rank: int, count: int, odd: int, payload: bytearray) -> serving.Frame:
     """An answer that a rank gives back."""
     header = Header(
-        data.GIVEN, 1, "j", 2, 0, 0, 5, rank, 10 + rank, 100, 1, 1 << 12, 9, 0, 2, 0, len(payload),
-        1, count, bytes([odd]), 0,
-    )  # fmt: skip
+        data.GIVEN,
+        1,
+        "j",
+        2,
+        0,
+        0,
+        5,
+        rank,
+        10 + rank,
+        100,
+        1,
+        1 << 12,
+        9,
+        0,
+        2,
+        0,
+        len(payload),
+        1,
+        count,
+        bytes([odd]),
+        0,
+    )
     return serving.Frame(rank, header, payload)
 
 

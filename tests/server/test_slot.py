@@ -20,9 +20,12 @@ def slot(base: int = 0) -> Slot:
 
 
 def give(
-    one: Slot, rank: int, *payload: float, parking: Parking | None = None,
+    one: Slot,
+    rank: int,
+    *payload: float,
+    parking: Parking | None = None,
     order: tuple[int, ...] | None = None,
-) -> Verdict:  # fmt: skip
+) -> Verdict:
     push = Push(array(*payload)) if payload else ABSENT
     return one.contribute(rank, push, ADDER, parking or Parking(1 << 20), order)
 
@@ -32,8 +35,11 @@ def test_s1_the_table_of_verdicts() -> None:
     give(one, 0, 1.0)
     judged = {version: one.judge(0, version, True) for version in (3, 4, 5, 6)}
     assert judged == {
-        3: Verdict.DUPLICATE, 4: Verdict.DUPLICATE, 5: Verdict.DUPLICATE, 6: Verdict.GAP
-    }  # fmt: skip
+        3: Verdict.DUPLICATE,
+        4: Verdict.DUPLICATE,
+        5: Verdict.DUPLICATE,
+        6: Verdict.GAP,
+    }
     assert one.judge(1, 5, True) is Verdict.COUNTED
     assert one.judge(1, 6, True) is Verdict.GAP
 

@@ -63,15 +63,22 @@ def test_contributions_gather_and_their_sum_goes_to_every_reader(tmp_path: Path)
     server.push(0, 1, array(1, 2, 3, 4), priority=3)
     server.push(1, 1, array(1, 2, 3, 4), priority=3)
     assert server.found() == [
-        ("add", 1, 2, 0), ("add", 3, 4, 1), ("gather", 1, 4, None),
-        ("queue", 4, 5, 0), ("reply", 5, 6, 0), ("queue", 4, 7, 1), ("reply", 7, 8, 1),
-    ]  # fmt: skip
+        ("add", 1, 2, 0),
+        ("add", 3, 4, 1),
+        ("gather", 1, 4, None),
+        ("queue", 4, 5, 0),
+        ("reply", 5, 6, 0),
+        ("queue", 4, 7, 1),
+        ("reply", 7, 8, 1),
+    ]
     assert {s.name for s in server.spans} == {"layer.weight"}
     assert tuple(server.spans[0].args) == (0, 0, 1, 0, 16, 3, 6, 1)
     assert server.arrows() == [
-        ("f", 1, "c.10 k0.0 v1 r0 push"), ("f", 3, "c.11 k0.0 v1 r1 push"),
-        ("s", 5, "c.10 k0.0 v1 r0 sum"), ("s", 7, "c.11 k0.0 v1 r1 sum"),
-    ]  # fmt: skip
+        ("f", 1, "c.10 k0.0 v1 r0 push"),
+        ("f", 3, "c.11 k0.0 v1 r1 push"),
+        ("s", 5, "c.10 k0.0 v1 r0 sum"),
+        ("s", 7, "c.11 k0.0 v1 r1 sum"),
+    ]
 
 
 def test_repeated_and_refused_pushes_leave_no_mark(tmp_path: Path) -> None:
@@ -101,8 +108,10 @@ def test_a_push_that_comes_before_its_table_is_named_once_it_is_known(tmp_path: 
     server.step(serving.Extend(1, (spec("late"),)))
     server.push(1, 1, array(1, 2, 3, 4), key=1)
     assert [(s.kind, s.name) for s in server.spans[:3]] == [
-        ("add", "late"), ("add", "late"), ("gather", "late")
-    ]  # fmt: skip
+        ("add", "late"),
+        ("add", "late"),
+        ("gather", "late"),
+    ]
     assert server.found()[:3] == [("add", 1, 4, 0), ("add", 3, 4, 1), ("gather", 1, 4, None)]
 
 
@@ -111,8 +120,11 @@ def test_a_sum_that_a_leaving_rank_completes_is_gathered_when_it_leaves(tmp_path
     server.push(0, 1, array(1, 2, 3, 4))
     server.say(1, peer.Standing())
     assert server.found() == [
-        ("add", 1, 2, 0), ("gather", 1, 3, None), ("queue", 3, 3, 0), ("reply", 3, 4, 0)
-    ]  # fmt: skip
+        ("add", 1, 2, 0),
+        ("gather", 1, 3, None),
+        ("queue", 3, 3, 0),
+        ("reply", 3, 4, 0),
+    ]
 
 
 def test_a_deterministic_server_shows_arrivals_and_what_is_kept_is_bounded(tmp_path: Path) -> None:

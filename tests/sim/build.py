@@ -25,9 +25,12 @@ WINDOW = 1 << 20
 
 
 def spec(
-    name: str = "t", elements: int = 4, wire: str = "float32", policy: Policy | None = None,
+    name: str = "t",
+    elements: int = 4,
+    wire: str = "float32",
+    policy: Policy | None = None,
     first: int = 1,
-) -> TensorSpec:  # fmt: skip
+) -> TensorSpec:
     """A one-dimensional tensor."""
     return TensorSpec(name, wire, wire, (elements,), policy or Policy(), first)
 
@@ -35,13 +38,21 @@ def spec(
 def plan(workers: int = 2, servers: int = 1, epoch: int = 1, **changes: Any) -> Plan:
     """A plan of equal servers; slices of 1 KiB unless changed."""
     message = PlanMessage(
-        coordinator="c", job="j", epoch=epoch,
+        coordinator="c",
+        job="j",
+        epoch=epoch,
         members=tuple((rank, 10 + rank) for rank in range(workers)),
         servers=tuple(ServerInfo(i, 100 + i, "", "", 1.0) for i in range(servers)),
-        slice_bytes=1024, pack_bytes=0, packing=(), packed=0, fence=0, step=0, versions=(),
+        slice_bytes=1024,
+        pack_bytes=0,
+        packing=(),
+        packed=0,
+        fence=0,
+        step=0,
+        versions=(),
         deterministic=False,
         tokens=tuple((rank, b"token%d" % rank) for rank in range(workers)),
-    )  # fmt: skip
+    )
     return Plan.of(message._replace(**changes))
 
 
@@ -60,9 +71,14 @@ class OneServer:
     """An Engine with attached workers; ``sums`` and ``told`` collect what leaves."""
 
     def __init__(
-        self, *specs: TensorSpec, workers: int = 2, park: int = 1 << 20, window: int = WINDOW,
-        skew: int = WINDOW, **changes: Any,
-    ) -> None:  # fmt: skip
+        self,
+        *specs: TensorSpec,
+        workers: int = 2,
+        park: int = 1 << 20,
+        window: int = WINDOW,
+        skew: int = WINDOW,
+        **changes: Any,
+    ) -> None:
         self.now = 100.0
         self.workers = workers
         self.engine = serving.Engine(
@@ -114,21 +130,48 @@ class OneServer:
         self.step(serving.Records(rank, current if epoch is None else epoch, records))
 
     def push(
-        self, rank: int, version: int, payload: Any, *, key: int = 0, index: int = 0,
-        epoch: int | None = None, mask: bytes = b"", generation: int = 1, wire: str = "float32",
-        priority: int = 0, mean: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        rank: int,
+        version: int,
+        payload: Any,
+        *,
+        key: int = 0,
+        index: int = 0,
+        epoch: int | None = None,
+        mask: bytes = b"",
+        generation: int = 1,
+        wire: str = "float32",
+        priority: int = 0,
+        mean: bool = True,
+    ) -> None:
         """A PUSH, or with payload None an ABSENT."""
         self._seq += 1
         length = 0 if payload is None else len(payload)
         self._offsets[rank] += length + 256
         current = self.engine.plan.epoch if self.engine.plan else 0
         header = Header(
-            data.ABSENT if payload is None else data.PUSH, PROTOCOL, "j",
-            current if epoch is None else epoch, key, index, version, rank, 10 + rank, 100,
-            generation, self._offsets[rank], self._seq, priority, code_of(wire), 0, length,
-            self.workers if mean else 0, int(payload is not None), mask, 0,
-        )  # fmt: skip
+            data.ABSENT if payload is None else data.PUSH,
+            PROTOCOL,
+            "j",
+            current if epoch is None else epoch,
+            key,
+            index,
+            version,
+            rank,
+            10 + rank,
+            100,
+            generation,
+            self._offsets[rank],
+            self._seq,
+            priority,
+            code_of(wire),
+            0,
+            length,
+            self.workers if mean else 0,
+            int(payload is not None),
+            mask,
+            0,
+        )
         self.step(serving.Frame(rank, header, payload))
 
     def heard(self, rank: int, kind: type[Any]) -> list[Any]:
@@ -140,9 +183,15 @@ class OneWorker:
     """A Core with open connections; ``sent``, ``done``, ``failed`` and ``said`` collect."""
 
     def __init__(
-        self, *specs: TensorSpec, rank: int = 0, workers: int = 2, servers: int = 1,
-        window: int = WINDOW, credit: int = WINDOW, **changes: Any,
-    ) -> None:  # fmt: skip
+        self,
+        *specs: TensorSpec,
+        rank: int = 0,
+        workers: int = 2,
+        servers: int = 1,
+        window: int = WINDOW,
+        credit: int = WINDOW,
+        **changes: Any,
+    ) -> None:
         self.now = 100.0
         self.core = working.Core(
             rank, 10 + rank, b"token%d" % rank, bounds=Bounds(window), heartbeat=0.5
@@ -157,9 +206,7 @@ class OneWorker:
         self.step(working.Adopt(plan(workers, servers, **changes)))
         for server in range(servers):
             self.step(working.Connected(server, 1, False))
-            self.tell(
-                server, peer.Attached(1, False), peer.Credit(1, 0, credit, credit)
-            )
+            self.tell(server, peer.Attached(1, False), peer.Credit(1, 0, credit, credit))
         self.clear()
 
     def step(self, event: Any) -> None:
@@ -212,21 +259,48 @@ class OneWorker:
         return op
 
     def sum(
-        self, version: int, payload: Any, *, key: int = 0, index: int = 0, server: int = 0,
-        present: int | None = None, epoch: int | None = None, incarnation: int | None = None,
-        mask: bytes = b"", offset: int = 0, generation: int = 1, members: int = 2,
+        self,
+        version: int,
+        payload: Any,
+        *,
+        key: int = 0,
+        index: int = 0,
+        server: int = 0,
+        present: int | None = None,
+        epoch: int | None = None,
+        incarnation: int | None = None,
+        mask: bytes = b"",
+        offset: int = 0,
+        generation: int = 1,
+        members: int = 2,
         exponent: int = 0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """A sum arrives."""
         length = 0 if payload is None else len(payload)
         current = self.core.plan.epoch if self.core.plan else 0
         header = Header(
-            data.SUM, PROTOCOL, "j", current if epoch is None else epoch, key, index, version,
-            self.core.rank, self.core.incarnation,
-            100 + server if incarnation is None else incarnation, generation, offset, 1, 0,
-            1, exponent, length, members,
-            (2 if payload is not None else 0) if present is None else present, mask, 0,
-        )  # fmt: skip
+            data.SUM,
+            PROTOCOL,
+            "j",
+            current if epoch is None else epoch,
+            key,
+            index,
+            version,
+            self.core.rank,
+            self.core.incarnation,
+            100 + server if incarnation is None else incarnation,
+            generation,
+            offset,
+            1,
+            0,
+            1,
+            exponent,
+            length,
+            members,
+            (2 if payload is not None else 0) if present is None else present,
+            mask,
+            0,
+        )
         view = None if payload is None else memoryview(payload)
         self.step(working.SumFrame(server, header, view))
 

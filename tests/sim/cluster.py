@@ -48,20 +48,31 @@ class Cluster:
         self.healed = False
         self._sent: dict[str, tuple[int, int]] = {}
         common: dict[str, Any] = {
-            "clock": self.clock, "network": self.network, "rng": self.rng,
+            "clock": self.clock,
+            "network": self.network,
+            "rng": self.rng,
             "fetch": self.coordinator.fetch,
-        }  # fmt: skip
+        }
         self._engine, self._common = engine, common
         self.servers = [self._server(place) for place in range(job.servers)]
         self.machines = Machines(job, self.servers, common) if job.machines else None
         self.coordinator.machines = self.machines
         self.workers = [
             WorkerPort(
-                core(rank, 10 + rank, b"token%d" % rank, bounds=Bounds(job.window),
-                     heartbeat=HEARTBEAT),
-                b"token%d" % rank, self._servers_of(rank), job.placed, **common,
-            ) for rank in range(job.workers)
-        ]  # fmt: skip
+                core(
+                    rank,
+                    10 + rank,
+                    b"token%d" % rank,
+                    bounds=Bounds(job.window),
+                    heartbeat=HEARTBEAT,
+                ),
+                b"token%d" % rank,
+                self._servers_of(rank),
+                job.placed,
+                **common,
+            )
+            for rank in range(job.workers)
+        ]
         program = AddingRank if job.additions else Rank
         self.ranks = [
             program(job, self.clock, self.rng, self.coordinator, self.oracle, worker)
@@ -80,7 +91,9 @@ class Cluster:
     def _server(self, place: int) -> ServerPort:
         job, pool = self.job, Pool(live=self.job.additions > 0)
         engine = self._engine(
-            bounds=Bounds(job.window, job.skew), park_bytes=job.park, heartbeat=HEARTBEAT,
+            bounds=Bounds(job.window, job.skew),
+            park_bytes=job.park,
+            heartbeat=HEARTBEAT,
             adder=Adder(pool.take) if job.placed else Adder(),
         )
         return ServerPort(engine, 100 + place, pool, job.placed, **self._common)

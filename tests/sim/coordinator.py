@@ -56,9 +56,21 @@ class Coordinator:
         first = [rank for rank in range(job.workers) if rank not in job.newcomers]
         members = tuple((rank, 10 + rank) for rank in first)
         self.plan = PlanMessage(
-            "c", JOB, 1, members, infos, job.slice_bytes, 0, (), 0, 0, 0, (), job.deterministic,
+            "c",
+            JOB,
+            1,
+            members,
+            infos,
+            job.slice_bytes,
+            0,
+            (),
+            0,
+            0,
+            0,
+            (),
+            job.deterministic,
             tuple((rank, b"token%d" % rank) for rank in range(job.workers)),
-        )  # fmt: skip
+        )
         if self.machines is not None:
             self.plan = self.plan._replace(machines=self.machines.described(set(first)))
         for port in ports:
@@ -115,10 +127,7 @@ class Coordinator:
         start = len(self.table)
         key = self.table.append(spec)
         for port in self.ports:
-            self.clock.after(
-                self.rng.expovariate(4.0),
-                partial(self._give_table, port, start),
-            )
+            self.clock.after(self.rng.expovariate(4.0), partial(self._give_table, port, start))
         return key
 
     def arrive(self, rank: int, begun: dict[int, int]) -> None:
@@ -142,9 +151,7 @@ class Coordinator:
         for key in range(len(self.table)):
             start = clocks.get(key, self.table[key].first - 1)
             ranks = self.table[key].policy.domain(self.at)
-            self.target[key] = min(
-                (self.at[rank].get(key, start) for rank in ranks), default=start
-            )
+            self.target[key] = min((self.at[rank].get(key, start) for rank in ranks), default=start)
 
     def consumed(self, rank: int) -> None:
         """A rank has the sums up to the target."""
@@ -242,17 +249,25 @@ class Coordinator:
         packing = [key for key in range(len(table)) if table[key].first <= self.fence]
         rng.shuffle(packing)
         servers = tuple(
-            info._replace(weight=rng.choice((1.0, 0.4))) if info.number in self.alive
+            info._replace(weight=rng.choice((1.0, 0.4)))
+            if info.number in self.alive
             else ServerInfo(info.number, 0, "", "", 0.0)
             for info in (*plan.servers, *self._newcomers(plan))
         )
         self.plan = plan._replace(
-            epoch=plan.epoch + 1, fence=plan.fence + 1, step=self.fence,
-            servers=servers, lost=(), members=tuple(members), joined=tuple(coming),
-            slice_bytes=rng.choice((8, 16, 40, 64)), pack_bytes=rng.choice((0, 40, 100, 400)),
-            packing=tuple(packing) if rng.random() < 0.8 else (), packed=len(table),
+            epoch=plan.epoch + 1,
+            fence=plan.fence + 1,
+            step=self.fence,
+            servers=servers,
+            lost=(),
+            members=tuple(members),
+            joined=tuple(coming),
+            slice_bytes=rng.choice((8, 16, 40, 64)),
+            pack_bytes=rng.choice((0, 40, 100, 400)),
+            packing=tuple(packing) if rng.random() < 0.8 else (),
+            packed=len(table),
             versions=tuple(sorted(versions.items())),
-        )  # fmt: skip
+        )
         if self.machines is not None:
             here = {rank for rank, _ in members}
             self.plan = self.plan._replace(machines=self.machines.described(here))

@@ -36,11 +36,17 @@ class RelayProcess:
         self.token = b"relay%d" % self.incarnation
         machine = Machine(number, (), ())
         engine = Engine(
-            bounds=bounds, park_bytes=job.park, heartbeat=HEARTBEAT,
-            adder=Adder(pool.take) if job.placed else Adder(), level=RelayLevel,
-        )  # fmt: skip
+            bounds=bounds,
+            park_bytes=job.park,
+            heartbeat=HEARTBEAT,
+            adder=Adder(pool.take) if job.placed else Adder(),
+            level=RelayLevel,
+        )
         core = RelayCore(
-            machine.peer, self.incarnation, self.token, bounds=Bounds(job.window),
+            machine.peer,
+            self.incarnation,
+            self.token,
+            bounds=Bounds(job.window),
             heartbeat=HEARTBEAT,
         )
         self.relay = Relay(engine, core)

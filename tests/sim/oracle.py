@@ -119,9 +119,15 @@ class Oracle:
             self._with_losses(where, rank, op, spec, pushed, box, alive)
 
     def _with_losses(
-        self, where: str, rank: int, op: Op, spec: TensorSpec, pushed: list[int], box: Box,
+        self,
+        where: str,
+        rank: int,
+        op: Op,
+        spec: TensorSpec,
+        pushed: list[int],
+        box: Box,
         alive: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Killed ranks count once or not at all, slice by slice, and alike for all survivors."""
         sure = [r for r in pushed if r not in self.killed]
         if (box.writes > 1).any() or (sure and (box.writes != 1).any()):
@@ -153,9 +159,7 @@ class Oracle:
     ) -> None:
         if (box.writes != 1).any():
             raise Violation(f"{where}: elements written {sorted(set(box.writes.tolist()))} times")
-        want = np.sum(
-            [payload(spec, op.key, r, op.version).astype(float) for r in pushed], axis=0
-        )
+        want = np.sum([payload(spec, op.key, r, op.version).astype(float) for r in pushed], axis=0)
         wrong = np.flatnonzero(box.values != want)
         if wrong.size:
             at = int(wrong[0])

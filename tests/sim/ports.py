@@ -187,9 +187,15 @@ class ServerPort(Port):
     def _tell(self, target: bytes, rank: int, generation: int, records: tuple[Any, ...]) -> None:
         plan = self.engine.plan
         envelope = peer.Envelope(
-            PROTOCOL, JOB, plan.epoch if plan else 0, rank,
-            plan.incarnation(rank) if plan else 0, self.incarnation, generation, records,
-        )  # fmt: skip
+            PROTOCOL,
+            JOB,
+            plan.epoch if plan else 0,
+            rank,
+            plan.incarnation(rank) if plan else 0,
+            self.incarnation,
+            generation,
+            records,
+        )
         if target in self.peers:
             self._carry("down", target, peer.encode_envelope(envelope), lambda: ...)
         else:
@@ -271,9 +277,7 @@ class WorkerPort(Port):
             case working.SendPush():
                 self._send(action.server, action.header, action.payload)
             case working.Deliver():
-                action.sink.write(
-                    action.offset, action.payload, action.members, action.exponent
-                )
+                action.sink.write(action.offset, action.payload, action.members, action.exponent)
             case working.Complete():
                 self.done(action.op, None)
             case working.Fail():
@@ -283,10 +287,15 @@ class WorkerPort(Port):
                 self._send(
                     action.server,
                     data.attach(
-                        JOB, plan.epoch, self.core.rank, self.core.incarnation,
-                        self.generations[action.server], self.token,
-                    ), None,
-                )  # fmt: skip
+                        JOB,
+                        plan.epoch,
+                        self.core.rank,
+                        self.core.incarnation,
+                        self.generations[action.server],
+                        self.token,
+                    ),
+                    None,
+                )
             case working.Reconnect():
                 self.connect(action.server)
             case working.FetchPlan():
@@ -304,8 +313,7 @@ class WorkerPort(Port):
         if self.placed:
             copy = memoryview.toreadonly  # the server reads what lies there whenever it adds
         self.network.carry(
-            "pushes",
-            lambda: port.receive(route, raw, None if payload is None else copy(payload)),
+            "pushes", lambda: port.receive(route, raw, None if payload is None else copy(payload))
         )
 
     def kill(self) -> None:
@@ -318,9 +326,15 @@ class WorkerPort(Port):
         core = self.core
         for server, records in core.drain(self.clock.now).items():
             envelope = peer.Envelope(
-                PROTOCOL, JOB, self._plan().epoch, core.rank, core.incarnation,
-                self.servers[server].incarnation, self.generations[server], tuple(records),
-            )  # fmt: skip
+                PROTOCOL,
+                JOB,
+                self._plan().epoch,
+                core.rank,
+                core.incarnation,
+                self.servers[server].incarnation,
+                self.generations[server],
+                tuple(records),
+            )
             self._say(server, peer.encode_envelope(envelope))
 
     def _say(self, server: int, raw: bytes) -> None:

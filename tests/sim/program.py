@@ -22,9 +22,14 @@ class Rank:
     """The training thread of one rank, as a generator that sleeps or waits for a condition."""
 
     def __init__(
-        self, job: Job, clock: Clock, rng: random.Random, coordinator: Coordinator, oracle: Oracle,
+        self,
+        job: Job,
+        clock: Clock,
+        rng: random.Random,
+        coordinator: Coordinator,
+        oracle: Oracle,
         port: WorkerPort,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.job = job
         self.clock = clock
         self.rng = rng
@@ -127,9 +132,7 @@ class Rank:
         yield lambda: core.operations.consumed(target) or window in over
         if window not in over:
             coordinator.consumed(self.rank)
-        yield lambda: window in over or (
-            core.plan is not None and core.plan.message.fence > fence
-        )
+        yield lambda: window in over or (core.plan is not None and core.plan.message.fence > fence)
         if window in over:
             self.port.step(working.Resume())
 
@@ -148,7 +151,8 @@ class Rank:
         """What this rank submits in a window, in its own order."""
         rng, table = self.rng, self.coordinator.table
         known = [
-            key for key in range(len(table))
+            key
+            for key in range(len(table))
             if table[key].first <= window and table[key].policy.concerns(self.rank)
         ]
         if rng.random() < 0.5:

@@ -53,9 +53,14 @@ def running(seed: int, *, losses: bool = False) -> Job:
         job.failures = job.arrivals = ()
         job.losses = ((2 * rng.random(), rng.randrange(job.workers)),)
     return dataclasses.replace(
-        job, early=[*job.early, *values], fences=(), newcomers=(), deterministic=False,
-        additions=most, in_turn=in_turn,
-    )  # fmt: skip
+        job,
+        early=[*job.early, *values],
+        fences=(),
+        newcomers=(),
+        deterministic=False,
+        additions=most,
+        in_turn=in_turn,
+    )
 
 
 def field(job: Job) -> int:

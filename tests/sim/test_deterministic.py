@@ -119,9 +119,14 @@ def bits(job: Job, network: int, patch: pytest.MonkeyPatch) -> dict[tuple[int, i
 def test_s6_same_bits_over_any_network(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lost, repeated and late messages, small budgets: the same bits on every rank of every run."""
     job = dataclasses.replace(
-        draw(seed), workers=4, last=(3,) * 4, deterministic=True,
-        park=random.Random(seed).choice((0, 64, 100_000)), fences=(), late=[],
-    )  # fmt: skip
+        draw(seed),
+        workers=4,
+        last=(3,) * 4,
+        deterministic=True,
+        park=random.Random(seed).choice((0, 64, 100_000)),
+        fences=(),
+        late=[],
+    )
     runs = [bits(job, network, monkeypatch) for network in range(6)]
     assert runs[0]
     assert all(len(received) == 1 for received in runs[0].values())

@@ -80,9 +80,7 @@ LOSSES = ("e2", "e3", "e4", "e5", "i5_sum_of_an_old_epoch")
 killed."""
 
 
-def job_of(
-    seed: int, *, losses: bool = False, relays: bool = False, values: bool = False
-) -> Job:
+def job_of(seed: int, *, losses: bool = False, relays: bool = False, values: bool = False) -> Job:
     """The job of a seed. losses: ranks are killed. relays: machines have relays. values: servers
     keep running values."""
     if values:
@@ -106,8 +104,11 @@ def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(cluster, "LIMIT", 15.0)  # short: most bugs show as a hang
     with pytest.MonkeyPatch.context() as patch:
         MUTANTS[name](patch)
-        kinds = {"losses": name.startswith(LOSSES), "relays": name in RELAYS,
-                 "values": name in RUNNING}  # fmt: skip
+        kinds = {
+            "losses": name.startswith(LOSSES),
+            "relays": name in RELAYS,
+            "values": name in RUNNING,
+        }
         found = first_failure([FIRST.get(name, 0), *range(SEEDS)], **kinds)
     assert found is not None, f"{name} lives through {SEEDS} seeds"
     seed, error = found

@@ -51,9 +51,22 @@ def test_a_server_has_one_connection_for_each_machine() -> None:
         for n in range(machines)
     )
     message = PlanMessage(
-        "c", "j", 1, members, (ServerInfo(0, 1, "", "", 1.0),), 1024, 0, (), 0, 0, 0, (), False, (),
+        "c",
+        "j",
+        1,
+        members,
+        (ServerInfo(0, 1, "", "", 1.0),),
+        1024,
+        0,
+        (),
+        0,
+        0,
+        0,
+        (),
+        False,
+        (),
         machines=described,
-    )  # fmt: skip
+    )
     plan = Plan.of(message)
     assert len(plan.peers) == machines
     assert sum(len(peer.ranks) for peer in plan.peers.values()) == machines * each
@@ -90,9 +103,28 @@ def test_l2_a_relay_is_owed_what_some_of_its_ranks_lack(used: int, owed: set[int
     assert asked == ({2} if owed else set()), "the first that has the sum is asked"
     if owed:
         header = Header(
-            data.GIVEN, PROTOCOL, "j", 1, 0, 0, 3, 2, 12, 101, 1, 260, 1, 0, CODES["float32"], 0, 4,
-            3, 3, b"", 0,
-        )  # fmt: skip
+            data.GIVEN,
+            PROTOCOL,
+            "j",
+            1,
+            0,
+            0,
+            3,
+            2,
+            12,
+            101,
+            1,
+            260,
+            1,
+            0,
+            CODES["float32"],
+            0,
+            4,
+            3,
+            3,
+            b"",
+            0,
+        )
         sums = engine.step(Frame(2, header, array(SUM)), 1.0)
         assert [(sum_.rank, values(sum_.payload)) for sum_ in sums] == [(RELAY.peer, [SUM])]
     slot = engine.state.slots[0, 0]

@@ -1,5 +1,4 @@
-"""Ranks that are gone: what they have added stays, they owe nothing, nobody waits for them (E3).
-"""
+"""Ranks that are gone: what they have added stays, they owe nothing, nobody waits for them (E3)."""
 
 from __future__ import annotations
 
@@ -27,8 +26,9 @@ def test_e3_a_round_goes_on_without_a_rank_that_was_not_counted() -> None:
         server.push(rank, 1, array(1, 2, 3, 4))
     server.step(without(2))
     assert [(s.rank, s.header.members, s.header.epoch) for s in server.sums] == [
-        (0, 2, 2), (1, 2, 2)
-    ]  # fmt: skip
+        (0, 2, 2),
+        (1, 2, 2),
+    ]
     assert values(server.sums[0].payload) == [2, 4, 6, 8]
 
 

@@ -131,9 +131,7 @@ def test_i4_nothing_is_served_before_a_plan() -> None:
     [{"epoch": 0}, {"epoch": 2}, {"incarnation": 7}, {"version": 2}, {"index": 3}, {"key": 1}],
     ids=str,
 )
-def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(
-    change: dict[str, int],
-) -> None:
+def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(change: dict[str, int]) -> None:
     worker = OneWorker()
     op = worker.submit(1, array(1, 1, 1, 1))
     worker.sum(**{"version": 1, **change}, payload=array(9, 9, 9, 9))  # type: ignore[arg-type]

@@ -43,9 +43,11 @@ class Reach:
         table, plan = cluster.coordinator.table, cluster.coordinator.plan
         narrow = [0 < len(spec.policy.ranks) < cluster.job.workers for spec in table.since(0)]
         self.counts.update(
-            narrow=sum(narrow), lost=cluster.network.lost, checked=cluster.oracle.checked,
+            narrow=sum(narrow),
+            lost=cluster.network.lost,
+            checked=cluster.oracle.checked,
             epochs=plan.epoch - 1 if plan else 0,
-        )  # fmt: skip
+        )
         for worker in cluster.workers:
             packed = any(stream.unit.packed for stream in worker.core.operations.streams.values())
             self.counts.update(resends=worker.core.counters["resends"], packed=packed)
@@ -83,8 +85,9 @@ def test_half_types_travel_with_their_exponent() -> None:
 
 def test_coded_sums_survive_losses() -> None:
     """Their bytes differ from those of a push, also where a lost server's sums are given back."""
-    checked = sum(run(draw(seed, coded=True, losses=seed % 2 > 0)).oracle.checked
-                  for seed in range(14))  # fmt: skip
+    checked = sum(
+        run(draw(seed, coded=True, losses=seed % 2 > 0)).oracle.checked for seed in range(14)
+    )
     assert checked > 150
 
 

@@ -60,7 +60,11 @@ class Job:
 
 
 def draw(
-    seed: int, *, halves: bool = False, domains: bool = True, losses: bool = False,
+    seed: int,
+    *,
+    halves: bool = False,
+    domains: bool = True,
+    losses: bool = False,
     coded: bool = False,
 ) -> Job:
     """The job of a seed. domains: some tensors may be of some ranks only. losses: some ranks are
@@ -70,17 +74,22 @@ def draw(
     windows = rng.randint(2, 5)
     uneven = rng.random() < 0.5
     job = Job(
-        seed=seed, workers=workers, servers=servers,
-        window=rng.choice((1, 300, 600, 2_000, 100_000)), skew=rng.choice((0, 300, 2_000, 100_000)),
-        park=rng.choice((0, 64, 700, 100_000)), deterministic=rng.random() < 0.5,
+        seed=seed,
+        workers=workers,
+        servers=servers,
+        window=rng.choice((1, 300, 600, 2_000, 100_000)),
+        skew=rng.choice((0, 300, 2_000, 100_000)),
+        park=rng.choice((0, 64, 700, 100_000)),
+        deterministic=rng.random() < 0.5,
         slice_bytes=rng.choice((8, 16, 24, 64)),
         weights=tuple(rng.choice((1.0, 1.0, 0.3, 2.5)) for _ in range(servers)),
-        ahead=rng.choice((1, 1, 2, 3)), chaos=rng.uniform(1.0, 12.0),
-        last=tuple(
-            rng.randint(1, windows) if uneven else windows for _ in range(workers)
-        ),
-        halves=halves, coded=coded, placed=random.Random(~seed).random() < 0.5,
-    )  # fmt: skip
+        ahead=rng.choice((1, 1, 2, 3)),
+        chaos=rng.uniform(1.0, 12.0),
+        last=tuple(rng.randint(1, windows) if uneven else windows for _ in range(workers)),
+        halves=halves,
+        coded=coded,
+        placed=random.Random(~seed).random() < 0.5,
+    )
     _tensors(job, rng)
     if domains:
         _domains(job, random.Random(seed ^ 0x5EED))

@@ -27,9 +27,11 @@ def _socket() -> str:
     path = f"{folder.name}/socket"
     clean = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     server = subprocess.Popen(
-        [sys.executable, str(FOLDER / "server.py"), path], stdout=subprocess.PIPE,
-        env=clean | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}, start_new_session=True,
-    )  # fmt: skip
+        [sys.executable, str(FOLDER / "server.py"), path],
+        stdout=subprocess.PIPE,
+        env=clean | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+        start_new_session=True,
+    )
 
     def end() -> None:
         server.kill()

@@ -47,9 +47,11 @@ def _connection() -> socket.socket:
     ours, theirs = socket.socketpair()
     clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADSUM_")}
     parent = subprocess.Popen(
-        [sys.executable, __file__, str(theirs.fileno())], pass_fds=[theirs.fileno()],
-        env=clean | {"OPENBLAS_NUM_THREADS": "1"}, start_new_session=True,
-    )  # fmt: skip
+        [sys.executable, __file__, str(theirs.fileno())],
+        pass_fds=[theirs.fileno()],
+        env=clean | {"OPENBLAS_NUM_THREADS": "1"},
+        start_new_session=True,
+    )
     theirs.close()
     atexit.register(parent.wait)
     atexit.register(ours.close)  # goes first: the parent ends when nobody is left to ask
@@ -63,9 +65,14 @@ def start(
     if _is_daemon(words):
         return _fork(words, out, err, folder, env)
     return subprocess.Popen(
-        words, stdin=subprocess.DEVNULL, stdout=out, stderr=err, cwd=folder, env=env,
+        words,
+        stdin=subprocess.DEVNULL,
+        stdout=out,
+        stderr=err,
+        cwd=folder,
+        env=env,
         start_new_session=True,
-    )  # fmt: skip
+    )
 
 
 def _fork(

@@ -175,9 +175,17 @@ def adversaries_in_one_pass(player: Player) -> None:
 
 
 LOOPS = [
-    every_second, short_last_group, skipped_steps, break_before_the_step, break_and_start_afresh,
-    more_passes_later, two_losses, a_look_at_gradients, adversaries, adversaries_in_one_pass,
-]  # fmt: skip
+    every_second,
+    short_last_group,
+    skipped_steps,
+    break_before_the_step,
+    break_and_start_afresh,
+    more_passes_later,
+    two_losses,
+    a_look_at_gradients,
+    adversaries,
+    adversaries_in_one_pass,
+]
 
 
 def warm_up(player: Player) -> None:
@@ -245,6 +253,10 @@ def another_head(player: Player) -> None:
 
 
 SEVERAL = [
-    warm_up, warm_up_and_wrap_later, accumulate_right_after_wrapping_again, in_turns,
-    two_steps_with_one_gradient, another_head,
-]  # fmt: skip
+    warm_up,
+    warm_up_and_wrap_later,
+    accumulate_right_after_wrapping_again,
+    in_turns,
+    two_steps_with_one_gradient,
+    another_head,
+]

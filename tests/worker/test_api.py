@@ -34,9 +34,13 @@ def _apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
 def python(code: str, **env: str) -> subprocess.CompletedProcess[str]:
     path = os.pathsep.join(p for p in sys.path if p)
     return subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(code)], capture_output=True, text=True, timeout=60,
-        env={**os.environ, "PYTHONPATH": path, **env}, check=False,
-    )  # fmt: skip
+        [sys.executable, "-c", textwrap.dedent(code)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        env={**os.environ, "PYTHONPATH": path, **env},
+        check=False,
+    )
 
 
 def test_importing_loads_neither_torch_nor_zmq() -> None:
@@ -72,12 +76,20 @@ def test_arguments_keep_their_order() -> None:
     for call in (api.push_pull_inplace, api.push_pull_async, api.push_pull_async_inplace):
         assert list(inspect.signature(call).parameters) == signature
     assert list(inspect.signature(wrappers.DistributedOptimizer).parameters) == [
-        "optimizer", "named_parameters", "compression", "backward_passes_per_step",
-        "model", "cross_barrier", "slack", "window",
-    ]  # fmt: skip
+        "optimizer",
+        "named_parameters",
+        "compression",
+        "backward_passes_per_step",
+        "model",
+        "cross_barrier",
+        "slack",
+        "window",
+    ]
     assert list(inspect.signature(api.broadcast_parameters).parameters) == [
-        "params", "root_rank", "prefix",
-    ]  # fmt: skip
+        "params",
+        "root_rank",
+        "prefix",
+    ]
 
 
 def test_before_init_and_after_shutdown() -> None:

@@ -174,18 +174,28 @@ def layers(names: str, *shape: int, dtype: torch.dtype = torch.float32) -> dict[
 @pytest.mark.parametrize(
     ("mine", "others", "said"),
     [
-        (layers("abcd"), layers("abc"), "4 tensors on rank 0, 3 tensors on ranks 1-2; .*"
-         "Parameter.d', float32[] on rank 0, missing on ranks 1-2"),
+        (
+            layers("abcd"),
+            layers("abc"),
+            "4 tensors on rank 0, 3 tensors on ranks 1-2; .*"
+            "Parameter.d', float32[] on rank 0, missing on ranks 1-2",
+        ),
         (layers("ac"), layers("abc"), "Parameter.b', missing on rank 0, float32[] on ranks 1-2"),
         (layers("ab", 2), layers("ab", 3), "a', float32[2] on rank 0, float32[3] on ranks 1-2"),
-        (layers("a", 2), layers("a", 2, dtype=torch.int32),
-         "a', float32[2] on rank 0, int32[2] on ranks 1-2"),
+        (
+            layers("a", 2),
+            layers("a", 2, dtype=torch.int32),
+            "a', float32[2] on rank 0, int32[2] on ranks 1-2",
+        ),
         (layers("a"), layers("b"), "a', float32[] on rank 0, missing on ranks 1-2"),
         (layers("a"), {}, "1 tensors on rank 0, 0 tensors on ranks 1-2"),
-        (layers("abcdefghijklmnopq"), layers("abcdefghijkxmnopq"),
-         "l', float32[] on rank 0, missing on ranks 1-2"),
+        (
+            layers("abcdefghijklmnopq"),
+            layers("abcdefghijkxmnopq"),
+            "l', float32[] on rank 0, missing on ranks 1-2",
+        ),
     ],
-)  # fmt: skip
+)
 def test_ranks_that_name_other_tensors_get_the_same_error(
     root: int, mine: dict[str, torch.Tensor], others: dict[str, torch.Tensor], said: str
 ) -> None:

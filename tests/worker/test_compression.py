@@ -17,9 +17,14 @@ KINDS = [Compression.fp16, Compression.bf16]
 def mean(cluster: NaiveCluster, rows: list[torch.Tensor], kind: Compressor) -> list[torch.Tensor]:
     def work(client: Client) -> torch.Tensor:
         handle = pushpull.start(
-            client, rows[client.session.rank], name="x", average=True, priority=None,
-            compression=kind, inplace=False,
-        )  # fmt: skip
+            client,
+            rows[client.session.rank],
+            name="x",
+            average=True,
+            priority=None,
+            compression=kind,
+            inplace=False,
+        )
         result = handle.wait()
         assert isinstance(result, torch.Tensor)
         return result

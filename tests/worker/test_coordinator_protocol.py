@@ -88,10 +88,14 @@ def test_without_a_plan_nothing_can_go_on() -> None:
 
 
 @pytest.mark.parametrize(
-    "message", [control.Refusal("say hello", "", "c2"), WELCOME._replace(coordinator="c2"),
-                PLAN._replace(coordinator="c2", epoch=9)],
+    "message",
+    [
+        control.Refusal("say hello", "", "c2"),
+        WELCOME._replace(coordinator="c2"),
+        PLAN._replace(coordinator="c2", epoch=9),
+    ],
     ids=["refusal", "welcome", "plan"],
-)  # fmt: skip
+)
 def test_e9_another_coordinator_is_passed_over_beside_ours_and_refused_in_its_place(
     message: Any,
 ) -> None:

@@ -55,9 +55,12 @@ def trained(client: Client, how: str, steps: int) -> tuple[nn.Module, Any]:
     if how != "DistributedDataParallel":
         whole = {"model": model} if how != "names" else {}
         optimizer = wrap(
-            client, optimizer, model.named_parameters(), cross_barrier=how == "cross_barrier",
+            client,
+            optimizer,
+            model.named_parameters(),
+            cross_barrier=how == "cross_barrier",
             **whole,
-        )  # fmt: skip
+        )
     for step in range(steps):
         optimizer.zero_grad()
         model(data(client.session.rank, step)).square().sum().backward()

@@ -59,8 +59,10 @@ def test_slices_go_to_their_servers_and_come_back_in_any_order() -> None:
     numbers = np.arange(600, dtype="float32")
     op = worker.submit(1, bytearray(numbers.tobytes()))
     assert [(s.server, s.header.slice, s.header.length) for s in worker.sent] == [
-        (0, 0, 1024), (1, 1, 1024), (0, 2, 352)
-    ]  # fmt: skip
+        (0, 0, 1024),
+        (1, 1, 1024),
+        (0, 2, 352),
+    ]
     doubled = (2 * numbers).tobytes()
     for index, server in ((2, 0), (0, 0), (1, 1)):
         assert not worker.done
@@ -327,8 +329,9 @@ def test_a_push_leaves_without_its_zeros_once_its_server_reads_that() -> None:
     credit = peer.Credit(2, 0, 1 << 20, 1 << 20)
     worker.tell(0, peer.Unpacks(), peer.Attached(2, False), credit)
     assert [bytes(unpack(sent.packed, 8192)) for sent in worker.sent] == [
-        bytes(payload[:8192]), bytes(payload[8192:])
-    ]  # fmt: skip
+        bytes(payload[:8192]),
+        bytes(payload[8192:]),
+    ]
     assert [sent.header.offset for sent in worker.sent] == [8448, 2 * 8448]
     assert worker.core.counters["pushed"] - pushed == 4 + 264
     assert [sent.header.length for sent in worker.sent] == [8192, 8192]

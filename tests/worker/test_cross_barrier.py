@@ -94,15 +94,22 @@ Loop = Callable[[Any, nn.Module, int], None]
 
 
 def train(
-    client: Client, cross: bool, make: Callable[[], nn.Module] = layers,
+    client: Client,
+    cross: bool,
+    make: Callable[[], nn.Module] = layers,
     kind: Callable[[Any], torch.optim.Optimizer] = lambda p: torch.optim.Adam(p, lr=0.01),
-    loop: Loop | None = None, **how: Any,
-) -> tuple[Distributed, nn.Module]:  # fmt: skip
+    loop: Loop | None = None,
+    **how: Any,
+) -> tuple[Distributed, nn.Module]:
     model = seeded(make)
     optimizer = wrap(
-        client, kind(model.parameters()), model.named_parameters(), model=model,
-        cross_barrier=cross, **how,
-    )  # fmt: skip
+        client,
+        kind(model.parameters()),
+        model.named_parameters(),
+        model=model,
+        cross_barrier=cross,
+        **how,
+    )
     for step in range(STEPS):
         if loop is not None:
             loop(optimizer, model, step)
@@ -188,9 +195,14 @@ def two_forwards(optimizer: Any, model: nn.Module, step: int) -> None:
 @both
 @pytest.mark.parametrize(
     ("loop", "passes"),
-    [(clear_in_between, 1), (clear_by_the_model, 1), (zero_before, 1), (never_clear, 1),
-     (two_forwards, 2)],
-)  # fmt: skip
+    [
+        (clear_in_between, 1),
+        (clear_by_the_model, 1),
+        (zero_before, 1),
+        (never_clear, 1),
+        (two_forwards, 2),
+    ],
+)
 def test_ways_to_write_a_loop(late: bool, loop: Loop, passes: int) -> None:
     how: dict[str, Any] = {"loop": loop, "backward_passes_per_step": passes}
     assert_equal(results(late, True, **how), results(late, False, **how))
@@ -219,8 +231,9 @@ def test_step_does_not_wait_and_the_forward_does() -> None:
         model(data(0, 1))
         return [p.detach().clone() for p in model.parameters()]
 
-    alone = single(2, 1, lambda m: torch.optim.SGD(m.parameters(), lr=0.1),
-                   lambda m, x: m(x).square().sum())  # fmt: skip
+    alone = single(
+        2, 1, lambda m: torch.optim.SGD(m.parameters(), lr=0.1), lambda m, x: m(x).square().sum()
+    )
     for found in NaiveCluster(2).run(work):
         assert_close(found, [p.detach() for p in alone.parameters()])
 

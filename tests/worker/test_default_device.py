@@ -52,9 +52,14 @@ def test_training_and_calls_work_with_another_default_device(wire: object) -> No
             model(batch).square().sum().backward()
             optimizer.step()
             total = pushpull.start(
-                client, lists, name="x", average=False, priority=None, compression=wire,
+                client,
+                lists,
+                name="x",
+                average=False,
+                priority=None,
+                compression=wire,
                 inplace=False,
-            ).wait()  # fmt: skip
+            ).wait()
             assert [each.tolist() for each in total] == [[5.0] * n for n in (1, 2, 3)]
             assert broadcast.value(client, {"lr": rank}, 1) == {"lr": 1}
             broadcast.optimizer_state(client, optimizer)

@@ -190,18 +190,25 @@ class Changing(LocalSession):
 def test_batches_that_were_read_ahead_are_read_anew_when_ranks_change(workers: int) -> None:
     sampler = ElasticSampler(range(40), shuffle=False)
     loader = DataLoader(
-        Numbers(40), batch_size=4, sampler=sampler, num_workers=workers,
+        Numbers(40),
+        batch_size=4,
+        sampler=sampler,
+        num_workers=workers,
         persistent_workers=workers > 0,
-    )  # fmt: skip
+    )
     state = State(Client(Changing({0: 1, 2: 2, 4: 3})), {"sampler": sampler})
     seen: list[Any] = []
     for epoch in state.epochs(2):
         seen += [(epoch, state.step, batch.tolist()) for batch in state.batches(loader)]
     assert seen[:7] == [
-        (0, 0, [0, 1, 2, 3]), (0, 1, [4, 5, 6, 7]),
-        (0, 2, [8, 10, 12, 14]), (0, 3, [16, 18, 20, 22]),
-        (0, 4, [24, 27, 30, 33]), (0, 5, [36, 39]), (1, 6, [2, 5, 8, 11]),
-    ]  # fmt: skip
+        (0, 0, [0, 1, 2, 3]),
+        (0, 1, [4, 5, 6, 7]),
+        (0, 2, [8, 10, 12, 14]),
+        (0, 3, [16, 18, 20, 22]),
+        (0, 4, [24, 27, 30, 33]),
+        (0, 5, [36, 39]),
+        (1, 6, [2, 5, 8, 11]),
+    ]
 
 
 def test_a_loader_that_state_knows_nothing_of_is_refused() -> None:

@@ -20,10 +20,18 @@ def mixed(rank: int, version: int) -> list[torch.Tensor]:
     """Dtypes, shapes and strides of all kinds, other values on each rank and call."""
     base = torch.arange(24.0).view(4, 6) * (rank + 1) + version
     return [
-        base.clone(), base.T[1:4], torch.tensor(float(rank + version)), base.to(torch.int64),
-        base.bfloat16(), torch.empty(0, 3), base.to(torch.complex64), base[0].double(),
-        base[1].double(), base[2].expand(3, 6), torch.full((5,), rank + 1, dtype=torch.int64),
-    ]  # fmt: skip
+        base.clone(),
+        base.T[1:4],
+        torch.tensor(float(rank + version)),
+        base.to(torch.int64),
+        base.bfloat16(),
+        torch.empty(0, 3),
+        base.to(torch.complex64),
+        base[0].double(),
+        base[1].double(),
+        base[2].expand(3, 6),
+        torch.full((5,), rank + 1, dtype=torch.int64),
+    ]
 
 
 @pytest.mark.parametrize("inplace", [False, True])

@@ -76,8 +76,9 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
         "child.start()\n"
         "child.join()\n"
     )
-    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=120,
-                          check=False)  # fmt: skip
+    done = subprocess.run(
+        [sys.executable, script], capture_output=True, text=True, timeout=120, check=False
+    )
     assert "UsageError: gradsum.init() was called while a child process of multi" in done.stderr
     assert "if __name__ == '__main__':" in done.stderr
 

@@ -140,7 +140,15 @@ def test_a_running_value_grows_with_each_push() -> None:
     client.declare("w", Policy(op="state", root=0))
     pushes = [torch.tensor([1, 2]), torch.tensor([10, 20]), torch.tensor([100, 200])]
     handles = [
-        start(client, push, name="w", average=False, priority=None, compression=Compression.none,
-              inplace=False) for push in pushes
-    ]  # fmt: skip
+        start(
+            client,
+            push,
+            name="w",
+            average=False,
+            priority=None,
+            compression=Compression.none,
+            inplace=False,
+        )
+        for push in pushes
+    ]
     assert [handle.wait().tolist() for handle in handles] == [[1, 2], [11, 22], [111, 222]]

@@ -139,7 +139,7 @@ def test_ranks_run_ahead_and_lose_nothing(slack: int, window: int) -> None:
         wrapped.flush()
         return [parameter.detach()], missing
 
-    for (values, missing) in NaiveCluster(3).run(work):
+    for values, missing in NaiveCluster(3).run(work):
         assert values[0].tolist() == [50.0] * 3
         assert missing <= (slack + 1) * window + window - 2
 

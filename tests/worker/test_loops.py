@@ -73,9 +73,8 @@ def test_ranks_hear_at_different_times_what_window_one_taught(
 
 
 @pytest.mark.parametrize(
-    "how", [{"cross_barrier": True}, {"average": False}, {"backward_passes_per_step": 2}],
-    ids=str,
-)  # fmt: skip
+    "how", [{"cross_barrier": True}, {"average": False}, {"backward_passes_per_step": 2}], ids=str
+)
 @pytest.mark.parametrize(
     "loop", [every_second, skipped_steps, more_passes_later, warm_up, in_turns]
 )

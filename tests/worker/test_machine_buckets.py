@@ -42,11 +42,15 @@ def test_buckets_are_the_same_whatever_order_a_rank_registers_in(
         [(b.name, b.wire, b.values, [(p.offset, p.shape.numel()) for p in b.pieces]) for b in each]
         for each in found
     ]
-    assert shown[0] == shown[1] == [
-        ("opt0/bucket 7", "float32", 13, [(0, 1), (1, 4), (5, 8)]),
-        ("opt0/bucket 8", "float16", 5, [(0, 5)]),
-        ("opt0/bucket 9", "float32", 3, [(0, 3)]),
-    ]  # fmt: skip
+    assert (
+        shown[0]
+        == shown[1]
+        == [
+            ("opt0/bucket 7", "float32", 13, [(0, 1), (1, 4), (5, 8)]),
+            ("opt0/bucket 8", "float16", 5, [(0, 5)]),
+            ("opt0/bucket 9", "float32", 3, [(0, 3)]),
+        ]
+    )
     assert [piece.parameter for piece in found[0][0].pieces] == [4, 3, 1]
     assert [piece.parameter for piece in found[1][0].pieces] == [0, 1, 3]
 

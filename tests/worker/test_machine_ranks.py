@@ -18,10 +18,15 @@ CPU = torch.device("cpu")
 def homes(machines: str, gpus: str = "", ready: str = "") -> dict[int, Home]:
     """One letter for each rank; a digit is a GPU, and "n" in ``ready`` a rank without a group."""
     return {
-        rank: Home(letter, f"host-{letter}", gpus[rank : rank + 1], ready[rank : rank + 1] != "n",
-                   f"token {rank}")
+        rank: Home(
+            letter,
+            f"host-{letter}",
+            gpus[rank : rank + 1],
+            ready[rank : rank + 1] != "n",
+            f"token {rank}",
+        )
         for rank, letter in enumerate(machines)
-    }  # fmt: skip
+    }
 
 
 def test_ranks_are_arranged_by_machine_whatever_their_order() -> None:

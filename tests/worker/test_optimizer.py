@@ -54,9 +54,11 @@ def test_training_equals_a_single_process(late: bool, ranks: int, with_model: bo
     for other in results[1:]:
         assert_equal(results[0], other)
     alone = single(
-        ranks, 5, lambda m: torch.optim.Adam(m.parameters(), lr=0.01),
+        ranks,
+        5,
+        lambda m: torch.optim.Adam(m.parameters(), lr=0.01),
         lambda m, x: m(x).square().sum(),
-    )  # fmt: skip
+    )
     assert_close(results[0], weights(alone))
     assert cluster.pushes == {f"opt0/{n}": 5 * ranks for n, _ in net().named_parameters()}
 

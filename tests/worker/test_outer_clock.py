@@ -25,8 +25,11 @@ def test_the_bound_of_stale_values(window: int, slack: int) -> None:
 def test_lock_step_is_the_tightest_clock() -> None:
     clock = Clock.stale(1, 0)
     assert [(clock.sent(step), clock.due(step)) for step in range(4)] == [
-        (0, 0), (1, 1), (2, 2), (3, 3)
-    ]  # fmt: skip
+        (0, 0),
+        (1, 1),
+        (2, 2),
+        (3, 3),
+    ]
 
 
 def test_fragments_take_turns() -> None:
@@ -43,8 +46,9 @@ def test_no_more_rounds_are_open_than_have_names() -> None:
         clock = Clock(every, rng.randint(0, 30), rng.randint(1, every))
         open_ = [clock.sent(step) - clock.due(step - 1) for step in range(1, 100)]
         assert max(open_) == clock.open
-        assert all(clock.covered(clock.sent(s)) <= s < clock.covered(clock.sent(s) + 1)
-                   for s in range(100))  # fmt: skip
+        assert all(
+            clock.covered(clock.sent(s)) <= s < clock.covered(clock.sent(s) + 1) for s in range(100)
+        )
 
 
 def test_staleness_is_counted_by_powers_of_two() -> None:

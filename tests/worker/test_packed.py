@@ -87,10 +87,17 @@ def test_one_that_is_needed_first_is_copied_alone(lanes: LateLanes) -> None:
 
 def layers() -> nn.Sequential:
     """Two large weights, and six small tensors."""
-    return seeded(lambda: nn.Sequential(
-        nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 300), nn.Tanh(), nn.Linear(300, 4), nn.Tanh(),
-        nn.Linear(4, 2),
-    ))  # fmt: skip
+    return seeded(
+        lambda: nn.Sequential(
+            nn.Linear(4, 4),
+            nn.Tanh(),
+            nn.Linear(4, 300),
+            nn.Tanh(),
+            nn.Linear(300, 4),
+            nn.Tanh(),
+            nn.Linear(4, 2),
+        )
+    )
 
 
 def alone(steps: int) -> list[torch.Tensor]:

@@ -22,8 +22,11 @@ from tests.worker.naive import NaiveCluster, settled
 
 def start(client: Client, tensor: Any, name: str | None = "x", **how: Any) -> PushPullHandle:
     options: dict[str, Any] = {
-        "average": True, "priority": None, "compression": Compression.none, "inplace": False,
-    } | how  # fmt: skip
+        "average": True,
+        "priority": None,
+        "compression": Compression.none,
+        "inplace": False,
+    } | how
     return pushpull.start(client, tensor, name=name, **options)
 
 

@@ -48,8 +48,10 @@ def test_the_life_of_a_slice_is_noted_and_repeated_questions_are_not(tmp_path: P
         worker.tell(0, peer.Open(0, 0, 1, (1,)))
     head, events = worker.record()
     assert [(e["kind"], e["tensor"], e["version"]) for e in events] == [
-        ("submit", "a", 1), ("push", "a", 1), ("receipt", "a", 1),
-    ]  # fmt: skip
+        ("submit", "a", 1),
+        ("push", "a", 1),
+        ("receipt", "a", 1),
+    ]
     (waiting,) = head["waiting"]
     assert (waiting["tensor"], waiting["version"], waiting["missing"]) == ("a", 1, [1])
     assert (waiting["since"], waiting["slices"], waiting["lacks"]) == (100.0, {"await": 1}, [])
@@ -68,15 +70,18 @@ def test_a_buffer_names_the_tensors_that_it_waits_for(tmp_path: Path) -> None:
     worker.submit(1, None, key=2)
     waits = worker.record()[0]["waiting"]
     assert [(w["tensor"], w["lacks"], w["unit"]) for w in waits] == [
-        ("a", ["b"], 0), ("c", ["b"], 0),
-    ]  # fmt: skip
+        ("a", ["b"], 0),
+        ("c", ["b"], 0),
+    ]
     worker.submit(1, array(1, 1), key=1)
     worker.submit(2, array(1, 1), key=1)
     waits = worker.record()[0]["waiting"]
     assert [(w["tensor"], w["version"], w["slices"], w["lacks"]) for w in waits] == [
-        ("a", 1, {"sent": 1}, []), ("c", 1, {"sent": 1}, []), ("b", 1, {"sent": 1}, []),
+        ("a", 1, {"sent": 1}, []),
+        ("c", 1, {"sent": 1}, []),
+        ("b", 1, {"sent": 1}, []),
         ("b", 2, {"held": 1}, []),
-    ]  # fmt: skip
+    ]
 
 
 def test_what_is_submitted_at_a_fence_is_held(tmp_path: Path) -> None:

@@ -71,8 +71,9 @@ def test_a_stream_reuses_its_buffer() -> None:
 
 
 def test_a_round_is_as_urgent_as_its_most_urgent_member() -> None:
-    round_ = UnitRound(Stream(unit(1, 1, 1), 0), 1, (op(0, b"a", 5), op(1, b"b", -2), op(2, None)),
-                       True)  # fmt: skip
+    round_ = UnitRound(
+        Stream(unit(1, 1, 1), 0), 1, (op(0, b"a", 5), op(1, b"b", -2), op(2, None)), True
+    )
     assert round_.priority == -2
     assert [flight.phase for flight in round_.flights] == [Phase.QUEUED]
 

@@ -20,11 +20,13 @@ def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan(
     job.adopt(PLAN)
     gate.leave_soon()
     assert gate.describe()["leaves"]
-    fences = iter([
-        lambda: gate.open(1),
-        lambda: gate.announce(Fence(3, 1, 3)),
-        lambda: (job.adopt(PLAN._replace(epoch=2, fence=3)), gate.open(3)),
-    ])  # fmt: skip
+    fences = iter(
+        [
+            lambda: gate.open(1),
+            lambda: gate.announce(Fence(3, 1, 3)),
+            lambda: (job.adopt(PLAN._replace(epoch=2, fence=3)), gate.open(3)),
+        ]
+    )
 
     def end_fence() -> None:
         while not gate.standing():

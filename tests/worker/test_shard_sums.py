@@ -65,7 +65,6 @@ class Sharded:
         assert self.weight.grad is not None
         return self.weight.grad[2].item()
 
-
     def loss(self, number: float) -> torch.Tensor:
         return (self._full * (number * 3**self._rank)).sum()
 

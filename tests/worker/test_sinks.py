@@ -13,8 +13,13 @@ from gradsum.worker.tensors.sinks import BitSink, TensorSink
 from gradsum.worker.tensors.wire_bytes import dtype_name, wire_bytes
 
 
-def fill(sink: TensorSink | BitSink, total: torch.Tensor, members: int = 2, exponent: int = 0,
-         piece: int = 8) -> torch.Tensor:  # fmt: skip
+def fill(
+    sink: TensorSink | BitSink,
+    total: torch.Tensor,
+    members: int = 2,
+    exponent: int = 0,
+    piece: int = 8,
+) -> torch.Tensor:
     data = bytes(wire_bytes(total))  # read-only, as a received frame is
     for start in range(0, len(data), piece):
         sink.write(start, memoryview(data)[start : start + piece], members, exponent)

@@ -44,9 +44,7 @@ def test_a_tensor_on_the_cpu_is_its_own_wire_memory() -> None:
     assert (read(out.memory), out.ready) == ([1, 5, 1], None)
 
 
-def test_bytes_leave_behind_what_makes_them_and_are_there_when_it_is_said(
-    lanes: LateLanes,
-) -> None:
+def test_bytes_leave_behind_what_makes_them_and_are_there_when_it_is_said(lanes: LateLanes) -> None:
     tensor = torch.tensor([[1.0, 2.0], [3.0, 4.0]]).t()
     out = leaving(tensor)
     assert out.ready is not None
@@ -157,9 +155,12 @@ def test_an_operation_is_pushed_when_its_bytes_are_there() -> None:
 def test_a_packed_buffer_waits_for_all_its_tensors() -> None:
     pack = Policy(pack="opt0")
     worker = OneWorker(
-        spec("a", 2, policy=pack), spec("b", 2, policy=pack),
-        pack_bytes=1000, packing=(0, 1), packed=2,
-    )  # fmt: skip
+        spec("a", 2, policy=pack),
+        spec("b", 2, policy=pack),
+        pack_bytes=1000,
+        packing=(0, 1),
+        packed=2,
+    )
     late = staged(worker, 0, 1, array(1, 2))
     worker.submit(1, array(3, 4), key=1)
     assert not worker.sent
@@ -191,13 +192,18 @@ def test_an_operation_that_failed_meanwhile_is_not_pushed() -> None:
 @pytest.mark.parametrize("wire", [Compression.none, Compression.bf16])
 def test_push_pull_of_a_devices_tensors(lanes: LateLanes, inplace: bool, wire: Any) -> None:
     def rank_main(client: Client) -> list[float]:
-        mine = torch.arange(5.0) * 4 ** client.session.rank
+        mine = torch.arange(5.0) * 4**client.session.rank
         found: list[float] = []
         for _ in range(2):
             handle = pushpull.start(
-                client, mine.clone(), name="x", average=False, priority=None,
-                compression=wire, inplace=inplace,
-            )  # fmt: skip
+                client,
+                mine.clone(),
+                name="x",
+                average=False,
+                priority=None,
+                compression=wire,
+                inplace=inplace,
+            )
             result = handle.wait()
             assert isinstance(result, torch.Tensor)
             found += result.tolist()

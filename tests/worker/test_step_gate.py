@@ -12,8 +12,12 @@ def test_blocking_calls_of_the_main_thread_count_until_the_first_step() -> None:
     with ThreadPoolExecutor(1) as other:
         assert not other.submit(gate.counts, True).result()
     assert [gate.counts(call) for call in (True, True, False, True, False)] == [
-        True, True, True, False, True
-    ]  # fmt: skip
+        True,
+        True,
+        True,
+        False,
+        True,
+    ]
 
 
 def test_a_training_loop_with_points_of_its_own_has_no_others() -> None:

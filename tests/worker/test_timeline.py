@@ -100,8 +100,10 @@ def test_a_slice_that_is_sent_again_stays_one_push(tmp_path: Path) -> None:
     worker.sum(1, array(2, 2, 2, 2))
     worker.sum(1, array(2, 2, 2, 2))  # a second copy is ignored
     assert [(s.kind, s.start) for s in worker.spans] == [
-        ("queue", 100.0), ("push", 100.0), ("sum", 103.0)
-    ]  # fmt: skip
+        ("queue", 100.0),
+        ("push", 100.0),
+        ("sum", 103.0),
+    ]
 
 
 def test_a_sum_that_nobody_awaits_leaves_no_mark(tmp_path: Path) -> None:

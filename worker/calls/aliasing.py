@@ -67,9 +67,11 @@ class OpenMemory:
         """All uses of a storage, including those by lists."""
         return self._uses.get(place, []) + [
             _Use(each.handle.name, _span(tensor), True, each.handle)
-            for each in self._lists if place in each.places
-            for tensor in each.tensors if _storage(tensor) == place
-        ]  # fmt: skip
+            for each in self._lists
+            if place in each.places
+            for tensor in each.tensors
+            if _storage(tensor) == place
+        ]
 
     def add_all(self, handle: Handle, tensors: Sequence[torch.Tensor]) -> None:
         """Remember the memory of a list that the round writes to, until the handle is done."""

@@ -27,9 +27,13 @@ class Gathering:
     """An allgather in flight."""
 
     def __init__(
-        self, like: torch.Tensor, rows: list[int], rooms: list[torch.Tensor],
-        flights: list[broadcast.Flight], own: slice,
-    ) -> None:  # fmt: skip
+        self,
+        like: torch.Tensor,
+        rows: list[int],
+        rooms: list[torch.Tensor],
+        flights: list[broadcast.Flight],
+        own: slice,
+    ) -> None:
         self._like = like
         self._rows = rows
         self._rooms = rooms

@@ -91,9 +91,7 @@ class AllReduce:
         return cls(client, f"{label} #{client.turn(label)}", chosen)
 
     @marked("gradsum::push")
-    def begin(
-        self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None
-    ) -> Sum:
+    def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None) -> Sum:
         """Start one call. The tensor must not be read or written before the handle is done.
 
         staging: pinned memory to use; by default calls of equal size share theirs.
@@ -112,9 +110,13 @@ class AllReduce:
         if staging is None:
             staging = self._staging.setdefault((tensor.dtype, tensor.numel()), Staging())
         return entry.sum(
-            self._client.session, tensor, tensor, average=average, urgency=MOST_URGENT,
+            self._client.session,
+            tensor,
+            tensor,
+            average=average,
+            urgency=MOST_URGENT,
             staging=staging,
-        )  # fmt: skip
+        )
 
     def _spec(self, tensor: torch.Tensor) -> TensorSpec:
         kind = (tensor.dtype, tensor.numel())

@@ -19,12 +19,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.pushpull import MOST_URGENT
-from gradsum.worker.tensors.compression import (
-    AUTO,
-    Compression,
-    Compressor,
-    require_compressor,
-)
+from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
 CHOICE: Final = "int8"
 FAST: Final = 250e6

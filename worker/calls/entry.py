@@ -55,25 +55,42 @@ class Entry:
         self._count = max(self._count, begun)
 
     def sum(
-        self, session: Session, tensor: torch.Tensor, target: torch.Tensor, *, average: bool,
-        urgency: int, staging: Staging | None = None, through: Through | None = None,
-    ) -> Sum:  # fmt: skip
+        self,
+        session: Session,
+        tensor: torch.Tensor,
+        target: torch.Tensor,
+        *,
+        average: bool,
+        urgency: int,
+        staging: Staging | None = None,
+        through: Through | None = None,
+    ) -> Sum:
         """Push a tensor as the next round of this name. The sum or mean is written to ``target``.
 
         staging: pinned memory to use; None for that of the name. through: makes a sink that passes
         the sum on to the given one.
         """
         sink, (source, ready) = exchange(
-            tensor, self.spec, target, average, staging or self.staging, self.coder,
-            self._count + 1, relayed=self.coder is not None and session.relayed,
+            tensor,
+            self.spec,
+            target,
+            average,
+            staging or self.staging,
+            self.coder,
+            self._count + 1,
+            relayed=self.coder is not None and session.relayed,
         )
         taker = sink if through is None else through(sink)
         return Sum(target, sink, self.submit(session, source, taker, urgency, ready))
 
     def submit(
-        self, session: Session, source: memoryview | None, sink: Sink | None, priority: int,
+        self,
+        session: Session,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int,
         ready: Ready | None = None,
-    ) -> Handle:  # fmt: skip
+    ) -> Handle:
         """Start the next round of this name. The lock passes versions to the session in order."""
         with self._lock:
             handle = session.submit(self.key, self._count + 1, source, sink, priority, ready)

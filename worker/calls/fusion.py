@@ -43,9 +43,13 @@ class FusedRound:
     __slots__ = ("_buffer", "_fused", "_inplace", "_sum", "_tensors", "_versions", "handle")
 
     def __init__(
-        self, fused: FusedTensor, buffer: Buffer, tensors: list[torch.Tensor], found: Sum,
+        self,
+        fused: FusedTensor,
+        buffer: Buffer,
+        tensors: list[torch.Tensor],
+        found: Sum,
         inplace: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._fused = fused
         self._buffer = buffer
         self._tensors = tensors
@@ -96,9 +100,13 @@ class FusedTensor:
         self._free: list[Buffer] = []
 
     def begin(
-        self, session: Session, tensors: list[torch.Tensor], average: bool, urgency: int,
+        self,
+        session: Session,
+        tensors: list[torch.Tensor],
+        average: bool,
+        urgency: int,
         inplace: bool,
-    ) -> FusedRound:  # fmt: skip
+    ) -> FusedRound:
         """Copy the tensors into a buffer and push it."""
         device = _device(tensors)
         buffer = self._take(session) if device.type == "cpu" else self._on(device)
@@ -160,10 +168,15 @@ class Fusion:
         kept = {kind: places for kind, places in groups.items() if len(places) > 1}
         buffers = [
             TensorSpec(
-                f"{name}[{kind[0] if numbers_of(kind[1]) == 1 else kind[1]}]", kind[0], kind[1],
-                (sum(tensors[place].numel() for place in places),), kind[2], 1,
-            ) for kind, places in kept.items()
-        ]  # fmt: skip
+                f"{name}[{kind[0] if numbers_of(kind[1]) == 1 else kind[1]}]",
+                kind[0],
+                kind[1],
+                (sum(tensors[place].numel() for place in places),),
+                kind[2],
+                1,
+            )
+            for kind, places in kept.items()
+        ]
         entries = client.enter([*specs, *buffers])
         self.fused = [
             FusedTensor(entry, places, [tensors[place].shape for place in places])

@@ -104,8 +104,10 @@ def _common(client: Client, named: list[tuple[str, Any]]) -> list[tuple[str, Any
     """Where ranks train alone, their outer parameters in the place of their own."""
     outer = {
         mine.data_ptr(): common
-        for steps in client.outer.values() for mine, common in steps.shared() if mine.numel()
-    }  # fmt: skip
+        for steps in client.outer.values()
+        for mine, common in steps.shared()
+        if mine.numel()
+    }
     return [(name, outer.get(tensor.data_ptr(), tensor)) for name, tensor in named]
 
 

@@ -26,12 +26,7 @@ from gradsum.worker.calls.fusion import FusedRound, Fusion
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.tensors.wire_bytes import (
-    Watch,
-    require_dense,
-    require_writable,
-    spec_of,
-)
+from gradsum.worker.tensors.wire_bytes import Watch, require_dense, require_writable, spec_of
 
 MOST_URGENT: Final = -(2**31)
 """The default priority of a push_pull: before all gradients, since the caller waits for it."""
@@ -165,9 +160,10 @@ class _Call(NamedTuple):
     def alone(self, place: int, entry: Entry, tensor: torch.Tensor) -> _Part:
         """Start the round of one tensor."""
         target = (
-            tensor if self.inplace
+            tensor
+            if self.inplace
             else torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
-        )  # fmt: skip
+        )
         watch = Watch(tensor)
         found = entry.sum(
             self.client.session, tensor, target, average=self.average, urgency=self.urgency

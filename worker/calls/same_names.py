@@ -56,9 +56,11 @@ def require_same(
         seen = answer(moment)
     except StallTimeout:
         later = threading.Thread(
-            target=_look_later, args=(session, call, mine, answer), name="gradsum-alike",
+            target=_look_later,
+            args=(session, call, mine, answer),
+            name="gradsum-alike",
             daemon=True,
-        )  # fmt: skip
+        )
         later.start()
     except PeerLost:
         return  # a rank that has left makes no call; if that matters, the sums will report it
@@ -123,9 +125,7 @@ def _compare(session: Session, call: str, mine: list[Entry], seen: Mapping[int, 
     raise MismatchError(text, tensor=name, hint=_HINT)
 
 
-def _first_difference(
-    session: Session, tag: str, mine: list[Entry], most: int
-) -> dict[int, Any]:
+def _first_difference(session: Session, tag: str, mine: list[Entry], most: int) -> dict[int, Any]:
     """Each rank's entry at the first place where the sorted lists differ. A binary search over
     hashes of prefixes, so that little is sent for lists of any length."""
     same, other = 0, most  # lengths of a prefix that is equal, and of one that is not

@@ -34,15 +34,37 @@ Received = tuple[Header, memoryview | None, int]
 class Connection:
     """Used by the I/O thread only. ``generation`` is higher than that of all earlier sockets."""
 
-    __slots__ = ("_checksum", "_context", "_dealers", "_heartbeat", "_keys", "_memory", "_names",
-                 "_poller", "_role", "control", "corrupt", "data", "generation", "info",
-                 "local", "remote")  # fmt: skip
+    __slots__ = (
+        "_checksum",
+        "_context",
+        "_dealers",
+        "_heartbeat",
+        "_keys",
+        "_memory",
+        "_names",
+        "_poller",
+        "_role",
+        "control",
+        "corrupt",
+        "data",
+        "generation",
+        "info",
+        "local",
+        "remote",
+    )
 
     def __init__(
-        self, context: Context, info: ServerInfo, heartbeat: float, memory: SharedMemory,
-        keys: Keys | None, names: NameLookup, poller: Poller, checksum: bool = False,
+        self,
+        context: Context,
+        info: ServerInfo,
+        heartbeat: float,
+        memory: SharedMemory,
+        keys: Keys | None,
+        names: NameLookup,
+        poller: Poller,
+        checksum: bool = False,
         role: str = "server",
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._context = context
         self._heartbeat = heartbeat
         self._memory = memory
@@ -78,9 +100,14 @@ class Connection:
 
     def _connect(self, endpoint: str, limit: int) -> Dealer:
         return Dealer(
-            self._context, (parse_address(endpoint),), self._names, max_message=limit,
-            heartbeat=self._heartbeat, keys=self._keys, to=self._role,
-        )  # fmt: skip
+            self._context,
+            (parse_address(endpoint),),
+            self._names,
+            max_message=limit,
+            heartbeat=self._heartbeat,
+            keys=self._keys,
+            to=self._role,
+        )
 
     def follow(self, *, silent: bool) -> None:
         """Connect to the server's new address, if its host name resolves to another one."""
@@ -88,9 +115,12 @@ class Connection:
             dealer.follow(silent=silent)
 
     def send(
-        self, header: Header, payload: memoryview | None, kept: Any = None,
+        self,
+        header: Header,
+        payload: memoryview | None,
+        kept: Any = None,
         packed: bytes | None = None,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         """Send a data frame. packed: the payload without its zeros, if that is to be sent.
 
         Returns an object to keep until the sum has arrived, and to pass as ``kept`` if the frame is

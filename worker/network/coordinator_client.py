@@ -48,9 +48,13 @@ class CoordinatorClient:
     """``socket`` is None until ``connect``."""
 
     def __init__(
-        self, coordinator_protocol: CoordinatorProtocol, job: JobState, server_io: ServerIO,
-        watchdog: Watchdog, poller: Poller,
-    ) -> None:  # fmt: skip
+        self,
+        coordinator_protocol: CoordinatorProtocol,
+        job: JobState,
+        server_io: ServerIO,
+        watchdog: Watchdog,
+        poller: Poller,
+    ) -> None:
         self.socket: Any = None
         self._coordinator_protocol = coordinator_protocol
         self._job = job
@@ -63,14 +67,22 @@ class CoordinatorClient:
         self._reminder = Reminder()
 
     def connect(
-        self, context: Context, addresses: tuple[Address, ...], names: NameLookup,
-        settings: Settings, keys: Keys | None,
-    ) -> None:  # fmt: skip
+        self,
+        context: Context,
+        addresses: tuple[Address, ...],
+        names: NameLookup,
+        settings: Settings,
+        keys: Keys | None,
+    ) -> None:
         """Open the socket and send the first message."""
         self._link = CoordinatorLink(
-            context, addresses, names, pulse=self._coordinator_protocol.hello.pulse,
-            heartbeat=settings.suspect, keys=keys,
-        )  # fmt: skip
+            context,
+            addresses,
+            names,
+            pulse=self._coordinator_protocol.hello.pulse,
+            heartbeat=settings.suspect,
+            keys=keys,
+        )
         self.socket = self._link.socket
         self._poller.register(self.socket)
         self._coordinator_protocol.start(time.monotonic())
@@ -101,9 +113,10 @@ class CoordinatorClient:
             table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
             info = self._server_io.describe(now) | job.step_gate.describe() | job.notes
             info |= {
-                "load": machine_limits.load(), "memory": machine_limits.resident(),
+                "load": machine_limits.load(),
+                "memory": machine_limits.resident(),
                 "waited": round(job.waited.seconds, 3),
-            }  # fmt: skip
+            }
             self._coordinator_protocol.tick(
                 now, job.step_gate.step, table, digest, job.idle_for(now), info
             )

@@ -32,9 +32,11 @@ class CoreSockets:
     ``carry_out``."""
 
     def __init__(
-        self, servers: ServerConnections, feed: Callable[[Any, float], None],
+        self,
+        servers: ServerConnections,
+        feed: Callable[[Any, float], None],
         timeline: Timeline | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.core: Core | None = None
         self.outgoing: deque[SendPush] = deque()
         self._servers = servers
@@ -63,9 +65,15 @@ class CoreSockets:
             return
         for server, records in core.drain(now).items():
             envelope = peer.Envelope(
-                PROTOCOL, core.plan.job, core.plan.epoch, core.rank, core.incarnation,
-                servers.incarnation(server), servers.generation(server), tuple(records),
-            )  # fmt: skip
+                PROTOCOL,
+                core.plan.job,
+                core.plan.epoch,
+                core.rank,
+                core.incarnation,
+                servers.incarnation(server),
+                servers.generation(server),
+                tuple(records),
+            )
             servers.tell(server, envelope)
 
     def connect(self, plan: Plan, now: float) -> None:
@@ -98,9 +106,11 @@ class CoreSockets:
         if core is None:
             return found
         silent = core.links.silent(now, suspect)
-        return core.describe(time.thread_time()) | found | {
-            SILENT: {str(server): seconds for server, seconds in silent.items()}
-        }  # fmt: skip
+        return (
+            core.describe(time.thread_time())
+            | found
+            | {SILENT: {str(server): seconds for server, seconds in silent.items()}}
+        )
 
     def _hear(self, connection: Connection, now: float) -> None:
         while (envelope := connection.hear()) is not None:
@@ -108,10 +118,13 @@ class CoreSockets:
                 self._timeline.heard(envelope.records)
             self._feed(
                 protocol.Records(
-                    connection.info.number, envelope.epoch, envelope.server_incarnation,
+                    connection.info.number,
+                    envelope.epoch,
+                    envelope.server_incarnation,
                     envelope.records,
-                ), now,
-            )  # fmt: skip
+                ),
+                now,
+            )
 
     def _receive(self, connection: Connection, now: float) -> None:
         server = connection.info.number
@@ -148,9 +161,13 @@ class CoreSockets:
         core = self.core
         if core is not None and core.plan is not None:
             header = data.attach(
-                core.plan.job, core.plan.epoch, core.rank, core.incarnation,
-                self._servers.generation(server), core.token,
-            )  # fmt: skip
+                core.plan.job,
+                core.plan.epoch,
+                core.rank,
+                core.incarnation,
+                self._servers.generation(server),
+                core.token,
+            )
             self._servers.attach(server, header)
 
     def _reconnect(self, server: int, now: float, *, remote: bool = False) -> None:
@@ -162,6 +179,4 @@ class CoreSockets:
 def strange(server: int, header: data.Header) -> protocol.Records:
     """A server has answered on an unidentified data connection, because ZeroMQ has reconnected.
     The event is the one with which servers report this on the control connection."""
-    return protocol.Records(
-        server, header.epoch, header.server_incarnation, (peer.Stranger(),)
-    )
+    return protocol.Records(server, header.epoch, header.server_incarnation, (peer.Stranger(),))

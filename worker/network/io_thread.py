@@ -59,9 +59,14 @@ class IOThread(threading.Thread):
     """Runs until ``stop``. It is a daemon thread, so a script without ``shutdown()`` can end."""
 
     def __init__(
-        self, settings: Settings, job: JobState, coordinator_protocol: CoordinatorProtocol,
-        addresses: tuple[Address, ...], memory: SharedMemory, timeline: Timeline | None,
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        job: JobState,
+        coordinator_protocol: CoordinatorProtocol,
+        addresses: tuple[Address, ...],
+        memory: SharedMemory,
+        timeline: Timeline | None,
+    ) -> None:
         """addresses: the coordinator's."""
         super().__init__(name=IO_THREAD, daemon=True)
         self.recorder = recorder = Recorder("worker", settings.flight)

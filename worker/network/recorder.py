@@ -94,10 +94,14 @@ class Recorder(FlightRecorder):
         def about() -> dict[str, Any]:
             waiting = core.operations.waiting()
             return {
-                "coordinator": plan.message.coordinator, "job": plan.job, "epoch": plan.epoch,
-                "members": tuple(sorted(plan.members.items())), "idle": idle, "step": step,
+                "coordinator": plan.message.coordinator,
+                "job": plan.job,
+                "epoch": plan.epoch,
+                "members": tuple(sorted(plan.members.items())),
+                "idle": idle,
+                "step": step,
                 "waiting": tuple(_open(core, op) for op in waiting[:SHOWN]),
-            }  # fmt: skip
+            }
 
         self.write(reason, core.rank, about, core.table.name)
 

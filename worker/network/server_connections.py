@@ -35,9 +35,14 @@ class ServerConnections:
     """The connections, by the server's number in the plan."""
 
     def __init__(
-        self, context: Context, poller: Poller, settings: Settings, memory: SharedMemory,
-        keys: Keys | None, names: NameLookup | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        context: Context,
+        poller: Poller,
+        settings: Settings,
+        memory: SharedMemory,
+        keys: Keys | None,
+        names: NameLookup | None = None,
+    ) -> None:
         self._context = context
         self._poller = poller
         self._settings = settings
@@ -61,9 +66,16 @@ class ServerConnections:
                 self.drop(info.number)  # a relay has come between, or is gone (L4)
             if info.number not in self._connections:
                 connection = Connection(
-                    self._context, info, self._settings.suspect, self.memory, self._keys,
-                    self._names, self._poller, self._settings.checksum, role,
-                )  # fmt: skip
+                    self._context,
+                    info,
+                    self._settings.suspect,
+                    self.memory,
+                    self._keys,
+                    self._names,
+                    self._poller,
+                    self._settings.checksum,
+                    role,
+                )
                 self._connections[info.number] = connection
                 yield info.number
 

@@ -33,10 +33,14 @@ class ServerIO:
     """staged: operations whose bytes are still being copied from a device."""
 
     def __init__(
-        self, settings: Settings, servers: ServerConnections,
-        coordinator_protocol: CoordinatorProtocol, job: JobState, recorder: Recorder,
+        self,
+        settings: Settings,
+        servers: ServerConnections,
+        coordinator_protocol: CoordinatorProtocol,
+        job: JobState,
+        recorder: Recorder,
         timeline: Timeline | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.staged: list[Op] = []
         self._settings = settings
         self._servers = servers
@@ -129,17 +133,21 @@ class ServerIO:
             self._timeline.trace.number = welcome.rank
         home, probe = memory.offer()
         return Core(
-            welcome.rank, welcome.incarnation, welcome.token, bounds=Bounds(settings.credit_bytes),
-            heartbeat=settings.heartbeat, home=home, probe=probe, allocate=memory.allocate,
+            welcome.rank,
+            welcome.incarnation,
+            welcome.token,
+            bounds=Bounds(settings.credit_bytes),
+            heartbeat=settings.heartbeat,
+            home=home,
+            probe=probe,
+            allocate=memory.allocate,
             schedule=SCHEDULES[settings.schedule],
-        )  # fmt: skip
+        )
 
     def _carry_out(self, action: protocol.Action, now: float) -> None:
         match action:
             case protocol.Deliver():
-                action.sink.write(
-                    action.offset, action.payload, action.members, action.exponent
-                )
+                action.sink.write(action.offset, action.payload, action.members, action.exponent)
             case protocol.Complete():
                 op, handle = action.op, action.op.handle
                 if op.sink is not None and op.present:

@@ -61,8 +61,9 @@ class Timeline:
         name = (header.key, header.slice, header.version)
         if name in self._open:
             return None
-        args = SliceArgs(*name, header.rank, header.length, header.priority, push.server,
-                         header.epoch)  # fmt: skip
+        args = SliceArgs(
+            *name, header.rank, header.length, header.priority, push.server, header.epoch
+        )
         ident = arrow(run, header.incarnation, args, header.rank, "push")
         self._open[name] = _Push(tensor, self._clock(), args, ident, reads)
         return self._open[name]
@@ -91,8 +92,16 @@ class Timeline:
         if core.counters["ignored"] != ignored:
             return
         header = event.header
-        args = SliceArgs(header.key, header.slice, header.version, header.rank, header.length,
-                         header.priority, event.server, header.epoch)  # fmt: skip
+        args = SliceArgs(
+            header.key,
+            header.slice,
+            header.version,
+            header.rank,
+            header.length,
+            header.priority,
+            event.server,
+            header.epoch,
+        )
         push = self._open.pop((header.key, header.slice, header.version), None)
         start = arrived  # if nothing was pushed, as by the readers of a broadcast
         if push is not None and push.received is not None:
@@ -100,9 +109,7 @@ class Timeline:
         elif push is not None:
             self._pushed(push, arrived)
         name = core.table[header.key].name
-        flow = Flow(
-            "f", arrived, "sum", arrow(run, header.incarnation, args, header.rank, "sum")
-        )
+        flow = Flow("f", arrived, "sum", arrow(run, header.incarnation, args, header.rank, "sum"))
         self.trace.add(Span("sum", name, start, self._clock(), args, flow))
 
     def waited(self, op: Op, start: float) -> None:

@@ -34,14 +34,24 @@ class Watchdog:
     """stall: seconds without progress before the first warning. Used by the I/O thread only."""
 
     __slots__ = (
-        "_coordinator_protocol", "_job", "_mark", "_moved", "_recorder", "_reminder", "_server_io",
+        "_coordinator_protocol",
+        "_job",
+        "_mark",
+        "_moved",
+        "_recorder",
+        "_reminder",
+        "_server_io",
         "_stall",
-    )  # fmt: skip
+    )
 
     def __init__(
-        self, stall: float, recorder: Recorder, server_io: ServerIO,
-        coordinator_protocol: CoordinatorProtocol, job: JobState,
-    ) -> None:  # fmt: skip
+        self,
+        stall: float,
+        recorder: Recorder,
+        server_io: ServerIO,
+        coordinator_protocol: CoordinatorProtocol,
+        job: JobState,
+    ) -> None:
         self._stall = stall
         self._recorder = recorder
         self._server_io = server_io
@@ -56,8 +66,10 @@ class Watchdog:
         waiting = core.operations.waiting()
         counters = core.counters
         mark: tuple[float, ...] = (
-            counters["pushed"], counters["pulled"], waiting[0].since if waiting else 0.0,
-        )  # fmt: skip
+            counters["pushed"],
+            counters["pulled"],
+            waiting[0].since if waiting else 0.0,
+        )
         if mark != self._mark or not (waiting or self._job.step_gate.standing()):
             self._mark, self._moved = mark, now
         return self._moved

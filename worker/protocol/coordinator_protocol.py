@@ -106,8 +106,9 @@ class CoordinatorProtocol:
             return float("inf")
         return min(self._requests.next_deadline(), self._next_beat, self._plan_due)
 
-    def tick(self, now: float, step: int, table: int, digest: bytes, idle: float,
-             info: dict[str, Any]) -> None:  # fmt: skip
+    def tick(
+        self, now: float, step: int, table: int, digest: bytes, idle: float, info: dict[str, Any]
+    ) -> None:
         """Repeat what is unanswered, beat, and end what a silent coordinator keeps waiting."""
         if self.ended:
             return
@@ -146,8 +147,9 @@ class CoordinatorProtocol:
         if silent > self.suspect and not self._missed:
             self._missed = True
             text = f"the coordinator at {self.address} has been silent for {silent:.1f} s; "
-            self.news.append(AwayNews(text + "training goes on. If it ended, start it again "
-                                      "with its --journal"))  # fmt: skip
+            self.news.append(
+                AwayNews(text + "training goes on. If it ended, start it again with its --journal")
+            )
         self.unreachable = silent > self.patience
         if self.unreachable and not self.epoch:
             self._unreachable(now)
@@ -181,9 +183,7 @@ class CoordinatorProtocol:
         if self._missed:
             self._missed = self.unreachable = False
             after = f"after {self.contact.silent(now):.1f} s"
-            self.news.append(
-                AwayNews(f"the coordinator at {self.address} answers again, {after}")
-            )
+            self.news.append(AwayNews(f"the coordinator at {self.address} answers again, {after}"))
         self.contact.hear(now)
         if self.welcome is None and not isinstance(message, BEFORE):
             return  # the welcome was lost: the next hello brings it, and this again
@@ -241,9 +241,11 @@ class CoordinatorProtocol:
             self._fail(PeerLost(text, peer=self.address, hint=hint))
         elif not self._warned:
             self._warned = True
-            self.news.append(AwayNews(
-                f"{text} and is not listened to while ours ({self.welcome.coordinator}) lives"
-            ))  # fmt: skip
+            self.news.append(
+                AwayNews(
+                    f"{text} and is not listened to while ours ({self.welcome.coordinator}) lives"
+                )
+            )
         return True
 
     def _given_up(self, message: control.Refusal) -> bool:
@@ -273,9 +275,7 @@ class CoordinatorProtocol:
         self.epoch = max(self.epoch, message.epoch)
         self.news.append(PlanNews(message, fence))
 
-    def _level(
-        self, reply: control.HeartbeatReply, table: int, fence: int, now: float
-    ) -> None:
+    def _level(self, reply: control.HeartbeatReply, table: int, fence: int, now: float) -> None:
         self._departed(frozenset(reply.left))
         if reply.epoch > self.epoch or reply.table > table or reply.fence > fence:
             self.fetch(table, now)

@@ -36,7 +36,8 @@ class CoordinatorSilence:
             what = f"has been silent for {seconds:.1f} s"
         text = f"the coordinator at {self.address} {what}"
         return Unreachable(
-            text + (self.missing and f": {self.missing}"), peer=self.address,
+            text + (self.missing and f": {self.missing}"),
+            peer=self.address,
             hint=f"is it running there? gradsum status --coordinator {self.address}; a service "
             "with keys hears only those who have them (the setting keys)",
-        )  # fmt: skip
+        )

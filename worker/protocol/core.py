@@ -56,20 +56,50 @@ from gradsum.worker.protocol.rounds import RTO_FLOOR, Allocate, Op, Phase, priva
 from gradsum.worker.protocol.sender import Sender
 
 __all__ = [
-    "Action", "Adopt", "Complete", "Connected", "Core", "Deliver", "Departed", "Extend", "Fail",
-    "FailTensor", "FetchPlan", "Join", "Pause", "Reconnect", "Records", "Resume", "SendAttach",
-    "SendPush", "Settle", "Staged", "Linked", "Submit", "SumFrame", "Tick",
-]  # fmt: skip
+    "Action",
+    "Adopt",
+    "Complete",
+    "Connected",
+    "Core",
+    "Deliver",
+    "Departed",
+    "Extend",
+    "Fail",
+    "FailTensor",
+    "FetchPlan",
+    "Join",
+    "Pause",
+    "Reconnect",
+    "Records",
+    "Resume",
+    "SendAttach",
+    "SendPush",
+    "Settle",
+    "Staged",
+    "Linked",
+    "Submit",
+    "SumFrame",
+    "Tick",
+]
 
 
 class Core:
     """All that is in flight between this rank and the servers."""
 
     def __init__(
-        self, rank: int, incarnation: int, token: bytes, *, bounds: Bounds, heartbeat: float,
-        home: str = "", probe: bytes = b"", allocate: Allocate = private,
-        schedule: Schedule = OURS, delivery: Delivery | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        rank: int,
+        incarnation: int,
+        token: bytes,
+        *,
+        bounds: Bounds,
+        heartbeat: float,
+        home: str = "",
+        probe: bytes = b"",
+        allocate: Allocate = private,
+        schedule: Schedule = OURS,
+        delivery: Delivery | None = None,
+    ) -> None:
         """bounds: what each server may have in flight to this worker; heartbeat: in seconds;
         home, probe: what Attach says of this process's shared memory; allocate: memory of packed
         buffers."""
@@ -89,9 +119,14 @@ class Core:
         self._delivery = delivery or Delivery()
         self._failover = Failover(self.operations, self._sender, self.links, self._delivery)
         self._receiver = Receiver(
-            self.operations, self._sender, self._failover, self.links, self.counters, self._actions,
+            self.operations,
+            self._sender,
+            self._failover,
+            self.links,
+            self.counters,
+            self._actions,
             self._delivery,
-        )  # fmt: skip
+        )
         self._coming: Adopt | None = None  # a plan that names tensors which are not known here yet
         self._handlers: dict[type, Callable[[Any, float], None]] = {
             Submit: self._submit,
@@ -139,9 +174,11 @@ class Core:
     def next_deadline(self) -> float:
         """When Tick and drain are due."""
         return min(
-            self._sender.next_deadline(), self.links.next_deadline(), self._failover.due,
+            self._sender.next_deadline(),
+            self.links.next_deadline(),
+            self._failover.due,
             self._failover.spares.due,
-        )  # fmt: skip
+        )
 
     def settled(self) -> bool:
         """Whether no other member depends on this rank any more."""

@@ -121,10 +121,11 @@ class Handle:
             return StallTimeout(
                 f"the running value {self.op.name!r} has no start after {limit:g} s: "
                 f"{lacking(self.op)}",
-                tensor=self.op.name, peer=lacking(self.op).removeprefix("waiting for "),
+                tensor=self.op.name,
+                peer=lacking(self.op).removeprefix("waiting for "),
                 hint="the first push of its root starts it: see that this rank comes to it, or "
                 "raise stall_timeout",
-            )  # fmt: skip
+            )
         return StallTimeout(
             f"tensor {self.op.name!r} version {self.op.version} is not complete after "
             f"{limit:g} s: {lacking(self.op)}",

@@ -30,9 +30,22 @@ class Link:
     """One server. moved: when it last had another push of ours. unpacks: it reads pushes without
     their zeros, and they travel by TCP."""
 
-    __slots__ = ("attach", "attached", "flights", "generation", "heard", "inflow", "moved",
-                 "next_ping", "outbox", "rtt", "standing", "strange", "times",
-                 "unpacks")  # fmt: skip
+    __slots__ = (
+        "attach",
+        "attached",
+        "flights",
+        "generation",
+        "heard",
+        "inflow",
+        "moved",
+        "next_ping",
+        "outbox",
+        "rtt",
+        "standing",
+        "strange",
+        "times",
+        "unpacks",
+    )
 
     def __init__(self, now: float) -> None:
         self.attach = peer.Attach(b"", "", b"")
@@ -54,8 +67,16 @@ class Link:
 class Links:
     """All servers of the plan, by their place in it."""
 
-    __slots__ = ("_attach", "_bounds", "_heartbeat", "_absence", "_links", "_more", "_window",
-                 "plan")  # fmt: skip
+    __slots__ = (
+        "_attach",
+        "_bounds",
+        "_heartbeat",
+        "_absence",
+        "_links",
+        "_more",
+        "_window",
+        "plan",
+    )
 
     def __init__(self, attach: peer.Attach, bounds: Bounds, heartbeat: float) -> None:
         self._attach = attach

@@ -35,5 +35,6 @@ def refusal_error(op: Op, server: int, record: peer.Nack) -> ProtocolError:
     why = "a version was skipped" if record.reason == "gap" else record.reason
     return ProtocolError(
         f"server {server} refused tensor {op.name!r} version {record.version}: {why}",
-        tensor=op.name, peer=f"server {server}",
-    )  # fmt: skip
+        tensor=op.name,
+        peer=f"server {server}",
+    )

@@ -151,8 +151,7 @@ class Operations:
     def consumed(self, target: Mapping[int, int]) -> bool:
         """Whether the sums up to these versions are in, of the tensors that concern us."""
         return all(
-            self.base(key) >= version or not self._concerned(key)
-            for key, version in target.items()
+            self.base(key) >= version or not self._concerned(key) for key, version in target.items()
         )
 
     def _concerned(self, key: int) -> bool:

@@ -42,9 +42,15 @@ class Receiver:
     """What comes from servers, and what it changes."""
 
     def __init__(
-        self, operations: Operations, sender: Sender, failover: Failover, links: Links,
-        counters: dict[str, int], actions: list[Action], delivery: Delivery,
-    ) -> None:  # fmt: skip
+        self,
+        operations: Operations,
+        sender: Sender,
+        failover: Failover,
+        links: Links,
+        counters: dict[str, int],
+        actions: list[Action],
+        delivery: Delivery,
+    ) -> None:
         self._operations = operations
         self._sender = sender
         self._timers = sender.timers
@@ -250,8 +256,10 @@ class Receiver:
         why = gone, flight.round.stream.unit.policy, self._least
         if gone:
             self._operations.fail_round(flight.round, lambda op: gone_error(op, *why))
-        elif flight.phase is Phase.AWAIT and flight.round.writes and (
-            not missing or self._operations.rank in missing
+        elif (
+            flight.phase is Phase.AWAIT
+            and flight.round.writes
+            and (not missing or self._operations.rank in missing)
         ):
             self._sender.enqueue(flight)
 

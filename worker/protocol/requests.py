@@ -74,9 +74,10 @@ class Requests:
     def overdue(self, heard: float, now: float, patience: float) -> list[Ticket]:
         """Forget what has waited for so long while nothing was heard; who waits for it."""
         late = [
-            number for number, request in self._asked.items()
+            number
+            for number, request in self._asked.items()
             if now - max(heard, request.since) > patience
-        ]  # fmt: skip
+        ]
         return [self._asked.pop(number).ticket for number in late]
 
     def answered(self, message: Any) -> None:
@@ -104,6 +105,8 @@ def error_of(message: control.Failed) -> GradsumError:
     if not (isinstance(kind, type) and issubclass(kind, GradsumError)):
         kind = GradsumError
     return kind(
-        message.message, peer=message.peer or None, tensor=message.tensor or None,
+        message.message,
+        peer=message.peer or None,
+        tensor=message.tensor or None,
         hint=message.hint or None,
-    )  # fmt: skip
+    )

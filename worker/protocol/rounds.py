@@ -71,13 +71,34 @@ class Op:
     """One tensor in one version. source None: ABSENT, or a reader of a broadcast. ready: until it
     is done, the bytes of ``source`` are still on their way from a device; None: they are there."""
 
-    __slots__ = ("handle", "key", "members", "missing", "name", "nbytes", "present", "priority",
-                 "ready", "sink", "since", "source", "unseeded", "version")  # fmt: skip
+    __slots__ = (
+        "handle",
+        "key",
+        "members",
+        "missing",
+        "name",
+        "nbytes",
+        "present",
+        "priority",
+        "ready",
+        "sink",
+        "since",
+        "source",
+        "unseeded",
+        "version",
+    )
 
     def __init__(
-        self, key: int, name: str, version: int, source: memoryview | None, sink: Sink | None,
-        priority: int, handle: Any = None, ready: Ready | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        key: int,
+        name: str,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int,
+        handle: Any = None,
+        ready: Ready | None = None,
+    ) -> None:
         self.key = key
         self.name = name
         self.version = version
@@ -119,8 +140,19 @@ class Phase(enum.IntEnum):
 class Flight:
     """One slice of the open round. once: it was pushed once, so its sum answers that push."""
 
-    __slots__ = ("due", "kept", "once", "phase", "round", "rto", "sent", "seq", "slice", "stable",
-                 "sum")  # fmt: skip
+    __slots__ = (
+        "due",
+        "kept",
+        "once",
+        "phase",
+        "round",
+        "rto",
+        "sent",
+        "seq",
+        "slice",
+        "stable",
+        "sum",
+    )
 
     def __init__(self, round_: UnitRound, slice_: Slice) -> None:
         self.round = round_
@@ -154,8 +186,23 @@ class UnitRound:
     """The open version of a unit, or the last one while its sum is retained (E5). unused: slices of
     its sum that somebody still needs for whom this process speaks; a worker uses them at once."""
 
-    __slots__ = ("abandoned", "average", "copied", "dense", "error", "flights", "left", "mask",
-                 "ops", "priority", "source", "stream", "unused", "version", "writes")  # fmt: skip
+    __slots__ = (
+        "abandoned",
+        "average",
+        "copied",
+        "dense",
+        "error",
+        "flights",
+        "left",
+        "mask",
+        "ops",
+        "priority",
+        "source",
+        "stream",
+        "unused",
+        "version",
+        "writes",
+    )
 
     def __init__(self, stream: Stream, version: int, ops: tuple[Op, ...], writes: bool) -> None:
         self.stream = stream
@@ -232,8 +279,18 @@ class UnitRound:
 class Stream:
     """The versions of one unit."""
 
-    __slots__ = ("_buffer", "_given", "ack_due", "ack_rto", "base", "early", "last", "round",
-                 "spare", "unit")  # fmt: skip
+    __slots__ = (
+        "_buffer",
+        "_given",
+        "ack_due",
+        "ack_rto",
+        "base",
+        "early",
+        "last",
+        "round",
+        "spare",
+        "unit",
+    )
 
     def __init__(self, unit: Unit, base: int) -> None:
         self.unit = unit

@@ -48,9 +48,14 @@ class Sender:
     """Rounds that are open, and their pushes."""
 
     def __init__(
-        self, operations: Operations, links: Links, counters: dict[str, int],
-        actions: list[Action], allocate: Allocate, schedule: Schedule,
-    ) -> None:  # fmt: skip
+        self,
+        operations: Operations,
+        links: Links,
+        counters: dict[str, int],
+        actions: list[Action],
+        allocate: Allocate,
+        schedule: Schedule,
+    ) -> None:
         """allocate: memory of packed buffers."""
         self.uplink = Uplink()
         self.timers = Timers()
@@ -156,9 +161,7 @@ class Sender:
         """A push waits for its turn."""
         flight.phase = Phase.QUEUED
         flight.due = float("inf")
-        self._queue.push(
-            flight.slice.server, flight.round.priority, self._cost(flight), flight
-        )
+        self._queue.push(flight.slice.server, flight.round.priority, self._cost(flight), flight)
 
     @staticmethod
     def _cost(flight: Flight) -> int:
@@ -208,11 +211,28 @@ class Sender:
         length = 0 if payload is None else payload.nbytes
         encoding, members, present, mask = round_.describe(slice_, plan)
         header = Header(
-            data.ABSENT if payload is None else data.PUSH, PROTOCOL, plan.job, plan.epoch, unit.key,
-            slice_.number, round_.version, self._operations.rank, self._operations.incarnation,
-            plan.servers[slice_.server].incarnation, departure.generation, departure.offset,
-            departure.seq, round_.priority, encoding, 0, length, members, present, mask, 0,
-        )  # fmt: skip
+            data.ABSENT if payload is None else data.PUSH,
+            PROTOCOL,
+            plan.job,
+            plan.epoch,
+            unit.key,
+            slice_.number,
+            round_.version,
+            self._operations.rank,
+            self._operations.incarnation,
+            plan.servers[slice_.server].incarnation,
+            departure.generation,
+            departure.offset,
+            departure.seq,
+            round_.priority,
+            encoding,
+            0,
+            length,
+            members,
+            present,
+            mask,
+            0,
+        )
         flight.phase = Phase.SENT
         flight.once = not flight.sent
         flight.sent = now
@@ -228,20 +248,24 @@ class Sender:
         """A server waits for a sum that this rank has (E4): it goes before all else."""
         self._queue.push(server, MIN_PRIORITY, FRAME_COST + nbytes, gift)
 
-    def _send_gift(
-        self, gift: Gift, departure: Departure[Flight | Gift], plan: Plan
-    ) -> None:
+    def _send_gift(self, gift: Gift, departure: Departure[Flight | Gift], plan: Plan) -> None:
         """The sum as it came, under the present plan."""
         if gift.flight.sum is None:
             return
         header, payload = gift.flight.sum
         server = gift.flight.slice.server
         header = header._replace(
-            kind=data.GIVEN, job=plan.job, epoch=plan.epoch, rank=self._operations.rank,
+            kind=data.GIVEN,
+            job=plan.job,
+            epoch=plan.epoch,
+            rank=self._operations.rank,
             incarnation=self._operations.incarnation,
-            server_incarnation=plan.servers[server].incarnation, generation=departure.generation,
-            offset=departure.offset, seq=departure.seq, checksum=0,
-        )  # fmt: skip
+            server_incarnation=plan.servers[server].incarnation,
+            generation=departure.generation,
+            offset=departure.offset,
+            seq=departure.seq,
+            checksum=0,
+        )
         self._actions.append(SendPush(server, header, payload, gift.flight))
 
     # -- timers -------------------------------------------------------------------------------

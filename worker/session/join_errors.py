@@ -53,8 +53,7 @@ def require_place(settings: Settings) -> None:
     both it gets a free rank. The hint has no options: a script has none."""
     if settings.world_size is not None and settings.rank is None:
         raise ConfigError(
-            "not set: rank",
-            hint="set RANK, or start the workers by gradsum launch, which does",
+            "not set: rank", hint="set RANK, or start the workers by gradsum launch, which does"
         )
 
 

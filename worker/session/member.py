@@ -51,16 +51,31 @@ class Member:
         self.timeline = None if trace is None else Timeline(trace)
         self.memory = SharedMemory(settings.transport != "tcp")
         hello = control.Hello(
-            PROTOCOL, "worker", settings.job, settings.rank, settings.world_size,
-            socket.gethostname(), self._pid, settings.restart_count, "", "", b"",
-            self.memory.home, settings.launcher or "", machine(), pulse=new_name(),
+            PROTOCOL,
+            "worker",
+            settings.job,
+            settings.rank,
+            settings.world_size,
+            socket.gethostname(),
+            self._pid,
+            settings.restart_count,
+            "",
+            "",
+            b"",
+            self.memory.home,
+            settings.launcher or "",
+            machine(),
+            pulse=new_name(),
             local="" if settings.local == "auto" else settings.local,
-        )  # fmt: skip
+        )
         require_sendable(hello, "what this process says of itself")
         self.protocol = CoordinatorProtocol(
-            hello, ",".join(map(str, addresses)), settings.connect_timeout, settings.suspect,
+            hello,
+            ",".join(map(str, addresses)),
+            settings.connect_timeout,
+            settings.suspect,
             settings.request_timeout,
-        )  # fmt: skip
+        )
         self.job = JobState(self.protocol)
         self.io_thread = IOThread(
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
@@ -152,8 +167,9 @@ class Member:
         try:
             self.wait_until(
                 lambda core: self.protocol.gone or self.protocol.unreachable,
-                self.settings.shutdown_timeout, "goodbye",
-            )  # fmt: skip
+                self.settings.shutdown_timeout,
+                "goodbye",
+            )
         except GradsumError as error:
             log.warning("%s", error.message)
 

@@ -127,9 +127,14 @@ class Session:
         return keys
 
     def submit(
-        self, key: int, version: int, source: memoryview | None, sink: Sink | None,
-        priority: int = 0, ready: Ready | None = None,
-    ) -> Handle:  # fmt: skip
+        self,
+        key: int,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int = 0,
+        ready: Ready | None = None,
+    ) -> Handle:
         """Push and pull one version of a tensor; returns at once.
 
         source: flat bytes that stay valid and unchanged until the handle is done; None is ABSENT,

@@ -111,9 +111,12 @@ class CudaLanes:
         return self._run(self._in, work, uses, after)
 
     def _run(
-        self, stream: torch.cuda.Stream, work: Callable[[], None], uses: Sequence[torch.Tensor],
+        self,
+        stream: torch.cuda.Stream,
+        work: Callable[[], None],
+        uses: Sequence[torch.Tensor],
         after: Sequence[Ready],
-    ) -> CudaPoint:  # fmt: skip
+    ) -> CudaPoint:
         with self._on(stream):
             for point in after:
                 _follow(stream, point)

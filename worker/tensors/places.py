@@ -120,9 +120,14 @@ class DevicePlace:
     """
 
     def __init__(
-        self, lanes: Lanes, like: torch.Tensor, target: torch.Tensor | Callable[[], torch.Tensor],
-        staging: Staging, after: Sequence[Ready] = (), pushed: tuple[Pinned, int] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        lanes: Lanes,
+        like: torch.Tensor,
+        target: torch.Tensor | Callable[[], torch.Tensor],
+        staging: Staging,
+        after: Sequence[Ready] = (),
+        pushed: tuple[Pinned, int] | None = None,
+    ) -> None:
         self._lanes = lanes
         self._like = like
         self._target = target

@@ -40,9 +40,16 @@ KEPT: Final = Leaving(memoryview(b""), None)
 
 
 def exchange(
-    tensor: torch.Tensor, spec: TensorSpec, target: Target, average: bool, staging: Staging,
-    coder: Coder | None = None, version: int = 0, *, relayed: bool = False,
-) -> tuple[TensorSink, Leaving]:  # fmt: skip
+    tensor: torch.Tensor,
+    spec: TensorSpec,
+    target: Target,
+    average: bool,
+    staging: Staging,
+    coder: Coder | None = None,
+    version: int = 0,
+    *,
+    relayed: bool = False,
+) -> tuple[TensorSink, Leaving]:
     """The sink and the bytes of a tensor to push. target: where the sum or mean goes. staging,
     coder: the pinned memory of this name, and what codes it as this version.
     relayed: a relay does that."""
@@ -84,9 +91,12 @@ def wire_type(tensor: torch.Tensor, spec: TensorSpec) -> torch.dtype | None:
 
 
 def absent(
-    like: torch.Tensor, spec: TensorSpec, target: Callable[[], torch.Tensor], average: bool,
+    like: torch.Tensor,
+    spec: TensorSpec,
+    target: Callable[[], torch.Tensor],
+    average: bool,
     staging: Staging,
-) -> TensorSink:  # fmt: skip
+) -> TensorSink:
     """The sink of a tensor that only other ranks push. like: a tensor of the same shape, dtype and
     device."""
     lanes = devices.lanes_of(like.device)

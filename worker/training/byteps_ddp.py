@@ -48,9 +48,12 @@ class Parallel(torch.nn.Module):
     """A module trained on all ranks. The constructor blocks until every rank has called it."""
 
     def __init__(
-        self, client: Client, module: torch.nn.Module, broadcast_buffers: bool,
+        self,
+        client: Client,
+        module: torch.nn.Module,
+        broadcast_buffers: bool,
         compressor: Compressor,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         client.session.check()
         if not any(p.requires_grad for p in module.parameters()):

@@ -18,10 +18,12 @@ def saved(state: dict[str, Any], gradients: Gradients) -> dict[str, Any]:
     held = {
         name: {
             part: torch.from_numpy(kept).clone()
-            for part, kept in coder.memory._asdict().items() if kept is not None
+            for part, kept in coder.memory._asdict().items()
+            if kept is not None
         }
-        for name, coder in gradients.coders() if any(kept is not None for kept in coder.memory)
-    }  # fmt: skip
+        for name, coder in gradients.coders()
+        if any(kept is not None for kept in coder.memory)
+    }
     return state | {SAVED: {"rank": gradients.rank, "tensors": held}} if held else state
 
 

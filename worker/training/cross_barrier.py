@@ -42,8 +42,9 @@ class Options:
         self.live = live
         self._then = {
             key: value.clone() if isinstance(value, torch.Tensor) else value
-            for key, value in live.items() if key != "params"
-        }  # fmt: skip
+            for key, value in live.items()
+            if key != "params"
+        }
 
     def group(self, parameters: list[torch.Tensor]) -> Group:
         """A parameter group with these options, for the inner optimizer's step."""

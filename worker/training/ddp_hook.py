@@ -70,9 +70,14 @@ class BucketSums:
         if session.settings.nan_guard:
             self._require_finite(bucket)
         found = begin_sum(
-            self._machine, self._client, buffer, spec, average=True, urgency=-bucket.index(),
+            self._machine,
+            self._client,
+            buffer,
+            spec,
+            average=True,
+            urgency=-bucket.index(),
             staging=self._staging[bucket.index()],
-        )  # fmt: skip
+        )
         if bucket.is_last():
             self._collect()
         if buffer is given:
@@ -141,8 +146,9 @@ def _require_attachable(client: Client, model: DistributedDataParallel) -> None:
             "both with the same ranks",
         )
     refused = [
-        plain_name(name) for name, p in model.module.named_parameters()
+        plain_name(name)
+        for name, p in model.module.named_parameters()
         if p.requires_grad and p.dtype not in SUMMED
-    ]  # fmt: skip
+    ]
     if refused:
         raise TypeError(f"parameters of a dtype that cannot be summed: {', '.join(refused[:5])}")

@@ -83,9 +83,11 @@ class ElasticSampler(Sampler[int]):
     def state_dict(self) -> dict[str, Any]:
         """The progress of all ranks together. It can be loaded with any number of ranks."""
         return {
-            "samples": self._samples, "seed": self._seed, "epoch": self._epoch,
+            "samples": self._samples,
+            "seed": self._seed,
+            "epoch": self._epoch,
             "cursor": self._cursor,
-        }  # fmt: skip
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue from a saved ``state_dict``. Raises UsageError for another dataset size."""

@@ -34,9 +34,14 @@ class GradientKeys:
     """The parameters of one optimizer, in registration order."""
 
     def __init__(
-        self, client: Client, naming: ParameterNames, compressor: Compressor, passes: int,
-        groups: list[dict[str, Any]], average: bool,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        naming: ParameterNames,
+        compressor: Compressor,
+        passes: int,
+        groups: list[dict[str, Any]],
+        average: bool,
+    ) -> None:
         """groups: what ``adopt`` will register. average: False for sums instead of means."""
         self._client = client
         self._session = client.session
@@ -62,8 +67,9 @@ class GradientKeys:
         ]
         new = [
             self._pushes.registered(p, spec)
-            for spec, (_, p) in zip(specs, fresh, strict=True) if spec.name not in self._index
-        ]  # fmt: skip
+            for spec, (_, p) in zip(specs, fresh, strict=True)
+            if spec.name not in self._index
+        ]
         part = self.group if not self._tracked else f"{self.group}+{len(self._tracked)}"
         keys = dict(
             zip((s.name for s in new), self._session.register(new, part), strict=True)

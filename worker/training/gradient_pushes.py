@@ -68,8 +68,12 @@ class Pushes:
         tracked = self._tracked[index]
         grad = tracked.dense_grad()
         session = self._session
-        if session.sharing and session.settings.share_gradients and (
-            tracked.spec.nbytes >= session.pack_bytes  # smaller ones are packed, a copy anyway
+        if (
+            session.sharing
+            and session.settings.share_gradients
+            and (
+                tracked.spec.nbytes >= session.pack_bytes  # smaller ones are packed, a copy anyway
+            )
         ):
             grad = tracked.shared_grad(session.buffer)
         if session.alone and tracked.spec.wire == tracked.spec.dtype:
@@ -82,7 +86,13 @@ class Pushes:
             self._coders.append(coder)
         if coder is not None or not self._small.take(small, session.pack_bytes, self._submit):
             sink, source = exchange(
-                grad, tracked.spec, target, self._average, tracked.staging, coder, version,
+                grad,
+                tracked.spec,
+                target,
+                self._average,
+                tracked.staging,
+                coder,
+                version,
                 relayed=coder is not None and session.relayed,
             )
             self._submit(index, version, source, sink, grad)
@@ -130,9 +140,13 @@ class Pushes:
             self._submit(index, end.version, NOTHING, sink if wanted else None, None)
 
     def _submit(
-        self, index: int, version: int, source: Leaving, sink: TensorSink | Kept | None,
+        self,
+        index: int,
+        version: int,
+        source: Leaving,
+        sink: TensorSink | Kept | None,
         grad: torch.Tensor | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         tracked = self._tracked[index]
         taker: Sink = sink or Discard()
         urgency = self._urgency.get(index, index)

@@ -60,9 +60,14 @@ class Gradients(GradientKeys):
         self._naming.forget()
         passes = self._window.passes
         found = Gradients(
-            client, self._naming, self._compressor, passes, self._order, groups,
+            client,
+            self._naming,
+            self._compressor,
+            passes,
+            self._order,
+            groups,
             average=self._average,
-        )  # fmt: skip
+        )
         found.adopt(groups)
         return found
 

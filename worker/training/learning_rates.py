@@ -60,8 +60,9 @@ class LearningRates:
             _LOG.warning(
                 "learning rates of %s differ, so weights drift apart: %s; give schedulers values "
                 "that are equal on all ranks, such as push_pull(loss, name='loss')",
-                self._group, sides(rates),
-            )  # fmt: skip
+                self._group,
+                sides(rates),
+            )
 
 
 def _text(rate: Any) -> str:

@@ -238,9 +238,7 @@ class _Uses(TorchFunctionMode):
         super().__init__()
         self._noticed = noticed
 
-    def __torch_function__(
-        self, func: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         given = kwargs or {}
         name = getattr(func, "__name__", "")
         if name == "__get__":

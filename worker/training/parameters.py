@@ -154,9 +154,13 @@ class Round:
     __slots__ = ("_handle", "_sink", "_watch", "grad", "tracked", "urgency")
 
     def __init__(
-        self, tracked: Tracked, handle: Handle, sink: Result | None,
-        grad: torch.Tensor | None, urgency: int,
-    ) -> None:  # fmt: skip
+        self,
+        tracked: Tracked,
+        handle: Handle,
+        sink: Result | None,
+        grad: torch.Tensor | None,
+        urgency: int,
+    ) -> None:
         self.tracked = tracked
         self.grad = grad  # None: this rank was absent
         self.urgency = urgency

@@ -130,9 +130,14 @@ class GradsumGroup(_Plain):  # type: ignore[valid-type, misc]
     """A process group of all workers, or of some of them."""
 
     def __init__(
-        self, store: Store, rank: int, size: int, timeout: timedelta, sums: AllReduce | None,
+        self,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout: timedelta,
+        sums: AllReduce | None,
         leave: Callable[[], None] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """sums: the service's all-reduce; None to use Gloo for it, too. leave: called by
         ``shutdown``."""
         super().__init__(*(_over_gloo(store, rank, size) if _EARLY else (rank, size)))

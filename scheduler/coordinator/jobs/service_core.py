@@ -61,9 +61,12 @@ class ServiceCore:
     __slots__ = ("_begin", "_jobs", "_owners", "_room", "_turned_away", "name", "terms")
 
     def __init__(
-        self, terms: Terms, name: str, begin: Callable[[str, int, float], Slot],
+        self,
+        terms: Terms,
+        name: str,
+        begin: Callable[[str, int, float], Slot],
         slots: Iterable[Slot] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.terms = terms
         self.name = name
         self._begin = begin
@@ -136,8 +139,9 @@ class ServiceCore:
                 if slot is None:
                     yield self._unknown(peer)
                     return
-                role = next(m.hello.role for m in slot.core.members.everyone()
-                            if m.token == message.token)  # fmt: skip
+                role = next(
+                    m.hello.role for m in slot.core.members.everyone() if m.token == message.token
+                )
                 self._bind(slot, peer, role)
         if slot is None and isinstance(message, Leave):
             yield self._unknown(peer)  # its job is over

@@ -22,10 +22,19 @@ def overview(jobs: Sequence[Slot], room: WaitingRoom, terms: Terms) -> dict[str,
     if len(jobs) == 1:
         return jobs[0].core.status() | several
     return {
-        "state": "running" if jobs else "idle", "failure": "", "unkept": "",
-        "job": None, "workers": 0, "servers_expected": terms.servers, "members": [],
-        "servers": [], "relays": [], "missing": "", "epoch": 0, "tunes": False,
-    } | several  # fmt: skip
+        "state": "running" if jobs else "idle",
+        "failure": "",
+        "unkept": "",
+        "job": None,
+        "workers": 0,
+        "servers_expected": terms.servers,
+        "members": [],
+        "servers": [],
+        "relays": [],
+        "missing": "",
+        "epoch": 0,
+        "tunes": False,
+    } | several
 
 
 def summary(status: Mapping[str, Any]) -> dict[str, Any]:

@@ -78,9 +78,13 @@ class SlotMaker(NamedTuple):
         return replace(self.configure(workers), one_job=True, share=next(fitting, 1.0))
 
     def _slot(
-        self, job: str, config: Config, path: Path | None, now: float,
+        self,
+        job: str,
+        config: Config,
+        path: Path | None,
+        now: float,
         file: JournalFile | None = None,
-    ) -> Slot:  # fmt: skip
+    ) -> Slot:
         core = CoordinatorCore(config, self.name, self.make_token)
         if self.evicted is not None:
             core.members.evicted = self.evicted

@@ -10,10 +10,27 @@ from torch.distributed import ProcessGroup
 from tests.e2e.stage import Scenario
 
 KINDS: Final = (
-    "ahead", "api_semantics", "backend", "calls", "compressed", "config", "crossing", "ddp",
-    "dtypes", "grouped", "habits", "lifecycle", "numerics", "ported", "relayed", "running",
-    "sharded", "staged", "together", "training",
-)  # fmt: skip
+    "ahead",
+    "api_semantics",
+    "backend",
+    "calls",
+    "compressed",
+    "config",
+    "crossing",
+    "ddp",
+    "dtypes",
+    "grouped",
+    "habits",
+    "lifecycle",
+    "numerics",
+    "ported",
+    "relayed",
+    "running",
+    "sharded",
+    "staged",
+    "together",
+    "training",
+)
 
 EARLY: Final = not hasattr(ProcessGroup, "shutdown")
 """Whether this torch is older than 2.7."""

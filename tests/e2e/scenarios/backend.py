@@ -75,9 +75,10 @@ def sums_and_means_of_all_kinds(stage: Stage) -> None:
         dist.all_reduce(turned)
         equal(turned, torch.tensor([1 + 2j]) * sum(r + 1 for r in everyone))
         for operation, result in (
-            (dist.ReduceOp.MAX, stage.size), (dist.ReduceOp.MIN, 1),
+            (dist.ReduceOp.MAX, stage.size),
+            (dist.ReduceOp.MIN, 1),
             (dist.ReduceOp.PRODUCT, 2 if stage.size == 2 else 6),
-        ):  # fmt: skip
+        ):
             value = torch.tensor([stage.rank + 1])
             dist.all_reduce(value, operation)
             equal(value, torch.tensor([result]))
@@ -161,10 +162,12 @@ def what_is_no_sum_goes_over_gloo(stage: Stage) -> None:
             _one_to_all_and_back(stage)
         peer = (stage.rank + 1) % stage.size
         got = torch.empty(1)
-        works = dist.batch_isend_irecv([
-            dist.P2POp(dist.isend, torch.tensor([float(stage.rank)]), peer),
-            dist.P2POp(dist.irecv, got, (stage.rank - 1) % stage.size),
-        ])  # fmt: skip
+        works = dist.batch_isend_irecv(
+            [
+                dist.P2POp(dist.isend, torch.tensor([float(stage.rank)]), peer),
+                dist.P2POp(dist.irecv, got, (stage.rank - 1) % stage.size),
+            ]
+        )
         for work in works:
             work.wait()
         equal(got, torch.tensor([float((stage.rank - 1) % stage.size)]))

@@ -205,8 +205,10 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         patch.setattr(auto_compression, "FAST", 1e15)
         linear("auto", 1, stage)
     assert "compression auto: int8, because the slowest link carries" in stage.notices[-1]
-    until(lambda: "auto     compression int8, because" in "\n".join(describe(stage.status())),
-          "the status says so")  # fmt: skip
+    until(
+        lambda: "auto     compression int8, because" in "\n".join(describe(stage.status())),
+        "the status says so",
+    )
     core = stage.session.member.io_thread.core
     assert {spec.wire for spec in core.table.since(0)} == {"float32", "int8/256"}
 
@@ -231,9 +233,10 @@ def discarded_gradients_leave_nothing_behind(stage: Stage) -> None:
     """As in a GAN, whose generator's pass also reaches the discriminator."""
     layer = nn.Linear(256, 64, bias=False)
     optimizer = gradsum.DistributedOptimizer(
-        torch.optim.SGD(layer.parameters(), lr=1.0), model=layer,
+        torch.optim.SGD(layer.parameters(), lr=1.0),
+        model=layer,
         compression="topk:0.01+ef+nesterov:0.9",
-    )  # fmt: skip
+    )
     for scale in (0.0, 0.0, 5.0, 0.0, 5.0, 0.0, 0.0):
         before = layer.weight.detach().clone()
         (layer(torch.randn(4, 256)).sum() * scale).backward()
@@ -263,9 +266,10 @@ def machines_code_gradients_and_not_who_has_them(stage: Stage) -> None:
         stage.again(local="group")
         model = nn.ParameterList([torch.zeros(4099) for _ in range(20)])
         optimizer = gradsum.DistributedOptimizer(
-            torch.optim.SGD(model.parameters(), lr=1.0), named_parameters=model.named_parameters(),
+            torch.optim.SGD(model.parameters(), lr=1.0),
+            named_parameters=model.named_parameters(),
             compression="int8+ef",
-        )  # fmt: skip
+        )
         sum((p * 1e-3).sum() for p in model).backward()
         optimizer.step()
         for parameter in model:
@@ -274,9 +278,10 @@ def machines_code_gradients_and_not_who_has_them(stage: Stage) -> None:
         assert len(state["gradsum"]["tensors"]) == 1
         twin = nn.ParameterList([torch.zeros(4099) for _ in range(20)])
         again = gradsum.DistributedOptimizer(
-            torch.optim.SGD(twin.parameters(), lr=1.0), named_parameters=twin.named_parameters(),
+            torch.optim.SGD(twin.parameters(), lr=1.0),
+            named_parameters=twin.named_parameters(),
             compression="int8+ef",
-        )  # fmt: skip
+        )
         again.load_state_dict(state)  # before its first step
         sum((p * 0.0).sum() for p in twin).backward()
         again.step()

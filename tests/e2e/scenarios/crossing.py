@@ -46,11 +46,13 @@ def _by_hand(model: nn.Module) -> list[torch.Tensor]:
     return [p.detach().clone() for p in model.parameters()]
 
 
-READS: Final[Mapping[str, Callable[[nn.Module], list[torch.Tensor]]]] = MappingProxyType({
-    "state_dict": lambda model: [value.clone() for value in model.state_dict().values()],
-    "evaluation": _evaluated,
-    "by hand, after flush()": _by_hand,
-})  # fmt: skip
+READS: Final[Mapping[str, Callable[[nn.Module], list[torch.Tensor]]]] = MappingProxyType(
+    {
+        "state_dict": lambda model: [value.clone() for value in model.state_dict().values()],
+        "evaluation": _evaluated,
+        "by hand, after flush()": _by_hand,
+    }
+)
 
 
 @scenario()
@@ -101,5 +103,9 @@ def c53_hooks_that_a_compiled_model_does_not_call_are_an_error(stage: Stage) -> 
     compiled: Any = torch.compile(model, backend="eager")
     compiled(batch(stage.rank, 99))
     optimizer = _crossing(model, model)
-    raises(UsageError, lambda: train(compiled, optimizer, square_loss, stage.rank, range(3)),
-           "used before its delayed step", "compiled")
+    raises(
+        UsageError,
+        lambda: train(compiled, optimizer, square_loss, stage.rank, range(3)),
+        "used before its delayed step",
+        "compiled",
+    )

@@ -19,15 +19,7 @@ from torch.optim import SparseAdam
 import gradsum
 import gradsum.torch
 from gradsum.errors import UsageError
-from tests.e2e.models import (
-    batch,
-    mlp,
-    seeded,
-    square_loss,
-    train,
-    train_alone,
-    weights,
-)
+from tests.e2e.models import batch, mlp, seeded, square_loss, train, train_alone, weights
 from tests.e2e.scenarios import EARLY
 from tests.e2e.scenarios.api_semantics import equal_models
 from tests.e2e.scenarios.backend import group
@@ -237,8 +229,13 @@ def c53_ddp_under_compile(stage: Stage) -> None:
             if backend == "gloo":
                 gradsum.torch.attach(ddp)
             compiled: Any = torch.compile(ddp, backend="eager")
-            train(compiled, torch.optim.SGD(model.parameters(), lr=0.1), square_loss, stage.rank,
-                  range(4))  # fmt: skip
+            train(
+                compiled,
+                torch.optim.SGD(model.parameters(), lr=0.1),
+                square_loss,
+                stage.rank,
+                range(4),
+            )
         train_alone(alone, torch.optim.SGD(alone.parameters(), lr=0.1), square_loss, 2, range(4))
         equal_models(model, alone, 1e-6)
         stage.same(*model.parameters())
@@ -278,8 +275,9 @@ def ddp_refusals_name_the_reason(stage: Stage) -> None:
         if stage.rank < 2:
             how = {} if EARLY else {"init_sync": False}
             alone = DistributedDataParallel(mlp(), process_group=pair, **how)
-            _refused(UsageError, "rank . of 2, gradsum has . of 3",
-                     lambda: gradsum.torch.attach(alone))  # fmt: skip
+            _refused(
+                UsageError, "rank . of 2, gradsum has . of 3", lambda: gradsum.torch.attach(alone)
+            )
         ddp = wrapped(mlp())
         KEPT.append(ddp)
 
@@ -308,6 +306,9 @@ def a_rank_that_stays_away_ends_the_backward_pass(stage: Stage) -> None:
     with gloo(stage):
         ddp = wrapped(mlp())
         if stage.rank == 0:
-            _refused(RuntimeError, r"ddp0/.*not complete after 2 s: waiting for rank 1",
-                     lambda: ddp(batch(0, 0)).sum().backward())  # fmt: skip
+            _refused(
+                RuntimeError,
+                r"ddp0/.*not complete after 2 s: waiting for rank 1",
+                lambda: ddp(batch(0, 0)).sum().backward(),
+            )
         stage.meet()

@@ -71,12 +71,16 @@ def every_dtype_is_summed_and_averaged(stage: Stage) -> None:
 @scenario(ranks=(3,), services=("relay",))
 def means_fit_their_type_where_sums_do_not(stage: Stage) -> None:
     given: dict[torch.dtype, tuple[float, float, float]] = {
-        torch.uint8: (200, 100, 255), torch.int8: (-128, -127, -128),
-        torch.int16: (32_767, 30_000, 32_766), torch.int32: (-(2**31), 3 - 2**31, -(2**31)),
-        torch.int64: (2**63 - 1, 2**63 - 5, 2**62), torch.float16: (60_000.0, 50_000.0, 64_000.0),
-        torch.bfloat16: (3e38, 3e38, 3e38), torch.float32: (3e38, 3e38, 3e38),
+        torch.uint8: (200, 100, 255),
+        torch.int8: (-128, -127, -128),
+        torch.int16: (32_767, 30_000, 32_766),
+        torch.int32: (-(2**31), 3 - 2**31, -(2**31)),
+        torch.int64: (2**63 - 1, 2**63 - 5, 2**62),
+        torch.float16: (60_000.0, 50_000.0, 64_000.0),
+        torch.bfloat16: (3e38, 3e38, 3e38),
+        torch.float32: (3e38, 3e38, 3e38),
         torch.float64: (1.5e308, 1.5e308, 1.5e308),
-    }  # fmt: skip
+    }
     if "relay" in stage.name:
         del given[torch.float64]  # no type is wider, in which a machine could send its sum
     for dtype, numbers in given.items():
@@ -114,9 +118,11 @@ def sums_in_every_mode_of_torch(stage: Stage) -> None:
     dtypes = [dtype for dtype in SUMMED if dtype != torch.complex32]  # torch cannot compare these
     rows = [torch.tensor([1, 2, 3]).to(dtype) for dtype in dtypes] * 2
     modes: dict[str, Any] = {
-        "inference": torch.inference_mode(), "no_grad": torch.no_grad(),
-        "autocast": torch.autocast("cpu"), "device": torch.device("meta"),
-    }  # fmt: skip
+        "inference": torch.inference_mode(),
+        "no_grad": torch.no_grad(),
+        "autocast": torch.autocast("cpu"),
+        "device": torch.device("meta"),
+    }
     for name, mode in modes.items():
         for where in (mode, contextlib.nullcontext(), mode):
             with where:

@@ -75,10 +75,12 @@ class Whole(nn.Module):
 
     def forward(self, number: int, *left_out: int) -> torch.Tensor:
         used = [(i, w) for i, w in enumerate(self.weights) if i not in left_out]
-        return torch.stack([
-            (w * (torch.arange(w.numel()).view(w.shape) % 50 + number * (i + 1))).sum()
-            for i, w in used
-        ]).sum()  # fmt: skip
+        return torch.stack(
+            [
+                (w * (torch.arange(w.numel()).view(w.shape) % 50 + number * (i + 1))).sum()
+                for i, w in used
+            ]
+        ).sum()
 
 
 ELEMENTS = sum(p.numel() for p in Whole().parameters())
@@ -279,9 +281,13 @@ def of_several_dtypes(stage: Stage) -> Whole:
 @scenario(ranks=(4,), limit=40.0)
 def optimizers_are_summed_by_machine(stage: Stage) -> None:
     loops = (
-        plainly, used_by_some_ranks, accumulated_and_clipped, by_two_optimizers,
-        across_the_barrier, of_several_dtypes,
-    )  # fmt: skip
+        plainly,
+        used_by_some_ranks,
+        accumulated_and_clipped,
+        by_two_optimizers,
+        across_the_barrier,
+        of_several_dtypes,
+    )
     found: dict[str, list[list[torch.Tensor]]] = {}
     with machines(stage), group(stage, "gloo"):
         for local in ("off", "group"):

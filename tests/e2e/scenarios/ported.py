@@ -49,9 +49,12 @@ def a_horovod_loop_equals_the_single_process(stage: Stage) -> None:
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     optimizer = hvd.DistributedOptimizer(
-        optimizer, named_parameters=model.named_parameters(), compression=hvd.Compression.none,
-        op=hvd.Average, gradient_predivide_factor=2.0,
-    )  # fmt: skip
+        optimizer,
+        named_parameters=model.named_parameters(),
+        compression=hvd.Compression.none,
+        op=hvd.Average,
+        gradient_predivide_factor=2.0,
+    )
     for step in range(STEPS):
         optimizer.zero_grad()
         loss = digits.loss(model, stage.rank, step)
@@ -70,9 +73,10 @@ def a_horovod_optimizer_that_sums(stage: Stage) -> None:
     digits = Digits()
     model, alone = seeded(_cnn, 0), seeded(_cnn, 0)
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9), model.named_parameters(),
+        torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9),
+        model.named_parameters(),
         op=hvd.Sum,
-    )  # fmt: skip
+    )
     for step in range(STEPS):
         optimizer.zero_grad()
         digits.loss(model, stage.rank, step).backward()
@@ -88,8 +92,10 @@ def horovods_collectives(stage: Stage) -> None:
     equal(summed, torch.full((3,), float(total)))
     summed = hvd.allreduce(torch.tensor([1.0 * rank]), average=False, name="x")
     equal(summed, torch.tensor([1.0 * total]))
-    close(hvd.allreduce(torch.tensor([2.0 * rank]), prescale_factor=0.5, postscale_factor=3.0),
-          torch.tensor([3.0 * total / stage.size]))  # fmt: skip
+    close(
+        hvd.allreduce(torch.tensor([2.0 * rank]), prescale_factor=0.5, postscale_factor=3.0),
+        torch.tensor([3.0 * total / stage.size]),
+    )
     mine = torch.tensor([1.0, 2.0]) * (rank + 1)
     assert hvd.allreduce_(mine, op=hvd.Sum) is mine
     equal(mine, torch.tensor([1.0, 2.0]) * (total + stage.size))
@@ -103,15 +109,18 @@ def horovods_collectives(stage: Stage) -> None:
         equal(each, torch.ones_like(each) * stage.size)
     pair = [torch.full((2,), float(rank)), torch.ones(3, 3)]
     for each, wanted in zip(
-        hvd.synchronize(hvd.grouped_allreduce_async(pair, op=hvd.Sum)), (total, stage.size),
+        hvd.synchronize(hvd.grouped_allreduce_async(pair, op=hvd.Sum)),
+        (total, stage.size),
         strict=True,
-    ):  # fmt: skip
+    ):
         equal(each, torch.full_like(each, wanted))
     rows = hvd.allgather(torch.arange(2.0 * rank).reshape(rank, 2))  # rank 0 has no row
     equal(rows, torch.cat([torch.arange(2.0 * r).reshape(r, 2) for r in everyone]))
     equal(hvd.allgather(torch.tensor(rank)), torch.tensor(list(everyone)))
-    equal(hvd.allgather_object({"rank": rank, "much": "x" * rank}),
-          [{"rank": r, "much": "x" * r} for r in everyone])  # fmt: skip
+    equal(
+        hvd.allgather_object({"rank": rank, "much": "x" * rank}),
+        [{"rank": r, "much": "x" * r} for r in everyone],
+    )
     given = batch(rank, 0)
     equal(hvd.broadcast(given, 1), batch(1, 0))
     equal(given, batch(rank, 0), "broadcast makes a new tensor")
@@ -301,9 +310,11 @@ def a_byteps_cross_barrier_loop_equals_the_single_process(stage: Stage) -> None:
     model, alone = seeded(_cnn, bps.rank()), seeded(_cnn, 0)
     bps.broadcast_parameters(model.state_dict(), root_rank=0)
     optimizer = bps.CrossBarrier(
-        model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
-        named_parameters=model.named_parameters(), num_steps=STEPS,
-    )  # fmt: skip
+        model,
+        torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
+        named_parameters=model.named_parameters(),
+        num_steps=STEPS,
+    )
     for step in range(STEPS):
         optimizer.zero_grad()
         digits.loss(model, stage.rank, step).backward()

@@ -47,9 +47,12 @@ def _train(stage: Stage) -> dict[str, Any]:
     gathered = hvd.allgather(torch.full((stage.rank + 1, 2), stage.rank))
     told = gradsum.broadcast_object({"root": stage.rank}, root_rank=1)
     return {
-        "whole": whole, "joined": [p.detach() for p in model.parameters()], "last": last,
-        "gathered": gathered, "told": told,
-    }  # fmt: skip
+        "whole": whole,
+        "joined": [p.detach() for p in model.parameters()],
+        "last": last,
+        "gathered": gathered,
+        "told": told,
+    }
 
 
 @scenario(ranks=(3,), services=("relay",))

@@ -71,8 +71,10 @@ def c17_gradients_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
             for n, each in enumerate(gradsum.push_pull(small, average=False, name="list"), 1):
                 equal(each, torch.full((n,), float(sum(4**rank for rank in range(stage.size)))))
             made = int(turn == 0)
-            equal((lanes.allocations, lanes.out.copies, lanes.back.copies),
-                  (before[0] + made, before[1] + 1, before[2] + 1))  # fmt: skip
+            equal(
+                (lanes.allocations, lanes.out.copies, lanes.back.copies),
+                (before[0] + made, before[1] + 1, before[2] + 1),
+            )
     like_one_process(stage, model, steps)
 
 

@@ -20,9 +20,14 @@ FEW = 4
 
 def _cnn() -> nn.Sequential:
     return nn.Sequential(
-        nn.Conv2d(1, 8, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Conv2d(8, 16, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(256, 10),
-    )  # fmt: skip
+        nn.Conv2d(1, 8, 3, padding=1),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Conv2d(8, 16, 3, padding=1),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(256, 10),
+    )
 
 
 class Digits:
@@ -47,9 +52,10 @@ def thirty_steps_equal_the_single_process(stage: Stage) -> None:
     model, alone = seeded(_cnn, stage.rank), seeded(_cnn, 0)
     gradsum.broadcast_parameters(model.state_dict())
     optimizer = gradsum.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), model.named_parameters(),
+        torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
+        model.named_parameters(),
         model=model,
-    )  # fmt: skip
+    )
     train(model, optimizer, digits.loss, stage.rank, steps)
     plain = torch.optim.SGD(alone.parameters(), lr=0.1, momentum=0.9)
     train_alone(alone, plain, digits.loss, stage.size, steps)
@@ -76,9 +82,11 @@ def thirty_steps_across_the_barrier(stage: Stage) -> None:
     model, alone = seeded(_cnn, stage.rank), seeded(_cnn, 0)
     gradsum.broadcast_parameters(model.state_dict())
     optimizer = gradsum.DistributedOptimizer(
-        torch.optim.Adam(model.parameters(), lr=0.01), model.named_parameters(),
-        model=model, cross_barrier=True,
-    )  # fmt: skip
+        torch.optim.Adam(model.parameters(), lr=0.01),
+        model.named_parameters(),
+        model=model,
+        cross_barrier=True,
+    )
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 5, gamma=0.8)
     for step in steps:
         optimizer.zero_grad()
@@ -116,9 +124,10 @@ def a_fp16_model_with_gradient_scaling(stage: Stage) -> None:
     digits = Digits()
     model = seeded(_cnn)
     optimizer = wrapped(
-        torch.optim.SGD(model.parameters(), lr=0.5), *model.named_parameters(),
+        torch.optim.SGD(model.parameters(), lr=0.5),
+        *model.named_parameters(),
         compression=gradsum.Compression.bf16,
-    )  # fmt: skip
+    )
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)  # overflows at first
     losses, scales = [], set()
     for step in range(STEPS):

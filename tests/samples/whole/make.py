@@ -48,9 +48,11 @@ def main() -> None:
         parts = fresh()
         model = None if name == "trained" else parts["model"]
         gradsum.DistributedOptimizer(
-            parts["optimizer"], parts["model"].named_parameters(), model=model,
+            parts["optimizer"],
+            parts["model"].named_parameters(),
+            model=model,
             cross_barrier=name == "cross_barrier",
-        )  # fmt: skip
+        )
         train(parts, range(steps))
         torch.save(parts, FOLDER / f"{name}.pt")
 

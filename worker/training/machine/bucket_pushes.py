@@ -34,9 +34,12 @@ from gradsum.worker.training.window import WindowEnd
 
 
 def pushes_for(
-    client: Client, groups: list[dict[str, Any]], tracked: Sequence[Tracked], rivals: Sized,
+    client: Client,
+    groups: list[dict[str, Any]],
+    tracked: Sequence[Tracked],
+    rivals: Sized,
     average: bool,
-) -> Pushes:  # fmt: skip
+) -> Pushes:
     """The pushes of an optimizer with these parameter groups; in buckets if the ranks of a machine
     sum first. All ranks call it."""
     devices = (p.device for group in groups for p in group["params"] if p.requires_grad)
@@ -50,9 +53,13 @@ class BucketPushes(Pushes):
     """The rounds of the open window, in buckets or one by one."""
 
     def __init__(
-        self, session: Session, tracked: Sequence[Tracked], rivals: Sized, average: bool,
+        self,
+        session: Session,
+        tracked: Sequence[Tracked],
+        rivals: Sized,
+        average: bool,
         sums: TwoLevelSums,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(session, tracked, rivals, average)
         self.waits = sums.waits
         self._sums = sums
@@ -75,9 +82,10 @@ class BucketPushes(Pushes):
         """Deal new parameters to buckets."""
         first = len(self._tracked) - count
         fresh = [
-            (index, tracked) for index, tracked in enumerate(self._tracked[first:], first)
+            (index, tracked)
+            for index, tracked in enumerate(self._tracked[first:], first)
             if self._in_bucket(tracked.parameter)
-        ]  # fmt: skip
+        ]
         for bucket in divide(fresh, group, len(self._buckets)):
             for place, piece in enumerate(bucket.pieces):
                 self._places[piece.parameter] = (len(self._buckets), place)

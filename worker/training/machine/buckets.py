@@ -118,9 +118,13 @@ class BucketRound:
             length = bucket.values
             whole = sums.cut(whole, length)
             self.counts = sums.begin(
-                counts, len(bucket.pieces), f"{bucket.name} counts", average=average,
-                urgency=urgency, wire="float32",
-            )  # fmt: skip
+                counts,
+                len(bucket.pieces),
+                f"{bucket.name} counts",
+                average=average,
+                urgency=urgency,
+                wire="float32",
+            )
         self.sum = sums.begin(
             whole, length, bucket.name, average=average, urgency=urgency, wire=bucket.wire
         )
@@ -144,9 +148,12 @@ class GradientInBucket:
     __slots__ = ("_place", "_round", "_target", "name")
 
     def __init__(
-        self, name: str, round_: BucketRound, place: int,
+        self,
+        name: str,
+        round_: BucketRound,
+        place: int,
         target: torch.Tensor | Callable[[], torch.Tensor],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """place: in the bucket. target: what the mean is written to, or a function that creates
         it."""
         self.name = name

@@ -89,8 +89,10 @@ def find(
             hint=f"{_REMEDY}, or start the job without --min-workers",
         )
     if ready is None:
-        ready = dist.is_available() and dist.is_initialized() and (
-            (dist.get_rank(), dist.get_world_size()) == (session.rank, session.size)
+        ready = (
+            dist.is_available()
+            and dist.is_initialized()
+            and ((dist.get_rank(), dist.get_world_size()) == (session.rank, session.size))
         )
     seen = session.gather("machines", list(home(device, ready)))
     homes = {rank: Home(*seen[rank]) for rank in sorted(seen)}

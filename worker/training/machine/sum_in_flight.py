@@ -27,9 +27,16 @@ class SumInFlight:
     """A tensor in flight. It has the methods of a Handle, and ``finish`` as a TensorSink."""
 
     def __init__(
-        self, session: Session, name: str, whole: torch.Tensor, length: int, entry: Entry | None,
-        average: bool, urgency: int, exponent: int,
-    ) -> None:  # fmt: skip
+        self,
+        session: Session,
+        name: str,
+        whole: torch.Tensor,
+        length: int,
+        entry: Entry | None,
+        average: bool,
+        urgency: int,
+        exponent: int,
+    ) -> None:
         """whole: flat memory; its first ``length`` elements are the tensor. entry: the name of this
         rank's part; None if nothing of it is sent. exponent: ``whole`` was divided by 2**exponent.
         """

@@ -66,9 +66,15 @@ def sums_of(
 
 
 def begin_sum(
-    sums: TwoLevelSums | None, client: Client, tensor: torch.Tensor, spec: TensorSpec, *,
-    average: bool, urgency: int, staging: Staging | None = None,
-) -> Sum:  # fmt: skip
+    sums: TwoLevelSums | None,
+    client: Client,
+    tensor: torch.Tensor,
+    spec: TensorSpec,
+    *,
+    average: bool,
+    urgency: int,
+    staging: Staging | None = None,
+) -> Sum:
     """Start to sum a dense tensor in place: in two levels if ``sums`` takes it, which must then be
     told to ``collect``. It must not be read or written before ``finish``."""
     if sums is not None and sums.takes(tensor):
@@ -195,9 +201,13 @@ class TwoLevelSums:
         each.reduced.wait()  # done; makes a device's stream wait
         part = self._machine.part(each.whole)[: each.entry.spec.shape[0]]
         found = each.part = each.entry.sum(
-            self._client.session, part, part, average=each.average, urgency=each.urgency,
+            self._client.session,
+            part,
+            part,
+            average=each.average,
+            urgency=each.urgency,
             through=lambda sink: Share(sink, self._machine.size, each.exponent),
-        )  # fmt: skip
+        )
         found.handle.tell(lambda: self._arrived(each, found.handle))
 
     def _arrived(self, each: SumInFlight, handle: Handle) -> None:

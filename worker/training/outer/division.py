@@ -33,9 +33,12 @@ def trained(
 
 
 def divide(
-    name: str, parameters: Sequence[torch.Tensor], clocks: Sequence[Clock], compressor: Compressor,
+    name: str,
+    parameters: Sequence[torch.Tensor],
+    clocks: Sequence[Clock],
+    compressor: Compressor,
     advance: Advance,
-) -> list[Fragment]:  # fmt: skip
+) -> list[Fragment]:
     """Consecutive parameters, for each clock about as many bytes. What has a dtype or a device of
     its own is a fragment of its own, too."""
     parts = _cut(parameters, len(clocks))

@@ -27,10 +27,17 @@ class LocalSteps:
     """A context manager. Inside, ``optimizer`` trains on each rank alone."""
 
     def __init__(
-        self, client: Client, model: torch.nn.Module, optimizer: torch.optim.Optimizer,
-        sync_every: int, *, outer: torch.optim.Optimizer | None = None, fragments: int = 1,
-        overlap: int = 0, compression: Compressor | str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        sync_every: int,
+        *,
+        outer: torch.optim.Optimizer | None = None,
+        fragments: int = 1,
+        overlap: int = 0,
+        compression: Compressor | str | None = None,
+    ) -> None:
         """See ``wrappers.DiLoCo``. outer: None to average the parameters."""
         every, parts = whole(sync_every, "sync_every", 1), whole(fragments, "fragments", 1)
         behind = whole(overlap, "overlap", 0)
@@ -66,9 +73,7 @@ class LocalSteps:
         name = client.session.next_group("outer")
         advance: Advance = average if self._outer is None else OuterOptimizer(self._outer)
         fragments = divide(name, [p for _, p in named], self._clocks, compressor, advance)
-        self._steps = OuterSteps(
-            client, self._optimizer, fragments, name=name, outer=self._outer
-        )
+        self._steps = OuterSteps(client, self._optimizer, fragments, name=name, outer=self._outer)
         return self
 
     def _settings(self, compression: str) -> str:
@@ -89,9 +94,11 @@ class LocalSteps:
         self._steps.finish()
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None,
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         steps, self._steps = self._steps, None
         if steps is not None:
             try:

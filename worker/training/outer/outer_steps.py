@@ -20,9 +20,15 @@ class OuterSteps(LoneSteps):
     """The rounds of one optimizer. All ranks make the same ones, in any time."""
 
     def __init__(
-        self, client: Client, optimizer: torch.optim.Optimizer, fragments: Sequence[Fragment], *,
-        name: str, outer: torch.optim.Optimizer | None = None, early: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        optimizer: torch.optim.Optimizer,
+        fragments: Sequence[Fragment],
+        *,
+        name: str,
+        outer: torch.optim.Optimizer | None = None,
+        early: bool = False,
+    ) -> None:
         """outer: the optimizer of the outer parameters. early: apply a mean as soon as it is here,
         and not only when its time has come."""
         super().__init__(client, optimizer, name)
@@ -97,10 +103,12 @@ class OuterSteps(LoneSteps):
         if not self.begun:
             return None
         return {
-            "steps": self._steps, "total": self.windows, "before": self._before,
+            "steps": self._steps,
+            "total": self.windows,
+            "before": self._before,
             "fragments": [fragment.state() for fragment in self._fragments],
             "outer": None if self._outer is None else self._outer.state_dict(),
-        }  # fmt: skip
+        }
 
     def restore(self, state: dict[str, Any] | None) -> None:
         if state is None:

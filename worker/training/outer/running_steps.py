@@ -65,9 +65,14 @@ class RunningSteps(LoneSteps):
     """The steps of one optimizer."""
 
     def __init__(
-        self, client: Client, optimizer: torch.optim.Optimizer, values: Sequence[Running], *,
-        name: str, window: int,
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        optimizer: torch.optim.Optimizer,
+        values: Sequence[Running],
+        *,
+        name: str,
+        window: int,
+    ) -> None:
         """window: a rank adds what it has changed after so many steps at the earliest."""
         super().__init__(client, optimizer, name)
         self._values = values

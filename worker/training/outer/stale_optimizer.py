@@ -65,10 +65,15 @@ class Stale(torch.optim.Optimizer):
 
 
 def wrap_stale(
-    client: Client, optimizer: torch.optim.Optimizer,
-    named_parameters: Iterable[tuple[str, torch.Tensor]] | None, model: torch.nn.Module | None,
-    compression: Compressor | str | None, *, slack: int | None, window: int,
-) -> Stale:  # fmt: skip
+    client: Client,
+    optimizer: torch.optim.Optimizer,
+    named_parameters: Iterable[tuple[str, torch.Tensor]] | None,
+    model: torch.nn.Module | None,
+    compression: Compressor | str | None,
+    *,
+    slack: int | None,
+    window: int,
+) -> Stale:
     """Make ``optimizer`` a Stale one, in place. Blocks until every rank has wrapped it. slack: None
     for no bound."""
     client.session.check()
