@@ -30,10 +30,10 @@ from gradsum.proto.address import (
     parse_addresses,
     require_fit,
 )
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import listing
 from gradsum.settings_table import Settings

@@ -18,8 +18,8 @@ from gradsum.proto.transport import open_files
 from gradsum.proto.transport.allocator import keep_freed_memory
 from gradsum.proto.transport.service_notify import notify
 from gradsum.server.agent import Agent, Tell
-from gradsum.server.link_share import LinkShare
-from gradsum.server.shard import Shard
+from gradsum.server.network.shard import Shard
+from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings_table import Settings
 
 _GRACE: Final = 5.0  # s for a child to exit before it is killed

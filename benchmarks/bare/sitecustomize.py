@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from gradsum.server import recorder as serving
-from gradsum.server.slot import Slot, Verdict
+from gradsum.server.network import recorder as serving
+from gradsum.server.protocol.slot import Slot, Verdict
 from gradsum.worker.network import recorder as working
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import UnitRound

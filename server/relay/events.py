@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradsum.proto.data import Header
-from gradsum.server.events import FromAbove, ToAbove
+from gradsum.server.protocol.events import FromAbove, ToAbove
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,12 @@ from gradsum.proto.dtypes import code_of
 from gradsum.proto.limits import PROTOCOL
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.buffers import WIDER
-from gradsum.server.events import FromAbove
-from gradsum.server.level import Level, Settle
+from gradsum.server.protocol.events import FromAbove
+from gradsum.server.protocol.level import Level, Settle
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import Done
+from gradsum.server.protocol.slot import Slot
+from gradsum.server.reduce.buffers import WIDER
 from gradsum.server.relay.events import (
     Ask,
     GoneAbove,
@@ -32,12 +35,9 @@ from gradsum.server.relay.events import (
     SumAbove,
     Used,
 )
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import Done
-from gradsum.server.slot import Slot
 
 if TYPE_CHECKING:
-    from gradsum.server.engine import Engine
+    from gradsum.server.protocol.engine import Engine
     from gradsum.server.relay.core import RelayCore
 
 Place = tuple[int, int]

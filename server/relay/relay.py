@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from gradsum.server.engine import Engine
-from gradsum.server.events import Adopt, Event, Extend, FromAbove, ToAbove
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Adopt, Event, Extend, FromAbove, ToAbove
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.events import Ready
 from gradsum.server.relay.level import Unsure

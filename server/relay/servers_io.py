@@ -13,15 +13,15 @@ import numpy as np
 
 from gradsum.proto.control import Welcome
 from gradsum.proto.limits import MAX_RANKS
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import Context
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.server.engine import Engine
-from gradsum.server.events import Action, Event, FetchPlan, Reset, SendSum
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset, SendSum
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
 from gradsum.server.relay.timeline import LinkTimeline

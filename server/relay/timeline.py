@@ -4,7 +4,7 @@ relay by its own number, which is above those of all ranks."""
 from __future__ import annotations
 
 from gradsum.scheduler.plan.policy import SUM
-from gradsum.server.engine import Engine
+from gradsum.server.protocol.engine import Engine
 from gradsum.trace import Trace
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.events import SendPush

@@ -12,8 +12,8 @@ import benchmarks
 FOLDER = Path(benchmarks.__path__[0]) / "bare"
 SHOW = """
 import sys
-from gradsum.server import recorder as serving
-from gradsum.server.slot import Slot
+from gradsum.server.network import recorder as serving
+from gradsum.server.protocol.slot import Slot
 from gradsum.worker.network import recorder as working
 from gradsum.worker.protocol.receiver import Receiver
 found = serving.Recorder.saw, working.Recorder.saw, Slot.judge, Receiver.finish

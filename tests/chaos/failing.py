@@ -180,7 +180,7 @@ def connect_from(host: str) -> None:
 
 def move_to(machine: str) -> None:
     """Let this process share no memory with those of other machines, and have their relays."""
-    segment = importlib.import_module("gradsum.proto.transport.segment")
+    segment = importlib.import_module("gradsum.proto.shm.segment")
     here = f"{segment.machine()}:{machine}"
     for name in ("proto.transport.segment", "server.shard", "worker.session.member"):
         importlib.import_module(f"gradsum.{name}").machine = lambda: here

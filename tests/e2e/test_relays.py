@@ -23,8 +23,8 @@ import pytest
 
 from gradsum.deploy.status import ask
 from gradsum.errors import Evicted, PeerLost, Refused, StallTimeout
+from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport.keys import generate
-from gradsum.proto.transport.segment import machine
 from gradsum.worker.session import member
 from tests.conftest import ROOT
 from tests.deploy.processes import Processes

@@ -15,8 +15,8 @@ from gradsum.errors import ConfigError, PeerLost, ProtocolError
 from gradsum.proto import control
 from gradsum.proto.address import parse_address
 from gradsum.proto.memory_reference import Place, decode_place, encode_place
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.client import request
-from gradsum.proto.transport.shared_memory import SharedMemory
 from tests.e2e.daemons import Daemons, running, until
 from tests.e2e.plain_worker import Array, Plain, members, outcomes
 

@@ -10,7 +10,7 @@ from gradsum.proto.memory_reference import decode_place
 
 PROGRAM = """
 import sys
-from gradsum.proto.transport.shared_memory import SharedMemory
+from gradsum.proto.shm.shared_memory import SharedMemory
 memory = SharedMemory(True)
 home, probe = memory.offer()
 block, place = memory.copy(bytes.fromhex(sys.argv[1]))

@@ -23,8 +23,8 @@ from hypothesis import strategies as st
 from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_INT
 from gradsum.proto.memory_reference import Place, decode_place, encode_place
-from gradsum.proto.transport.mapping import Mappings
-from gradsum.proto.transport.segment import PAGE, Arena, home
+from gradsum.proto.shm.mapping import Mappings
+from gradsum.proto.shm.segment import PAGE, Arena, home
 from tests.proto.strategies import junk
 
 SEGMENT = 16 * PAGE
@@ -52,7 +52,7 @@ def place_of(arena: Arena, buffer: Any) -> Place:
 
 PEER = """
 import sys, numpy as np
-from gradsum.proto.transport.segment import Arena
+from gradsum.proto.shm.segment import Arena
 arena = Arena(1 << 24, 1 << 20)
 block = arena.take(10_000)
 block[:] = np.arange(10_000) % 251
@@ -229,7 +229,7 @@ def test_descriptors_are_given_back() -> None:
 
 def test_home_is_one_text_on_this_host() -> None:
     assert home() == home() and home().count(":") == 2
-    program = "from gradsum.proto.transport.segment import home; print(home())"
+    program = "from gradsum.proto.shm.segment import home; print(home())"
     shown = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=True
     )

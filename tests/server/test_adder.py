@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradsum.proto.dtypes import HALVES, SIZES
-from gradsum.server.adder import Adder
+from gradsum.server.reduce.adder import Adder
 
 INTEGERS = [wire for wire in SIZES if "int" in wire]
 FLOATS = ["float32", "float64"]

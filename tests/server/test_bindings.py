@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gradsum.errors import ProtocolError
-from gradsum.server.bindings import Bindings, Bound
+from gradsum.server.protocol.bindings import Bindings, Bound
 
 
 def test_i2_both_connections_of_one_generation_make_a_worker_attached() -> None:

@@ -8,8 +8,8 @@ from gradsum.errors import Refused, Unreachable
 from gradsum.proto import control, plans
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import PlanMessage, ServerInfo
-from gradsum.server.coordinator_protocol import CoordinatorProtocol
-from gradsum.server.events import Adopt, Extend, Reset
+from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.events import Adopt, Extend, Reset
 
 HELLO = control.Hello(
     PROTOCOL, "server", "", None, None, "host", 1, 0, "tcp://h:1", "tcp://h:2", b""

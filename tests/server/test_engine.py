@@ -12,8 +12,8 @@ from gradsum.proto.codings.blocks import unpack
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.slice_work import TYPICAL
-from gradsum.server.engine import Adopt, Attached, Extend, Frame, Records, Reset, Tick
-from gradsum.server.outbox import BATCH
+from gradsum.server.protocol.engine import Adopt, Attached, Extend, Frame, Records, Reset, Tick
+from gradsum.server.protocol.outbox import BATCH
 from tests.sim.build import OneServer, array, plan, spec, values
 
 PACK = Policy(pack="opt0")

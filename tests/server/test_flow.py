@@ -13,8 +13,8 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.adder import Adder
-from gradsum.server.engine import Adopt, Attached, Engine, Extend, Frame
+from gradsum.server.protocol.engine import Adopt, Attached, Engine, Extend, Frame
+from gradsum.server.reduce.adder import Adder
 
 WINDOW, SKEW, NBYTES = 1 << 20, 1 << 12, 1 << 16
 SPECS = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.server.link_share import AHEAD, LATELY, LinkShare
+from gradsum.server.protocol.link_share import AHEAD, LATELY, LinkShare
 
 FRAME = 64 << 10
 

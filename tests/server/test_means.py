@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from gradsum.server.adder import Adder
+from gradsum.server.reduce.adder import Adder
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import SUMMED, wire_bytes
 

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradsum.server.adder import Adder
-from gradsum.server.buffers import Total, wider
+from gradsum.server.reduce.adder import Adder
+from gradsum.server.reduce.buffers import Total, wider
 
 LARGE = {
     "int8": [100, 127, -128],

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gradsum.server import engine as serving
-from gradsum.server.recorder import Recorder
+from gradsum.server.network.recorder import Recorder
+from gradsum.server.protocol import engine as serving
 from tests.sim.build import OneServer, array, spec
 
 

@@ -10,7 +10,7 @@ from gradsum.proto.data import Header
 from gradsum.proto.plans import ServerInfo
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, Policy
-from gradsum.server import engine as serving
+from gradsum.server.protocol import engine as serving
 from tests.sim.build import OneServer, array, plan, spec, values
 
 VALUE = spec(policy=Policy(op=STATE, root=0), elements=2)

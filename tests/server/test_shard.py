@@ -16,9 +16,9 @@ from gradsum.config import load
 from gradsum.proto import data, machine_limits, peer
 from gradsum.proto.control import CONTROL, Welcome
 from gradsum.proto.limits import PROTOCOL
-from gradsum.server.engine import Action, Engine, Event, Frame
-from gradsum.server.shard import Shard
-from gradsum.server.workers import Workers
+from gradsum.server.network.shard import Shard
+from gradsum.server.network.workers import Workers
+from gradsum.server.protocol.engine import Action, Engine, Event, Frame
 
 ATTACH = data.attach("job", 1, 0, 1, 1, b"token")
 ENVELOPE = peer.Envelope(PROTOCOL, "job", 1, 0, 1, 1, 1, (peer.Attach(b"token", "", b""),))

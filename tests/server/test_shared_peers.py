@@ -8,9 +8,9 @@ import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.peer import Attach
-from gradsum.proto.transport.shared_memory import SharedMemory
-from gradsum.server.engine import Adopt
-from gradsum.server.shared_peers import SharedPeers
+from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.server.network.shared_peers import SharedPeers
+from gradsum.server.protocol.engine import Adopt
 from tests.proto.lender import Lender
 from tests.sim.build import OneServer, array, plan, values
 

@@ -7,9 +7,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from gradsum.server.adder import Adder
-from gradsum.server.slice_rounds import ABSENT, Push
-from gradsum.server.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slice_rounds import ABSENT, Push
+from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.reduce.adder import Adder
 from tests.sim.build import array, values
 
 ADDER = Adder()

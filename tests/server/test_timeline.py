@@ -7,8 +7,8 @@ from typing import Any
 
 from gradsum.proto import peer
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.server import engine as serving
-from gradsum.server.timeline import Timeline
+from gradsum.server.network.timeline import Timeline
+from gradsum.server.protocol import engine as serving
 from gradsum.trace import SliceArgs, Span, Trace
 from tests.sim.build import OneServer, array, plan, spec
 

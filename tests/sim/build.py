@@ -15,8 +15,8 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server import engine as serving
-from gradsum.server.adder import Adder
+from gradsum.server.protocol import engine as serving
+from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import core as working
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.oracle import Box

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.adder import Adder
-from gradsum.server.engine import Engine
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol.core import Core
 from tests.sim import report
 from tests.sim.coordinator import Coordinator

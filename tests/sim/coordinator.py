@@ -14,7 +14,7 @@ from gradsum.scheduler.changes.next_plan import orphaned, without_servers
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
-from gradsum.server import engine as serving
+from gradsum.server.protocol import engine as serving
 from gradsum.worker.protocol import core as working
 from tests.sim.machines import InsidePort, Machines
 from tests.sim.network import Clock

@@ -9,10 +9,10 @@ from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.levels import after_fence, between, succeeded
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server import engine as serving
-from gradsum.server.adder import Adder
-from gradsum.server.coordinator_protocol import place_in
-from gradsum.server.engine import Engine
+from gradsum.server.protocol import engine as serving
+from gradsum.server.protocol.coordinator_protocol import place_in
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.relay import Relay

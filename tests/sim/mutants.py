@@ -16,17 +16,17 @@ from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import Inflow
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
-from gradsum.server.adder import Adder, _Exact
-from gradsum.server.buffers import Total
-from gradsum.server.egress import Egress
-from gradsum.server.engine import Adopt as ServerAdopt
-from gradsum.server.engine import Engine, Frame, SendSum
-from gradsum.server.flow import Flow
-from gradsum.server.outbox import Outbox
-from gradsum.server.rounds import Rounds
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import Done, Push, Round
-from gradsum.server.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.egress import Egress
+from gradsum.server.protocol.engine import Adopt as ServerAdopt
+from gradsum.server.protocol.engine import Engine, Frame, SendSum
+from gradsum.server.protocol.flow import Flow
+from gradsum.server.protocol.outbox import Outbox
+from gradsum.server.protocol.rounds import Rounds
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import Done, Push, Round
+from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.reduce.adder import Adder, _Exact
+from gradsum.server.reduce.buffers import Total
 from gradsum.worker.protocol.delivery import scatter as scatter_of
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.link_state import Link, Links

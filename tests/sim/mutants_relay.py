@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.server.egress import Egress
+from gradsum.server.protocol.egress import Egress
+from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.relay.core import MachineRound, RelayCore
 from gradsum.server.relay.level import RelayLevel, Unsure
-from gradsum.server.shard_state import ShardState
 from gradsum.worker.protocol.failover import Failover
 from tests.sim.mutants import Mutant, Patch
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from gradsum.server.adder import Adder
-from gradsum.server.running_value import RunningValue
-from gradsum.server.slice_rounds import Done, Push
-from gradsum.server.slot import Parking, Slot, Verdict
-from gradsum.server.takeover import Takeover
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.slice_rounds import Done, Push
+from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.takeover import Takeover
+from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import failover
 from gradsum.worker.protocol.spares import Spares
 from tests.sim.mutants import Mutant, Patch

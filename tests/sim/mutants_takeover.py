@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.slot import Slot
-from gradsum.server.takeover import Takeover
+from gradsum.server.protocol.slot import Slot
+from gradsum.server.protocol.takeover import Takeover
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import Flight, UnitRound

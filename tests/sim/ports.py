@@ -17,9 +17,9 @@ from gradsum.proto.data import Header, decode_header, encode_header
 from gradsum.proto.limits import PROTOCOL
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
-from gradsum.server import engine as serving
-from gradsum.server.bindings import Bindings
-from gradsum.server.engine import Engine
+from gradsum.server.protocol import engine as serving
+from gradsum.server.protocol.bindings import Bindings
+from gradsum.server.protocol.engine import Engine
 from gradsum.worker.network.core_sockets import strange
 from gradsum.worker.protocol import core as working
 from gradsum.worker.protocol.core import Core
@@ -80,7 +80,7 @@ class Port:
 
 
 class ServerPort(Port):
-    """One shard's shell (mirrors server/shard.py)."""
+    """One shard's shell (mirrors server/network/shard.py)."""
 
     def __init__(
         self, engine: Engine, incarnation: int, pool: Pool, shares: bool, **common: Any

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from gradsum.server.engine import Engine
+from gradsum.server.protocol.engine import Engine
 from gradsum.worker.protocol.core import Core
 
 

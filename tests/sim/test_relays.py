@@ -11,9 +11,9 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.adder import Adder
-from gradsum.server.engine import Engine
-from gradsum.server.events import Adopt, Attached, Extend, Frame, Records
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Adopt, Attached, Extend, Frame, Records
+from gradsum.server.reduce.adder import Adder
 from tests.sim.build import array, plan, spec, values
 from tests.sim.cluster import Cluster, run
 from tests.sim.machines import settle

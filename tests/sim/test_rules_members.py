@@ -9,7 +9,7 @@ import pytest
 from gradsum.errors import PeerLost
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.server import engine as serving
+from gradsum.server.protocol import engine as serving
 from gradsum.worker.protocol import core as working
 from tests.sim.build import OneServer, OneWorker, array, plan, spec, values
 from tests.sim.oracle import Box

@@ -10,7 +10,7 @@ import pytest
 from gradsum.errors import NotBuilt
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy, require_built
-from gradsum.server import engine as serving
+from gradsum.server.protocol import engine as serving
 from gradsum.worker.protocol.sender import PULL_FIRST
 from tests.sim.build import OneServer, OneWorker, array, plan, spec, values
 

@@ -11,7 +11,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import ABSENT
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server import engine as serving
+from gradsum.server.protocol import engine as serving
 from gradsum.worker.protocol import core as working
 from gradsum.worker.protocol.rounds import RTO_FLOOR
 from tests.sim.build import OneServer, OneWorker, array, plan, spec, values

@@ -8,7 +8,7 @@ import zmq
 from gradsum.config import load
 from gradsum.proto import data
 from gradsum.proto.plans import ServerInfo
-from gradsum.proto.transport.shared_memory import SharedMemory
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.worker.network.connection import Connection
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.warm_memory import LEAST

@@ -14,7 +14,7 @@ from typing import Final
 
 import torch
 
-from gradsum.proto.transport.segment import machine
+from gradsum.proto.shm.segment import machine
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client

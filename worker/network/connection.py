@@ -20,11 +20,11 @@ from gradsum.proto.address import parse_address
 from gradsum.proto.codings.blocks import unpack
 from gradsum.proto.data import Header, decode_header, encode_header, intact, seal
 from gradsum.proto.plans import ServerInfo
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, MORE, NOW, Context
 
 Received = tuple[Header, memoryview | None, int]

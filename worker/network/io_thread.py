@@ -21,10 +21,10 @@ import zmq
 from gradsum.errors import GradsumError, ProtocolError
 from gradsum.proto.address import Address
 from gradsum.proto.control import Abort
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings_table import Settings
 from gradsum.worker.network.coordinator_client import CoordinatorClient

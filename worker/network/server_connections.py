@@ -15,10 +15,10 @@ from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto import data, peer
 from gradsum.proto.data import Header
 from gradsum.proto.plans import ServerInfo
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import Context
 from gradsum.settings_table import Settings
 from gradsum.worker.network.connection import Connection, Received

@@ -16,9 +16,9 @@ from gradsum.errors import ConfigError, GradsumError, StallTimeout, UsageError
 from gradsum.proto import control
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.shm.segment import machine
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
-from gradsum.proto.transport.segment import machine
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
 from gradsum.worker.network.io_thread import Condition, IOThread

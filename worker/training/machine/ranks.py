@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from gradsum.errors import UsageError
-from gradsum.proto.transport.segment import machine
+from gradsum.proto.shm.segment import machine
 from gradsum.ranges import listing
 from gradsum.worker.tensors.interfaces import Session
 

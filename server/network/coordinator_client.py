@@ -15,7 +15,7 @@ from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import NOW, Context, Socket
-from gradsum.server.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.settings_table import Settings
 
 LINGER: Final = 500  # ms for the last messages to go out at exit

@@ -21,18 +21,18 @@ from gradsum.proto.dtypes import CODES, NAMES, code_of, dense, numbers_of
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.scheduler.transfer.credit import FRAME_COST
-from gradsum.server.adder import Adder
-from gradsum.server.buffers import wider
-from gradsum.server.egress import Egress
-from gradsum.server.events import Frame
-from gradsum.server.flow import Flow
-from gradsum.server.level import Level
-from gradsum.server.outbox import Tell
-from gradsum.server.running_value import RunningValue
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import ABSENT, Done, Push
-from gradsum.server.slot import Parking, Slot, Verdict
-from gradsum.server.takeover import Takeover
+from gradsum.server.protocol.egress import Egress
+from gradsum.server.protocol.events import Frame
+from gradsum.server.protocol.flow import Flow
+from gradsum.server.protocol.level import Level
+from gradsum.server.protocol.outbox import Tell
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import ABSENT, Done, Push
+from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.takeover import Takeover
+from gradsum.server.reduce.adder import Adder
+from gradsum.server.reduce.buffers import wider
 
 KINDS: Final = (data.PUSH, data.ABSENT, data.GIVEN)  # data frames that workers send
 

@@ -9,8 +9,8 @@ from typing import Final
 from gradsum.proto.peer import Credit
 from gradsum.scheduler.transfer.bandwidth import START
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds, Grant, Inflow, Skew
-from gradsum.server.events import Frame
-from gradsum.server.link_share import LinkShare
+from gradsum.server.protocol.events import Frame
+from gradsum.server.protocol.link_share import LinkShare
 
 EXPIRE: Final = 0.030  # s after which held-back workers are checked again (F2)
 

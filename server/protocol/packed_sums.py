@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from gradsum.proto.codings.blocks import pack
-from gradsum.server.running_value import RunningValue
-from gradsum.server.slice_rounds import Done
-from gradsum.server.slot import Slot
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.slice_rounds import Done
+from gradsum.server.protocol.slot import Slot
 
 
 class PackedSums:

@@ -16,7 +16,7 @@ from gradsum.proto.control import Welcome
 from gradsum.proto.http_request import Answer
 from gradsum.proto.transport.http_server import Route, open_for
 from gradsum.scheduler.monitoring import answers
-from gradsum.server.engine import Engine
+from gradsum.server.protocol.engine import Engine
 from gradsum.settings_table import Settings
 
 

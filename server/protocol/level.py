@@ -11,10 +11,10 @@ from collections.abc import Callable
 from gradsum.errors import ProtocolError
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.events import Action, FromAbove
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import Done
-from gradsum.server.slot import Slot
+from gradsum.server.protocol.events import Action, FromAbove
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import Done
+from gradsum.server.protocol.slot import Slot
 
 Settle = Callable[[Slot, Done], None]
 """What happens to a sum that has come from the level above."""

@@ -11,7 +11,7 @@ import numpy as np
 
 from gradsum.proto.codings.coding import AT_ONCE, Array
 from gradsum.proto.codings.names import Form
-from gradsum.server.buffers import Part, Take, Total, elements, room
+from gradsum.server.reduce.buffers import Part, Take, Total, elements, room
 
 
 class Coded:

@@ -20,15 +20,15 @@ from gradsum.scheduler.transfer.bandwidth import Uplink
 from gradsum.scheduler.transfer.credit import FRAME_COST, NEWS
 from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
 from gradsum.scheduler.transfer.transfer_queue import Departure, TransferQueue
-from gradsum.server.events import Attached, SendSum
-from gradsum.server.level import Level
-from gradsum.server.link_share import RETRY, LinkShare
-from gradsum.server.outbox import Tell
-from gradsum.server.packed_sums import PackedSums
-from gradsum.server.running_value import RunningValue
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import Done
-from gradsum.server.slot import Slot
+from gradsum.server.protocol.events import Attached, SendSum
+from gradsum.server.protocol.level import Level
+from gradsum.server.protocol.link_share import RETRY, LinkShare
+from gradsum.server.protocol.outbox import Tell
+from gradsum.server.protocol.packed_sums import PackedSums
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import Done
+from gradsum.server.protocol.slot import Slot
 
 RESEND_AFTER: Final = 1.0
 """Seconds without progress of a reader after which a sum that it has not received counts as lost

@@ -25,9 +25,8 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
-from gradsum.server.adder import Adder
-from gradsum.server.egress import Egress
-from gradsum.server.events import (
+from gradsum.server.protocol.egress import Egress
+from gradsum.server.protocol.events import (
     Action,
     Adopt,
     Attached,
@@ -42,14 +41,15 @@ from gradsum.server.events import (
     SendSum,
     Tick,
 )
-from gradsum.server.flow import Flow
-from gradsum.server.level import Level
-from gradsum.server.link_share import LinkShare
-from gradsum.server.outbox import Outbox
-from gradsum.server.rounds import Rounds
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slot import Parking
-from gradsum.server.takeover import Takeover
+from gradsum.server.protocol.flow import Flow
+from gradsum.server.protocol.level import Level
+from gradsum.server.protocol.link_share import LinkShare
+from gradsum.server.protocol.outbox import Outbox
+from gradsum.server.protocol.rounds import Rounds
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slot import Parking
+from gradsum.server.protocol.takeover import Takeover
+from gradsum.server.reduce.adder import Adder
 
 __all__ = [
     "Action",

@@ -18,10 +18,20 @@ import numpy as np
 
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.dtypes import HALVES
-from gradsum.server.buffers import WIDER, Array, Part, Take, Total, elements, nowhere, owned, wider
-from gradsum.server.coded_sums import Coded
-from gradsum.server.half_floats import Blocks, Halves
-from gradsum.server.integer_means import IntegerMean
+from gradsum.server.reduce.buffers import (
+    WIDER,
+    Array,
+    Part,
+    Take,
+    Total,
+    elements,
+    nowhere,
+    owned,
+    wider,
+)
+from gradsum.server.reduce.coded_sums import Coded
+from gradsum.server.reduce.half_floats import Blocks, Halves
+from gradsum.server.reduce.integer_means import IntegerMean
 
 _WIDER: Final = {"float32": "f8", "float64": "longdouble"}
 

@@ -20,14 +20,14 @@ from gradsum.proto import data, peer
 from gradsum.proto.codings.blocks import unpack
 from gradsum.proto.data import decode_header, encode_header, intact, seal
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import MORE, Socket
-from gradsum.server.bindings import Bindings, Bound
-from gradsum.server.coordinator_protocol import CoordinatorProtocol
-from gradsum.server.engine import Engine
-from gradsum.server.events import Attached, Event, Frame, Records, SendSum
-from gradsum.server.shared_peers import SharedPeers
+from gradsum.server.network.shared_peers import SharedPeers
+from gradsum.server.protocol.bindings import Bindings, Bound
+from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Attached, Event, Frame, Records, SendSum
 
 
 class Workers:

@@ -18,7 +18,7 @@ from gradsum.proto import control, plans
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
-from gradsum.server.events import Adopt, Event, Extend, Parted, Reset
+from gradsum.server.protocol.events import Adopt, Event, Extend, Parted, Reset
 
 HELLO_REPEAT: Final = 1.0  # s between two Hellos until one is answered
 FETCH_REPEAT: Final = 0.2  # s between two requests for plan and table

@@ -12,8 +12,8 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
-from gradsum.server.running_value import RunningValue
-from gradsum.server.slot import Slot
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.slot import Slot
 
 SAMPLE: Final = 100  # open rounds that are asked for whom they wait
 LATE: Final = 8  # peers that are named

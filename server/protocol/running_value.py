@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from gradsum.server.adder import Adder
-from gradsum.server.slice_rounds import Done, Push, Round
-from gradsum.server.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slice_rounds import Done, Push, Round
+from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.reduce.adder import Adder
 
 
 class RunningValue(Slot):

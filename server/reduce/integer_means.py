@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.server.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
+from gradsum.server.reduce.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
 
 _LOWER: Final = 0xFFFFFFFF
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-from gradsum.server.adder import Adder
-from gradsum.server.buffers import Part, Total
-from gradsum.server.slice_rounds import Done, Push, Round
+from gradsum.server.protocol.slice_rounds import Done, Push, Round
+from gradsum.server.reduce.adder import Adder
+from gradsum.server.reduce.buffers import Part, Total
 
 
 class Verdict(enum.Enum):

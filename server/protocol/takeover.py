@@ -16,13 +16,13 @@ from typing import Final
 from gradsum.proto import peer
 from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.events import Frame
-from gradsum.server.level import Level
-from gradsum.server.outbox import Tell
-from gradsum.server.running_value import RunningValue
-from gradsum.server.shard_state import ShardState
-from gradsum.server.slice_rounds import Done
-from gradsum.server.slot import Slot
+from gradsum.server.protocol.events import Frame
+from gradsum.server.protocol.level import Level
+from gradsum.server.protocol.outbox import Tell
+from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.shard_state import ShardState
+from gradsum.server.protocol.slice_rounds import Done
+from gradsum.server.protocol.slot import Slot
 
 AGAIN: Final = 0.5  # s until a missing sum is requested again
 

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from gradsum.proto import peer
 from gradsum.scheduler.transfer.credit import SHORT
-from gradsum.server.events import SendSum
-from gradsum.server.flow import Flow
+from gradsum.server.protocol.events import SendSum
+from gradsum.server.protocol.flow import Flow
 
 BATCH: Final = 4096  # records in one envelope; more would exceed its size limit
 

@@ -20,30 +20,30 @@ from gradsum.log import RateLimited
 from gradsum.proto import control, machine_limits
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.shm.segment import machine
+from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.segment import machine
 from gradsum.proto.transport.service_notify import notify
-from gradsum.proto.transport.shared_memory import SharedMemory
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.server.adder import Adder
-from gradsum.server.coordinator_client import CoordinatorClient
-from gradsum.server.coordinator_protocol import CoordinatorProtocol
-from gradsum.server.engine import Engine
-from gradsum.server.events import Adopt, FetchPlan, Frame, Reset, SendSum, Tick
-from gradsum.server.level import Level
-from gradsum.server.link_share import LinkShare
-from gradsum.server.listeners import Listeners
-from gradsum.server.monitoring import Monitoring
-from gradsum.server.recorder import Recorder
+from gradsum.server.network.coordinator_client import CoordinatorClient
+from gradsum.server.network.listeners import Listeners
+from gradsum.server.network.monitoring import Monitoring
+from gradsum.server.network.recorder import Recorder
+from gradsum.server.network.timeline import Timeline
+from gradsum.server.network.workers import Workers
+from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Adopt, FetchPlan, Frame, Reset, SendSum, Tick
+from gradsum.server.protocol.level import Level
+from gradsum.server.protocol.link_share import LinkShare
+from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.servers_io import ServersIO
-from gradsum.server.timeline import Timeline
-from gradsum.server.workers import Workers
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
 

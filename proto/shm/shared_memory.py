@@ -21,8 +21,8 @@ import numpy as np
 from gradsum.errors import ProtocolError
 from gradsum.proto import machine_limits
 from gradsum.proto.memory_reference import Place, decode_place, encode_place
-from gradsum.proto.transport.mapping import Mappings
-from gradsum.proto.transport.segment import Arena, home
+from gradsum.proto.shm.mapping import Mappings
+from gradsum.proto.shm.segment import Arena, home
 
 SHARE: Final = 2  # a process lays at most 1/SHARE of the memory that it may use
 

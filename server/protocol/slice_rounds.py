@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from gradsum.proto.data import Header
-from gradsum.server.adder import Accumulator
+from gradsum.server.reduce.adder import Accumulator
 
 
 class Push(NamedTuple):

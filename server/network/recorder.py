@@ -14,8 +14,17 @@ from gradsum.proto import data
 from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.plan.levels import speaks_for
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.server.engine import Engine
-from gradsum.server.events import Action, Adopt, Attached, Event, Frame, Records, Reset, SendSum
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import (
+    Action,
+    Adopt,
+    Attached,
+    Event,
+    Frame,
+    Records,
+    Reset,
+    SendSum,
+)
 
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}  # names in the record
 

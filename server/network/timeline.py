@@ -18,8 +18,8 @@ from typing import Final, Protocol
 
 from gradsum.proto.control import Welcome
 from gradsum.proto.data import Header
-from gradsum.server.engine import Engine
-from gradsum.server.events import Action, Adopt, Event, Frame, Reset, SendSum
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Action, Adopt, Event, Frame, Reset, SendSum
 from gradsum.trace import Flow, SliceArgs, Span, Trace, arrow
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.peer import Attach
-from gradsum.proto.transport.shared_memory import SharedMemory
+from gradsum.proto.shm.shared_memory import SharedMemory
 
 
 class SharedPeers:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.server.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
+from gradsum.server.reduce.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
 
 BLOCK: Final = 1 << 16  # elements converted at once: few calls, and the data stays in the cache
 

@@ -1,0 +1,1 @@
+"""The server's state machines. No I/O."""
