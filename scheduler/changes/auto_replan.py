@@ -25,7 +25,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.placement import slowest, weights
 from gradsum.scheduler.plan.table import Table
-from gradsum.scheduler.transfer.bandwidth import slices_for
+from gradsum.scheduler.transfer.slice_size import slices_for
 from gradsum.scheduler.tuning.tune_record import fingerprint
 
 GAIN: Final = 1.2  # speed-up of the slowest link that is worth a fence

@@ -11,7 +11,7 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-from gradsum.scheduler.transfer.bandwidth import SMALLEST
+from gradsum.scheduler.transfer.slice_size import SMALLEST
 
 BUSY: Final = 0.85  # part of a machine's processor time that is in use
 EVERY: Final = 0.5  # s between two samples

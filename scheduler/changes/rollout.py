@@ -16,7 +16,7 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.placement import weights
-from gradsum.scheduler.transfer.bandwidth import LOCAL, START
+from gradsum.scheduler.transfer.slice_size import LOCAL, START
 
 
 def _first_slices(config: Config, members: Membership) -> int:

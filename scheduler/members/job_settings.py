@@ -12,8 +12,8 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.proto.limits import MAX_RANKS
-from gradsum.scheduler.transfer.bandwidth import START
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
+from gradsum.scheduler.transfer.slice_size import START
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import Setting
 from gradsum.settings_table import Settings

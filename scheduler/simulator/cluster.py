@@ -13,7 +13,7 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.plan.placement import shares
-from gradsum.scheduler.transfer.bandwidth import LOCAL, ideal_slices
+from gradsum.scheduler.transfer.slice_size import LOCAL, ideal_slices
 
 EXACT: Final = 16  # workers up to which every machine is simulated
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from gradsum.proto.peer import Credit
-from gradsum.scheduler.transfer.bandwidth import START
 from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds, Grant, Inflow, Skew
+from gradsum.scheduler.transfer.slice_size import START
 from gradsum.server.protocol.events import Frame
 from gradsum.server.protocol.link_share import LinkShare
 

@@ -39,7 +39,7 @@ from gradsum.proto.plans import (
 from gradsum.scheduler.coordinator.job_phases import Phase
 from gradsum.scheduler.members.events import Unkept
 from gradsum.scheduler.members.reachability import LOOPS, SILENT
-from gradsum.scheduler.transfer.bandwidth import START
+from gradsum.scheduler.transfer.slice_size import START
 
 from .cast import digest, hello, spec
 from .kept import Kept

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from gradsum.proto import peer
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.transfer.bandwidth import START
 from gradsum.scheduler.transfer.credit import Bounds, Inflow
+from gradsum.scheduler.transfer.slice_size import START
 from gradsum.worker.protocol.rounds import Flight, RoundTrip
 
 BATCH: Final = 4096

@@ -1,0 +1,51 @@
+"""The slice size for measured links."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gradsum.scheduler.transfer.slice_size import LARGEST, SMALLEST, START, slices_for
+
+MB = 1_000_000
+
+
+def test_slices_fit_the_slowest_member_and_stay_for_small_differences() -> None:
+    assert slices_for([25 * MB, 500 * MB], START) == 64 << 10
+    assert slices_for([119 * MB], START) == 256 << 10
+    assert slices_for([10_000 * MB], 64 << 10) == LARGEST
+    assert slices_for([0.3 * MB], START) == SMALLEST
+    assert slices_for([1_200 * MB], START) is None
+    assert slices_for([40 * MB], 64 << 10) is None
+    assert slices_for([], START) is slices_for([0.0, 1e9], START) is None
+
+
+def test_busy_processors_get_larger_slices_but_none_that_blocks_a_slow_link() -> None:
+    assert slices_for([25 * MB], 64 << 10, 256 << 10) == 256 << 10
+    assert slices_for([6 * MB], 64 << 10, 256 << 10) == 128 << 10
+    assert slices_for([1 * MB], 128 << 10, 256 << 10) == SMALLEST
+
+
+@given(st.floats(1e3, 1e12), st.floats(0.8, 1.25))
+def test_what_was_chosen_is_not_changed_again_by_noise(rate: float, noise: float) -> None:
+    chosen = slices_for([rate], 1 << 40)
+    assert chosen is not None and SMALLEST <= chosen <= LARGEST and chosen & (chosen - 1) == 0
+    assert slices_for([rate * noise], chosen) is None
+
+
+def test_with_many_workers_slices_are_smaller() -> None:
+    """A server takes in and hands out one copy for each of them."""
+    assert slices_for([3_125 * MB] * 4, 64 << 10) == LARGEST
+    assert slices_for([3_125 * MB] * 16, START) == 2 << 20
+    assert slices_for([3_125 * MB] * 64, START) == 1 << 20
+    assert slices_for([250 * MB] * 64, START) == 96 << 10
+    assert slices_for([25 * MB] * 64, START) == 10 << 10
+
+
+def test_the_thread_keeps_up_with_the_link_unless_the_pipeline_would_not_fill() -> None:
+    links = [250 * MB] * 64
+    for work, size in ((0.00005, 32), (0.0005, 320)):
+        assert slices_for(links, START, work=work) == size << 10
+        assert slices_for(links, size << 10, work=work) is None
+    assert slices_for(links, 96 << 10, work=0.0005) == 320 << 10
+    assert slices_for([250 * MB] * 512, START, work=0.0005, nbytes=100 * MB) == 160 << 10
