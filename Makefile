@@ -105,6 +105,6 @@ $(VENV)/.installed-test: pyproject.toml constraints.txt | $(BIN)/python
 .venv-torch-oldest .venv-torch-newest:
 	$(PYTHON) -m venv $@
 	$@/bin/python -m pip install -qq --disable-pip-version-check --upgrade $(TORCH) \
-	  -e '.[examples]' pytest pytest-timeout hypothesis
+	  -e '.[examples]' pytest pytest-timeout hypothesis prometheus-client
 	$@/bin/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
 	$@/bin/python -m pytest -q -m "not long and not alone" $(FRONTS)

@@ -58,10 +58,19 @@ def _steps() -> Any:
     return [*state.steps(2), state]
 
 
+def _local_steps(wrap: Callable[..., Any], optimizers: int) -> Any:
+    model = nn.Linear(2, 1)
+    made = wrap(model, *(_optimizer(model) for _ in range(optimizers)), sync_every=2)
+    with made as entered:
+        return [made, entered, entered.flush()]
+
+
 CALLS: dict[str, Callable[[], Any]] = {
     "gradsum.CrossBarrier": _crossing,
+    "gradsum.DiLoCo": lambda: _local_steps(gradsum.DiLoCo, 2),
     "gradsum.DistributedDataParallel": lambda: gradsum.DistributedDataParallel(nn.Linear(2, 1)),
     "gradsum.DistributedOptimizer": _wrapped,
+    "gradsum.LocalSGD": lambda: _local_steps(gradsum.LocalSGD, 1),
     "gradsum.State": _steps,
     "gradsum.assert_in_sync": lambda: gradsum.assert_in_sync(nn.Linear(2, 1)),
     "gradsum.barrier": gradsum.barrier,

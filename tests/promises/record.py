@@ -1,6 +1,6 @@
 """Writes down what this source tree offers to programs:
 
-    PYTHONPATH=src:. python -m tests.promises.record > tests/promises/VERSION.json
+    PYTHONPATH=$PWD/src:$PWD python -m tests.promises.record > tests/promises/VERSION.json
 
 test_promises.py holds every later tree against these lists, so each release adds one. For an older
 tree, name its ``src`` first in PYTHONPATH.
@@ -12,13 +12,16 @@ import argparse
 import inspect
 import json
 import sys
+import tempfile
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import gradsum
 from gradsum import cli, config, settings_table
 from tests.promises.calls import CALLS
+from tests.promises.monitoring import monitored_job, read_metrics, read_routes
 from tests.promises.shapes import Shape, of_name, of_value, public_names
 
 MODULES = ("gradsum", "gradsum.errors", "gradsum.horovod", "gradsum.torch")
@@ -123,11 +126,15 @@ def returns(wanted: set[str]) -> dict[str, Shape]:
 def everything() -> dict[str, dict[str, Shape]]:
     """The whole list."""
     found = names()
+    with tempfile.TemporaryDirectory() as folder, monitored_job(Path(folder)) as addresses:
+        metrics, routes = read_metrics(addresses), read_routes(addresses)
     return {
         "names": found,
         "returns": returns(set(found)),
         "options": options(),
         "settings": settings(),
+        "metrics": metrics,
+        "routes": routes,
     }
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import gradsum
-from tests.promises import record
+from tests.promises import monitoring, record
 from tests.promises.shapes import Shape
 
 RELEASES = {
@@ -117,6 +117,15 @@ def test_commands_and_options_are_what_they_were(release: str) -> None:
 @every_release
 def test_settings_and_variables_are_what_they_were(release: str) -> None:
     check("settings", release, record.settings(), broken_entry)
+
+
+@pytest.mark.slow
+def test_metrics_and_routes_are_what_they_were(tmp_path: Path) -> None:
+    with monitoring.monitored_job(tmp_path) as addresses:
+        metrics, routes = monitoring.read_metrics(addresses), monitoring.read_routes(addresses)
+    for release in sorted(RELEASES.keys() - {"0.1.0"}):  # which had no HTTP port
+        check("metrics", release, metrics, broken_entry)
+        check("routes", release, routes, broken_entry)
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
+import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +21,14 @@ from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.jobs.slot_maker import SlotMaker, adopt
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.events import Action, Event
+from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tuner import Setting
+from tests.e2e.daemons import START, running
 from tests.scheduler.cast import Cast, spec
 
 SAMPLES = Path(__file__).parent
@@ -81,6 +87,70 @@ def test_a_coordinator_goes_on_with_the_job_of_a_journal(tmp_path: Path) -> None
         assert cast.last(peer, Gathered).req == 5, "the others have passed this barrier"
     assert not cast.junk()
     assert not cast.over()
+
+
+def resume_job(cast: Cast, job: str) -> PlanMessage:
+    """Reconnect all members, check the job's tensors and barrier, and return its plan."""
+    assert cast.core.phase is Phase.RUNNING
+    for peer in cast.tokens:
+        cast.beat(peer)
+    for peer in cast.worker_peers:
+        tensors = spec("new"), spec("loss", 4), spec(f"{job}.weight", 4)
+        assert cast.register(peer, 4, *tensors) == (2, 1, 0)
+        cast.send(peer, Gather(5, "barrier", 1, b"\xc0"))
+        assert cast.last(peer, Gathered).req == 5
+    assert not cast.junk()
+    assert not cast.over()
+    plan = cast.last(b"s0", PlanMessage)
+    assert (plan.job, plan.epoch, plan.slice_bytes) == (job, 1, 16 << 20)
+    return plan
+
+
+def test_a_coordinator_resumes_a_job_with_a_relay(tmp_path: Path) -> None:
+    cast = Successor(Path(shutil.copy(SAMPLES / "c19011c/journal-relay", tmp_path)))
+    assert set(cast.tokens) == {b"s0", b"r0", b"w0", b"w1"}
+    plan = resume_job(cast, "relayed")
+    assert plan.members == ((0, 4), (1, 3))
+    (machine,) = plan.machines
+    assert machine.ranks == (0, 1)
+    assert [(r.incarnation, r.data) for r in machine.relays] == [(2, "tcp://127.0.0.1:37047")]
+    assert cast.last(b"r0", PlanMessage).machines == plan.machines
+
+
+def test_a_service_resumes_all_jobs_of_its_journals(tmp_path: Path) -> None:
+    tokens = {}
+    for sample in SAMPLES.glob("c19011c/journal-jobs.*"):
+        with closing(JournalFile(Path(shutil.copy(sample, tmp_path)))) as file:
+            seats = file.durable.seats.values()
+            tokens[file.durable.plan.job] = {
+                f"{s.role[0]}{s.rank}".encode(): s.token for s in seats
+            }
+    journal = Path(shutil.copy(SAMPLES / "c19011c/journal-jobs", tmp_path))
+    with closing(JournalFile(journal)) as file:
+        name = adopt(file, 1, "the next one", "a fresh id", 100.0)
+    assert name == "f25441c578bcb57f"
+    maker = SlotMaker(
+        name, "the next one", lambda n: Config(workers=n, servers=1), lambda: bytes(16), journal
+    )
+    members = {}
+    for slot in maker.resume(100.0):
+        with closing(slot):
+            cast = Cast(workers=slot.core.config.workers)
+            cast.core, cast.tokens = slot.core, tokens[slot.job]
+            members[slot.job] = resume_job(cast, slot.job).members
+    assert members == {"vision": ((0, 1), (1, 2)), "speech": ((0, 1), (1, 3), (2, 4))}
+
+
+@pytest.mark.slow
+def test_training_resumes_exactly_from_compression_residuals(
+    tmp_path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(repository), prepend=os.pathsep)
+    words = [sys.executable, str(SAMPLES / "resume_worker.py")]
+    with running(tmp_path, 2, 1) as daemons:
+        job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2"}
+        for worker in [daemons.spawn("worker", words, RANK=rank, **job) for rank in "01"]:
+            assert worker.wait(START) == 0, worker.err
 
 
 def test_findings_of_tuning_are_shown_and_used(say: Say) -> None:
