@@ -26,7 +26,7 @@ help:
 	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum"
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements; those of shaped links need root"
-	@echo "make bench-short  the speed of the hot path, in two minutes"
+	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
 	@echo "make install    only install, into $(VENV)"
 	@echo "make lint       ruff, mypy, import-linter"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import platform
+import signal
 import statistics
 import sys
 from collections.abc import Sequence
@@ -12,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks import costs, members, place, report, short
+from benchmarks import costs, members, place, report, short, slices
 from benchmarks.cases import CASES, Case
 from benchmarks.commands import Unavailable
 from benchmarks.links import remove_dead, require
@@ -42,7 +43,8 @@ def parse(words: Sequence[str] | None) -> argparse.Namespace:
     comparing.add_argument("cases", nargs=2, metavar="CASE", choices=list(CASES))
     comparing.add_argument("--repeat", type=int, default=5, help="runs per case")
     comparing.add_argument("--rounds", type=int, help="timed rounds per run")
-    short.add_arguments(commands.add_parser("short", help="the hot path, in two minutes"))
+    short.add_arguments(commands.add_parser("short", help="the data plane against its targets"))
+    slices.add_arguments(commands.add_parser("slices", help="automatic against fixed slice sizes"))
     costs.add_arguments(commands.add_parser("costs", help="processor time of slices"))
     members.add_arguments(commands.add_parser("members", help="a coordinator of thousands"))
     commands.add_parser("list", help="list the cases and their targets")
@@ -145,6 +147,7 @@ def main(words: Sequence[str] | None = None) -> int:
             "members": members.run,
             "costs": costs.run,
             "short": short.run,
+            "slices": slices.run,
         }[args.command](args)
     except (Unavailable, place.Failed) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
@@ -152,4 +155,5 @@ def main(words: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # removes labs and processes
     sys.exit(main())

@@ -182,6 +182,12 @@ _ALL: Final = (
     Case("tcp-4m", "loopback", 2, 1, 4_096_000, rounds=40),
     _links(4, 4, 200, "reno", share=0.96, ratio=1.50),
     _links(4, 4, 500, "reno", share=0.94),
+    _links(4, 4, 1000, "reno", ratio=1.2),
+    _links(4, 4, 10_000, "reno"),
+    *(
+        replace(_links(4, 4, rate, "reno"), name=f"keys-n4-k4-{rate}-reno", keys=True)
+        for rate in (1000, 10_000)
+    ),
     _links(4, 4, 200, "bbr", share=0.88),
     _links(4, 4, 500, "bbr", share=0.86),
     _links(4, 1, 200, "reno", ratio=1.10),

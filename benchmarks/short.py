@@ -1,134 +1,143 @@
-"""``make bench-short``: the speed of the hot path, in two minutes.
+"""``make bench-short``: the speed of the data plane against its targets.
 
-Run it before and after each change to the hot path. Only its ratios count: each compares runs that
-took turns. Other systems and an earlier commit can take part:
+Each row is a ratio of medians of jobs that took turns. Beside each time stand the processor seconds
+of all processes per GB on the wire. Rows with a link rate have 4 workers and 4 servers that sum
+32 MB, and need root; the others have 2 workers and 1 server over loopback TCP.
 
-- ``--before COMMIT`` measures that commit of this repository too;
-- ``--peer COMMAND`` runs ``COMMAND WORKERS SERVERS MB ROUNDS`` for the rows over TCP. It prints a
-  JSON object with the seconds of a median round as ``median_round_s``.
+``--peer COMMAND`` runs ``COMMAND WORKERS SERVERS MB ROUNDS`` after the rows with default settings.
+It must print a JSON object with the seconds of a median round as ``median_round_s``.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import shlex
-import statistics
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from fnmatch import fnmatch
+from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
+from benchmarks.commands import Unavailable
 from benchmarks.place import Failed
+from benchmarks.prediction import predict_round
+from benchmarks.short_rows import ROWS, Row
+from benchmarks.turns.spec import ROOT, Spec
+from benchmarks.turns.timing import Timing, time_in_turns
 
-ROOT: Final = Path(__file__).resolve().parent.parent
-WITHIN: Final = 120  # seconds for one run
-
-
-class Row(NamedTuple):
-    """One tensor per round, two workers and one server. peer: whether other systems can do it."""
-
-    name: str
-    mb: float
-    transport: str
-    rounds: int
-    peer: bool = True
-    form: str = "tensors"
-    settings: Mapping[str, str] = {}
-
-
-ROWS: Final = (
-    Row("64 KB", 0.064, "tcp", 600),
-    Row("1 MB", 1, "tcp", 300),
-    Row("100 MB", 100, "tcp", 12),
-    Row("16 MB in slices of 64 KiB", 16, "tcp", 20, False, settings={"SLICE_BYTES": "64KiB"}),
-    Row("100 MB in shared memory", 100, "shm", 15, False),
-    Row("the same, shared gradients", 100, "shm", 15, False, "gradients", {"SHARE_GRADIENTS": "1"}),
-)
+WITHIN: Final = 120  # seconds for another program
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The arguments of ``python -m benchmarks short``."""
-    parser.add_argument("rows", nargs="*", metavar="ROW", help="words that a row's name contains")
-    parser.add_argument("--before", metavar="COMMIT", help="compare with this commit")
-    parser.add_argument("--peer", metavar="COMMAND", help="compare with another system")
-    parser.add_argument("--turns", type=int, default=1, help="runs of each; medians are compared")
+    """Add the arguments of ``python -m benchmarks short``."""
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.description = __doc__
+    parser.epilog = "rows:\n" + "\n".join(f"  {row.name:15}{row.title}" for row in ROWS)
+    add = parser.add_argument
+    add("rows", nargs="*", type=_match_rows, metavar="ROW", help="names, or patterns: 'plan*'")
+    add("--before", metavar="COMMIT", help="compare with this commit, or a checkout's folder")
+    add("--peer", metavar="COMMAND", help="compare with another system")
+    add("--turns", type=int, help="turns of each job (default 7; fewer on slow links)")
+    add("--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of gradsum")
+
+
+def _match_rows(pattern: str) -> list[Row]:
+    if rows := [row for row in ROWS if fnmatch(row.name, pattern)]:
+        return rows
+    names = ", ".join(row.name for row in ROWS)
+    raise argparse.ArgumentTypeError(f"no row {pattern!r}; choose from {names}")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure the rows, and print a line for each."""
-    with ExitStack() as stack:
-        before = stack.enter_context(_checkout(args.before)) if args.before else None
-        for row in ROWS:
-            if args.rows and not any(word in row.name for word in args.rows):
-                continue
-            seconds: dict[str, list[float]] = {}
-            for _ in range(args.turns):
-                for name, median in _turn(row, before, args.peer):
-                    seconds.setdefault(name, []).append(median)
-            print(_line(row, seconds), flush=True)
+    """Measure and print the selected rows. A missed target is marked, but is not an error."""
+    settings = {name.upper(): value for name, _, value in (s.partition("=") for s in args.set)}
+    rows = [
+        replace(
+            row,
+            ours=row.ours.with_settings(**settings),
+            others=tuple(other.with_settings(**settings) for other in row.others),
+        )
+        for row in ROWS
+        if not args.rows or any(row in matched for matched in args.rows)
+    ]
+    with _check_out(args.before) if args.before else nullcontext() as before:
+        for _, group in groupby(rows, _group_key):
+            _measure_rows(list(group), before, args)
     return 0
 
 
-def _turn(row: Row, before: Path | None, peer: str | None) -> Iterator[tuple[str, float]]:
-    """The median seconds of a round, of everyone who takes part."""
-    found = _gradsum(ROOT, row)
-    yield from ((name, _median(found, name)) for name in ("gradsum", "gloo"))
-    if before is not None:
-        yield "before", _median(_gradsum(before, row), "gradsum")
-    if peer and row.peer:
-        words = [*shlex.split(peer), "2", "1", f"{row.mb:g}", str(row.rounds)]
-        yield "peer", _json(words, dict(os.environ))["median_round_s"]
+def _group_key(row: Row) -> object:
+    """Neighbouring rows with the same workload on the same shaped links share their jobs."""
+    return (row.ours.mbit, row.ours.workload) if row.ours.mbit else row.name
 
 
-def _gradsum(tree: Path, row: Row) -> dict[str, Any]:
-    """Of both versions with Gloo in turns, which slows both."""
-    words = [sys.executable, "-m", "gradsum", "bench", "push-pull", "--json", "--tensors", "1"]
-    words += ["--workers", "2", "--servers", "1", "--warmup", "3", "--transport", row.transport]
-    words += ["--mb", f"{row.mb:g}", "--rounds", str(row.rounds), "--form", row.form]
-    words += ["--against", "gloo"]
-    settings = {f"GRADSUM_{name}": value for name, value in row.settings.items()}
-    return _json(words, os.environ | settings | {"PYTHONPATH": str(tree / "src")})
-
-
-def _median(found: Mapping[str, Any], name: str) -> float:
-    return float(statistics.median(found[name]["round_seconds"]))
-
-
-def _json(words: Sequence[str], env: Mapping[str, str]) -> dict[str, Any]:
+def _measure_rows(rows: Sequence[Row], before: Path | None, args: argparse.Namespace) -> None:
+    specs = [spec for row in rows for spec in (row.ours, *row.others)]
+    specs += [replace(row.ours, tree=before) for row in rows if before]
+    first = specs[0]
+    turns = 2 if first.workload == "profile" else 3 if 0 < first.mbit < 1000 else 7
     try:
-        done = subprocess.run(words, stdout=subprocess.PIPE, env=env, timeout=WITHIN, check=True)
-        found: dict[str, Any] = json.loads(done.stdout)
-    except (OSError, subprocess.SubprocessError, ValueError) as error:
+        timings = time_in_turns(specs, args.turns or turns)
+    except Unavailable as why:
+        for row in rows:
+            print(f"{row.name:14}{row.title:62}skipped: {why}", flush=True)
+        return
+    for row in rows:
+        print("\n".join(describe_row(row, timings, before)), flush=True)
+        if args.peer and row.ours == Spec(row.ours.nbytes):
+            print(f"{'':14}{'peer':10}{_time_peer(args.peer, row.ours) * 1e3:9.3f} ms", flush=True)
+
+
+def describe_row(row: Row, timings: Mapping[Spec, Timing], before: Path | None) -> Iterator[str]:
+    """Yield a line with the row's ratio and target, then a line for each job."""
+    ours = timings[row.ours]
+    if row.figure == "plan":
+        predicted = predict_round(row.ours)
+        ratio, compared = predicted / ours.seconds, f"{'predicted':10}{predicted * 1e3:9.3f} ms"
+    else:
+        other = min((timings[spec] for spec in row.others), key=lambda each: each.seconds)
+        ratio = {
+            "time": ours.seconds / other.seconds,
+            "cpu": ours.cpu_per_gb / other.cpu_per_gb,
+            "speedup": other.seconds / ours.seconds,
+        }[row.figure]
+        compared = f"{'plain' if other.spec.system == 'gradsum' else other.spec.system:10}{other}"
+    verdict = ""
+    if row.target is not None:
+        relation = {"speedup": ">=", "plan": "1 +-"}.get(row.figure, "<=")
+        verdict = f"  {relation} {row.target:g}  {'ok' if row.meets_target(ratio) else 'MISSED'}"
+    yield f"{row.name:14}{row.title:62}{ratio:5.2f}{verdict}"
+    yield f"{'':14}{'gradsum':10}{ours}"
+    yield f"{'':14}{compared}"
+    if before:
+        old = timings[replace(row.ours, tree=before)]
+        yield f"{'':14}{'before':10}{old}, {old.seconds / ours.seconds:.2f} times as long"
+
+
+def _time_peer(command: str, spec: Spec) -> float:
+    rounds = 12 if spec.nbytes > 1e7 else 300
+    words = [*shlex.split(command), "2", "1", f"{spec.nbytes / 1e6:g}", str(rounds)]
+    try:
+        return float(json.loads(subprocess.check_output(words, timeout=WITHIN))["median_round_s"])
+    except (OSError, subprocess.SubprocessError, ValueError, KeyError) as error:
         raise Failed(f"{shlex.join(words)}: {error}") from None
-    return found
 
 
 @contextmanager
-def _checkout(commit: str) -> Iterator[Path]:
-    """The files of a commit."""
+def _check_out(commit: str) -> Iterator[Path]:
+    """Yield a folder with the files of a commit."""
+    if Path(commit, "src", "gradsum").is_dir():
+        yield Path(commit).resolve()
+        return
     with tempfile.TemporaryDirectory(prefix="gradsum-before-") as folder:
-        tree = Path(folder, "tree")
-        git = ["git", "-C", str(ROOT), "worktree"]
         try:
-            subprocess.run([*git, "add", "--quiet", "--detach", str(tree), commit], check=True)
-        except (OSError, subprocess.CalledProcessError) as error:
+            files = subprocess.check_output(["git", "archive", commit], cwd=ROOT, timeout=WITHIN)
+            subprocess.run(["tar", "-x", "-C", folder], input=files, timeout=WITHIN, check=True)
+        except (OSError, subprocess.SubprocessError) as error:
             raise Failed(f"--before {commit}: {error}") from None
-        try:
-            yield tree
-        finally:
-            subprocess.run([*git, "remove", "--force", str(tree)], check=False)
-
-
-def _line(row: Row, seconds: Mapping[str, Sequence[float]]) -> str:
-    middle = {name: statistics.median(each) for name, each in seconds.items()}
-    own = middle.pop("gradsum")
-    others = "   ".join(
-        f"{name} {each * 1e3:.2f} ms, {each / own:.2f} times as long"
-        for name, each in middle.items()
-    )
-    return f"{row.name:28} {own * 1e3:8.2f} ms   {others}"
+        yield Path(folder)

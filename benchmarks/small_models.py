@@ -9,6 +9,7 @@ compare with DDP.
 from __future__ import annotations
 
 import argparse
+import os
 import time
 from collections.abc import Callable
 from statistics import median
@@ -38,7 +39,7 @@ def model_of(name: str) -> nn.Module:
 
 def data_of(name: str, step: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Other inputs and labels on each rank."""
-    torch.manual_seed(1000 * api.rank() + step)
+    torch.manual_seed(1000 * int(os.environ["RANK"]) + step)
     if name == MODELS[0]:
         return torch.randn(BATCH, 1, 8, 8), torch.randint(10, (BATCH,))
     text = torch.randint(90, (BATCH, CONTEXT + 1))

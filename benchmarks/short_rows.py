@@ -1,0 +1,107 @@
+"""The rows of ``make bench-short`` and their targets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+from benchmarks.turns.spec import Spec
+from gradsum.deploy.plan import GOODPUT
+
+KIB: Final = 1 << 10
+MB: Final = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """Compares a job of gradsum with the fastest of ``others``.
+
+    figure: ``time`` and ``cpu`` are ours / theirs, at most ``target``. ``speedup`` is their time /
+    ours, at least ``target``. ``plan`` is predicted / measured time, within ``target`` of 1.
+    """
+
+    name: str
+    title: str
+    ours: Spec
+    others: tuple[Spec, ...]
+    figure: Literal["time", "cpu", "speedup", "plan"]
+    target: float | None
+
+    def meets_target(self, ratio: float) -> bool:
+        """Return whether a measured ratio is good enough."""
+        if self.target is None:
+            return True
+        if self.figure == "speedup":
+            return ratio >= self.target
+        return (abs(ratio - 1) if self.figure == "plan" else ratio) <= self.target
+
+
+def in_lab(mbit: float, *, keys: bool = False) -> Spec:
+    """Return the job of 4 workers and 4 servers that sum 32 MB over shaped links."""
+    return Spec(32 * MB, workers=4, servers=4, mbit=mbit, keys=keys)
+
+
+def _floor(name: str, title: str, ours: Spec, kib: tuple[int, ...], target: float) -> Row:
+    floors = tuple(Spec(ours.nbytes, "floor", slice_bytes=each * KIB) for each in kib)
+    best = "best " if len(kib) > 1 else ""
+    return Row(name, f"{title}: time / {best}floor", ours, floors, "time", target)
+
+
+def _gloo(
+    name: str,
+    title: str,
+    ours: Spec,
+    target: float | None,
+    figure: Literal["time", "cpu", "speedup"] = "speedup",
+) -> Row:
+    other = "DDP" if ours.model else "Gloo"
+    ratio = {
+        "time": f"time / {other}'s",
+        "cpu": f"processor time per GB / {other}'s",
+        "speedup": f"{other}'s time / ours",
+    }[figure]
+    gloo = replace(ours, system="gloo", keys=False, settings=())
+    return Row(name, f"{title}: {ratio}", ours, (gloo,), figure, target)
+
+
+def _plain(name: str, title: str, ours: Spec, target: float) -> Row:
+    return Row(name, title, ours, (Spec(ours.nbytes),), "time", target)
+
+
+def _plan(name: str, title: str, ours: Spec) -> Row:
+    return Row(name, f"{title}: predicted / measured time", ours, (), "plan", 0.2)
+
+
+_LARGE: Final = Spec(100 * MB)
+_KEYS: Final = replace(_LARGE, keys=True)
+_CLEAR: Final = _KEYS.with_settings(ENCRYPT="false")
+_SHM: Final = _LARGE.with_settings(TRANSPORT="shm")
+_SHARED: Final = replace(_SHM, workload="gradients").with_settings(SHARE_GRADIENTS="1")
+_VGG: Final = replace(  # computation takes as long as communication
+    in_lab(200), workload="profile", model="vgg16", compute=32 * MB / (200e6 / 8 * GOODPUT)
+)
+
+ROWS: Final = (
+    _floor("s64", "100 MB, 64 KiB slices", replace(_LARGE, slice_bytes=64 * KIB), (64,), 1.6),
+    _floor("s256", "100 MB, 256 KiB slices", replace(_LARGE, slice_bytes=256 * KIB), (256,), 1.3),
+    _floor("default", "100 MB", _LARGE, (256, 512, 1024, 4096), 1.1),
+    _floor("64k", "64 KB", Spec(64_000), (64,), 2.0),
+    _floor("1m", "1 MB", Spec(MB), (1024,), 1.4),
+    _plain("keys", "100 MB: time with keys / without", _KEYS, 1.7),
+    _plain("clear", "100 MB, encrypt=false: time with keys / without", _CLEAR, 1.05),
+    _plain("bf16", "100 MB: time in bfloat16 / float32", replace(_LARGE, dtype="bfloat16"), 1.2),
+    _gloo("shm", "100 MB in shared memory", _SHM, 1.7),
+    _gloo("shared", "100 MB of shared gradients", _SHARED, None),
+    _gloo("digits", "digits CNN", Spec(workload="model", model="digits CNN"), 1.0, "time"),
+    _gloo("transformer", "transformer", Spec(workload="model", model="transformer"), 1.0, "time"),
+    _gloo("200m", "200 Mbit/s", in_lab(200), 1.42),
+    _plan("plan-200m", "200 Mbit/s", in_lab(200)),
+    _gloo("1g", "1 Gbit/s", in_lab(1000), 1.2),
+    _gloo("1g-keys", "1 Gbit/s with keys", in_lab(1000, keys=True), None),
+    _plan("plan-1g", "1 Gbit/s", in_lab(1000)),
+    _gloo("10g", "10 Gbit/s", in_lab(10_000), 1.15, "cpu"),
+    _gloo("10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True), 1.7, "cpu"),
+    _plan("plan-10g", "10 Gbit/s", in_lab(10_000)),
+    _plan("plan-10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True)),
+    _gloo("vgg", "VGG-16 profile, cross-barrier, 200 Mbit/s", _VGG, 1.65),
+)

@@ -1,0 +1,1 @@
+"""Runs several jobs side by side and times their rounds in turns."""

@@ -1,0 +1,178 @@
+"""Starts the processes of a job and measures the wall and processor time of its rounds."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import psutil
+
+from benchmarks.links import Lab
+from benchmarks.place import Failed
+from benchmarks.turns.rank import run_rank
+from benchmarks.turns.spec import ROOT, Spec
+from gradsum.parent_death import end_with_parent
+from gradsum.proto.transport.keys import generate
+
+WITHIN: Final = 180.0  # seconds for a start or a round
+
+
+class Round(NamedTuple):
+    """Seconds of the slowest rank, and processor seconds of all processes of each role."""
+
+    seconds: float
+    workers: float
+    servers: float
+    coordinator: float
+
+
+class Job:
+    """A running job. Its processes and files are removed when ``stack`` closes."""
+
+    def __init__(self, spec: Spec, lab: Lab | None, stack: ExitStack) -> None:
+        self.spec = spec
+        self.nbytes = 0
+        self._lab = lab
+        self._stack = stack
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradsum-")))
+        self._env = self._create_environment()
+        self._pids: dict[str, list[int]] = {role: [] for role in Round._fields[1:]}
+        self._ranks: list[Connection] = []
+        if spec.system == "gradsum":
+            self._start_service()
+        elif spec.system == "floor":
+            words = ["benchmarks.floor", str(spec.workers), str(self._folder / "port")]
+            self._env["FLOOR_SERVER"] = self._read_address(self._start("servers", "c0", words))
+        for rank in range(spec.workers):
+            self._start_rank(rank)
+
+    def wait_until_ready(self) -> None:
+        """Wait for all ranks to join, and find the processes of the servers' shards."""
+        self.nbytes = self._receive(self._ranks[0])
+        for rank in self._ranks[1:]:
+            self._receive(rank)
+        servers = self._pids["servers"]
+        servers += [child.pid for pid in servers for child in psutil.Process(pid).children(True)]
+
+    def run_round(self) -> Round:
+        """Run one round. Raises Failed if an element of its result is wrong."""
+        self._call_ranks("prepare_round")
+        before = self._read_clocks()
+        seconds = max(self._call_ranks("time_round"))
+        used = [now - then for now, then in zip(self._read_clocks(), before, strict=True)]
+        if wrong := sum(self._call_ranks("check_round")):
+            raise self._failure(f"{wrong} wrong elements")
+        return Round(seconds, *used)
+
+    def read_status(self) -> dict[str, Any]:
+        """Return the status of gradsum's coordinator."""
+        self._ranks[0].send("read_status")
+        return dict(self._receive(self._ranks[0]))
+
+    def read_slice_bytes(self) -> int:
+        """Return the slice size in use, or 0 for Gloo."""
+        if self.spec.system != "gradsum":
+            return self.spec.slice_bytes
+        return int(self.read_status()["slice_bytes"])
+
+    def _create_environment(self) -> dict[str, str]:
+        spec = self.spec
+        settings = {"TRANSPORT": "tcp", "LOCAL": "off", "LOG_LEVEL": "WARNING"}
+        settings["FLIGHT"] = str(self._folder)
+        if spec.slice_bytes:
+            settings["SLICE_BYTES"] = str(spec.slice_bytes)
+        if spec.keys:
+            generate(self._folder / "keys")
+            settings["KEYS"] = str(self._folder / "keys")
+        settings.update(spec.settings)
+        return {f"GRADSUM_{name}": value for name, value in settings.items()} | {
+            "OMP_NUM_THREADS": "1",
+            "GLOO_SOCKET_IFNAME": "eth0" if self._lab else "lo",
+            "PYTHONPATH": f"{spec.tree / 'src'}{os.pathsep}{ROOT}",
+        }
+
+    def _start_service(self) -> None:
+        spec = self.spec
+        common = ["--once"] if spec.keys else ["--once", "--insecure"]
+        words = ["gradsum", "coordinator", "--bind", f"{self._host('w0')}:0", *common]
+        words += ["--workers", str(spec.workers), "--servers", str(spec.servers)]
+        words += ["--port-file", str(self._folder / "port")]
+        coordinator = self._start("coordinator", "w0", words)
+        self._env["GRADSUM_COORDINATOR"] = self._read_address(coordinator)
+        for node in (f"c{number}" for number in range(spec.servers)):
+            self._start("servers", node, ["gradsum", "server", "--bind", self._host(node), *common])
+
+    def _host(self, node: str) -> str:
+        return self._lab.address(node) if self._lab else "127.0.0.1"
+
+    def _start(self, role: str, node: str, module: list[str]) -> subprocess.Popen[bytes]:
+        words, parent = [sys.executable, "-m", *module], os.getpid()
+        with (self._folder / "log").open("ab") as log:
+            process = subprocess.Popen(
+                self._lab.command(node, words) if self._lab else words,
+                stdout=log,
+                stderr=log,
+                env=os.environ | self._env,
+                preexec_fn=lambda: end_with_parent(parent),
+            )
+        self._stack.callback(process.wait, WITHIN)
+        self._stack.callback(process.kill)
+        self._pids[role].append(process.pid)
+        return process
+
+    def _read_address(self, process: subprocess.Popen[bytes]) -> str:
+        file, deadline = self._folder / "port", time.monotonic() + WITHIN
+        while not (file.exists() and (address := file.read_text().strip())):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise self._failure("the service did not start")
+            time.sleep(0.01)
+        return address
+
+    def _start_rank(self, rank: int) -> None:
+        context = multiprocessing.get_context("forkserver")
+        optimizers = [] if self.spec.workload == "sum" else ["torch._dynamo"]
+        context.set_forkserver_preload(["torch", "zmq", *optimizers])
+        ours, theirs = context.Pipe()
+        env = self._env | {"RANK": str(rank), "WORLD_SIZE": str(self.spec.workers)}
+        namespace = self._lab.space(f"w{rank}") if self._lab else ""
+        args = self.spec, env, self._folder, namespace, theirs
+        process = context.Process(target=run_rank, args=args)
+        with theirs:
+            process.start()
+        self._ranks.append(self._stack.enter_context(ours))
+        self._stack.callback(process.join, WITHIN)
+        self._stack.callback(process.kill)
+        assert process.pid is not None
+        self._pids["workers"].append(process.pid)
+
+    def _call_ranks(self, method: str) -> list[Any]:
+        for rank in self._ranks:
+            rank.send(method)
+        return [self._receive(rank) for rank in self._ranks]
+
+    def _receive(self, rank: Connection) -> Any:
+        try:
+            if rank.poll(WITHIN):
+                return rank.recv()
+            what = f"did not answer within {WITHIN:g} s"
+        except (EOFError, OSError):
+            what = "has exited"
+        raise self._failure(f"rank {self._ranks.index(rank)} {what}")
+
+    def _read_clocks(self) -> list[float]:
+        """Read the clocks of clock_getcpuclockid(3); /proc only counts ticks of 10 ms."""
+        return [
+            sum(time.clock_gettime(~pid << 3 | 2) for pid in pids) for pids in self._pids.values()
+        ]
+
+    def _failure(self, what: str) -> Failed:
+        output = (self._folder / "log").read_text(errors="replace")
+        return Failed(f"{what}: {self.spec}\n{output[-4000:]}")

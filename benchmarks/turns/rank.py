@@ -1,0 +1,52 @@
+"""A rank of a timed job: calls the methods of its workload that the driver names.
+
+Ranks are forked from a process that has imported torch, which saves seconds for each. This module
+must not import gradsum at the top, because the job decides which checkout to import it from.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
+
+from benchmarks.turns.spec import Spec
+
+_CLONE_NEWUTS: Final = 0x04000000
+_CLONE_NEWNET: Final = 0x40000000
+_IDLE: Final = 900.0  # seconds without a command after which the rank exits
+
+
+def run_rank(
+    spec: Spec, env: Mapping[str, str], folder: Path, namespace: str, driver: Connection
+) -> None:
+    """Join the job and answer the driver's commands."""
+    with (folder / "log").open("ab") as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    os.environ.update(env)
+    if namespace:
+        _enter_namespace(namespace)
+    sys.path.insert(0, str(spec.tree / "src"))
+    import gradsum
+    from benchmarks.turns.workloads import create_workload
+
+    if not Path(gradsum.__file__).is_relative_to(spec.tree):
+        raise ImportError(f"gradsum was imported from {gradsum.__file__}, not from {spec.tree}")
+    workload = create_workload(spec, int(env["RANK"]), folder)
+    driver.send(workload.nbytes)
+    while driver.poll(_IDLE):
+        driver.send(getattr(workload, driver.recv())())
+
+
+def _enter_namespace(name: str) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    with Path("/run/netns", name).open("rb") as file:
+        if libc.setns(file.fileno(), _CLONE_NEWNET) or libc.unshare(_CLONE_NEWUTS):
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
+    socket.sethostname(name)

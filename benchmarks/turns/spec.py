@@ -1,0 +1,38 @@
+"""Describes a job that is timed in turns with others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Literal
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+
+@dataclass(frozen=True, slots=True)
+class Spec:
+    """A system, its workload and its links."""
+
+    nbytes: int = 0  # of one rank's tensors; a real model has its own size
+    system: Literal["gradsum", "gloo", "floor"] = "gradsum"
+    workload: Literal["sum", "gradients", "model", "profile"] = "sum"
+    model: str = ""
+    compute: float = 0.0  # seconds of computation in a step of a profile
+    dtype: str = "float32"
+    tensors: int = 1
+    workers: int = 2
+    servers: int = 1
+    mbit: float = 0.0  # rate of the shaped links; 0 is loopback
+    slice_bytes: int = 0  # 0 is automatic
+    keys: bool = False
+    settings: tuple[tuple[str, str], ...] = ()  # GRADSUM_ variables without the prefix
+    tree: Path = ROOT  # the checkout whose gradsum runs
+
+    def with_settings(self, **settings: str) -> Spec:
+        """Return a copy with more settings."""
+        return replace(self, settings=(*self.settings, *settings.items()))
+
+    @property
+    def wire_copies(self) -> int:
+        """Bytes that all processes send in a round, per byte of one rank's tensors."""
+        return 2 * (self.workers - 1 if self.system == "gloo" else self.workers)

@@ -1,0 +1,93 @@
+"""Times jobs in turns, so that changes in the machine's speed affect all of them alike."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack
+from statistics import median
+from typing import Final, NamedTuple
+
+from benchmarks.links import Lab
+from benchmarks.turns.job import Job, Round
+from benchmarks.turns.spec import Spec
+
+TURN: Final = 0.1  # least seconds of a turn: short rounds are repeated, with warm caches
+SETTLED: Final = 3.0  # seconds for which an automatic slice size must not have changed
+SETTLE_WITHIN: Final = 20.0  # seconds after which timing starts in any case
+
+
+class Timing(NamedTuple):
+    """The medians of a job's rounds. nbytes: of one rank in a round."""
+
+    spec: Spec
+    nbytes: int
+    slice_bytes: int
+    median: Round
+
+    @property
+    def seconds(self) -> float:
+        """Wall time of a round."""
+        return self.median.seconds
+
+    @property
+    def cpu_per_gb(self) -> float:
+        """Processor seconds of all processes per GB that they send."""
+        return sum(self.median[1:]) / (self.nbytes * self.spec.wire_copies / 1e9)
+
+    def __str__(self) -> str:
+        slices = f"  slices of {self.slice_bytes >> 10} KiB" if self.slice_bytes else ""
+        return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}"
+
+
+def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
+    """Run each distinct job for ``turns`` turns. All use the links and machines of the first.
+
+    Raises Unavailable if links cannot be shaped here, and Failed if a job fails.
+    """
+    distinct = list(dict.fromkeys(specs))
+    first = distinct[0]
+    with ExitStack() as stack:
+        nodes = [f"w{i}" for i in range(first.workers)] + [f"c{i}" for i in range(first.servers)]
+        lab = stack.enter_context(Lab(nodes, first.mbit)) if first.mbit else None
+        jobs = [Job(spec, lab, stack) for spec in distinct]
+        for job in jobs:
+            job.wait_until_ready()
+        for job in reversed(jobs):
+            _warm_up(job)
+        rounds: dict[Job, list[Round]] = {job: [] for job in jobs}
+        for turn in range(turns):
+            for job in jobs[:: -1 if turn % 2 else 1]:
+                rounds[job] += _take_turn(job)
+        return {
+            job.spec: Timing(
+                job.spec,
+                job.nbytes,
+                job.read_slice_bytes(),
+                Round(*map(median, zip(*each, strict=True))),
+            )
+            for job, each in rounds.items()
+        }
+
+
+def _take_turn(job: Job) -> list[Round]:
+    end, rounds = time.monotonic() + TURN, [job.run_round()]
+    while time.monotonic() < end:
+        rounds.append(job.run_round())
+    return rounds
+
+
+def _warm_up(job: Job) -> None:
+    """Run rounds until connections, buffers and the slice size are in their steady state."""
+    spec = job.spec
+    if job.run_round().seconds < 0.5 or not spec.mbit:  # slow links hide the cost of new buffers
+        for _ in range(10 if spec.workload == "model" else 2):
+            _take_turn(job)
+    if spec.system != "gradsum" or spec.slice_bytes or not spec.mbit:
+        return
+    size = job.read_slice_bytes()
+    start = changed = time.monotonic()
+    while time.monotonic() < min(changed + SETTLED, start + SETTLE_WITHIN):
+        _take_turn(job)
+        if (latest := job.read_slice_bytes()) != size:
+            size, changed = latest, time.monotonic()
