@@ -51,6 +51,7 @@ from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.link_state import Links
 from gradsum.worker.protocol.operation_errors import gone_error
 from gradsum.worker.protocol.operations import Operations
+from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import RTO_FLOOR, Allocate, Op, Phase, private
 from gradsum.worker.protocol.sender import Sender
@@ -194,8 +195,14 @@ class Core:
     def _staged(self, event: Staged, now: float) -> None:
         event.op.ready = None
         self._sender.open(event.op.key, now)
+        for part in event.op.parts if isinstance(event.op, PackedOp) else ():
+            self._staged(Staged(part), now)
 
     def _take(self, op: Op, now: float) -> None:
+        if isinstance(op, PackedOp) and not op.fits(self.operations.layout):
+            for part in op.split(self.table):
+                self._take(part, now)
+            return
         self.operations.take(op)
         stream = self.operations.stream(op.key)
         if stream is not None and stream.round is not None and stream.round.error is not None:

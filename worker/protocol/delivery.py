@@ -10,6 +10,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.worker.protocol.events import Action, Deliver
+from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Flight, UnitRound
 
 
@@ -47,6 +48,12 @@ class Delivery:
 def scatter(flight: Flight, header: Header, payload: memoryview | None) -> Iterator[Deliver]:
     """Hand the pieces of a slice to the tensors they belong to; notes divisor and presence (V5)."""
     round_, slice_ = flight.round, flight.slice
+    op = round_.ops[0]
+    if isinstance(op, PackedOp):
+        op.record_sum(slice_, header.mask, header.members)
+        if op.sink is not None and payload is not None and header.present:
+            yield Deliver(op.sink, slice_.offset, payload, header.members, header.exponent)
+        return
     unit = round_.stream.unit
     for index, (member, op) in enumerate(zip(unit.members, round_.ops, strict=True)):
         start = max(member.offset, slice_.offset)

@@ -16,6 +16,7 @@ from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table
 from gradsum.worker.protocol.events import Action, Complete, Fail, SumFrame
+from gradsum.worker.protocol.packed_op import PackedOp, PartOp
 from gradsum.worker.protocol.rounds import Flight, Op, Phase, Progress, Stream, UnitRound
 
 LONG: Final = 1.0
@@ -71,10 +72,13 @@ class Operations:
         self._paused = True
 
     def resume(self) -> list[Op]:
-        """The fence is passed; what was submitted meanwhile."""
+        """The fence is passed; what was submitted meanwhile, and what the plan packs anew."""
         self._paused = False
         held, self._held = self._held, []
-        return held
+        stale = [o for o in self.waiting() if isinstance(o, PackedOp) and not o.fits(self.layout)]
+        for op in stale:
+            self._remove(op)
+        return [*stale, *held]
 
     def _remove(self, op: Op) -> bool:
         ops = self._ops.get(op.key, {})
@@ -87,8 +91,12 @@ class Operations:
 
     def complete(self, op: Op) -> None:
         """The sum is in."""
-        if self._remove(op):
+        if not self._remove(op):
+            return
+        if not isinstance(op, PartOp):
             self._actions.append(Complete(op))
+        elif op.merge_outcome():
+            self._actions.append(Complete(op.parent))
 
     def fail(self, op: Op, error: GradsumError) -> None:
         """The operation ends with an error."""
@@ -96,7 +104,7 @@ class Operations:
             if op not in self._held:
                 return
             self._held.remove(op)
-        self._actions.append(Fail(op, error))
+        self._actions.append(Fail(op.parent if isinstance(op, PartOp) else op, error))
 
     def fail_round(self, round_: UnitRound, error: Callable[[Op], GradsumError]) -> None:
         """The round stays open towards the servers, but no operation waits for it any more, nor
@@ -145,7 +153,8 @@ class Operations:
             keys = (key,) if unit is None else tuple(member.key for member in unit.members)
             if key not in found:
                 lowest = min(map(self._last, keys))  # a buffer waits for all of its tensors
-                found.update(dict.fromkeys(keys, lowest))
+                packed = [v for v, op in self._ops.get(keys[0], {}).items() if op.mask]
+                found.update(dict.fromkeys(keys, max([lowest, *packed])))
         return found
 
     def consumed(self, target: Mapping[int, int]) -> bool:
@@ -239,6 +248,9 @@ class Operations:
 
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
         """The operations of a unit's version; none before all of its tensors are handed over."""
+        first = self._ops.get(stream.unit.key, {}).get(version)
+        if first is not None and first.mask:
+            return (first,) if first.ready is None else ()
         if not stream.gather(lambda key: self._handed_over(key, version)):
             return ()
         return tuple(self._ops[member.key][version] for member in stream.unit.members)

@@ -134,8 +134,7 @@ class Receiver:
         self._timers.arm(stream, now, 0.0 if eager else ACK_FIRST)
         if eager:
             self._sender.acknowledge(stream, now)
-        for member in stream.unit.members:
-            self._sender.open(member.key, now)
+        self._sender.open(stream.unit.key, now)
 
     def _flight(self, server: int, key: int, index: int, version: int) -> Flight | None:
         stream = self._operations.streams.get(key)

@@ -88,6 +88,9 @@ class Op:
         "version",
     )
 
+    mask = b""
+    """Empty except in a PackedOp: the mask of its pushes."""
+
     def __init__(
         self,
         key: int,
@@ -261,6 +264,9 @@ class UnitRound:
         if not unit.packed:
             self.source = self.ops[0].source
             self.dense = self.source is not None and self.source.nbytes != unit.nbytes
+            return
+        if self.ops[0].mask:
+            self.source, self.mask = self.ops[0].source, self.ops[0].mask
             return
         bits = 0
         if any(op.source is not None for op in self.ops):

@@ -1,0 +1,104 @@
+"""PackedOp: one operation for all tensors of a packed unit, which the caller has packed itself.
+
+It sends the same bytes as one operation per tensor, so ranks need not agree on which form they use.
+If the plan packs the tensors differently, as it may after a fence, the operation is split into one
+part per tensor and completes with the last of them.
+"""
+
+from __future__ import annotations
+
+from gradsum.scheduler.plan.slicing import Layout, Member, Slice
+from gradsum.scheduler.plan.table import Table
+from gradsum.worker.protocol.rounds import Op, Ready, Sink
+
+
+class PackedOp(Op):
+    """One version of several tensors. It has the key and the name of the first one.
+
+    tensors: their places in ``source`` and in the sink. pushed: bit i is set if this rank pushes
+    tensor i; the bytes of the others are zero. summed: the same for any rank (V5). parts: those
+    that are not complete, after ``split``.
+    """
+
+    __slots__ = ("mask", "parts", "pushed", "summed", "tensors")
+
+    def __init__(
+        self,
+        tensors: tuple[Member, ...],
+        pushed: int,
+        name: str,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int,
+        ready: Ready | None = None,
+    ) -> None:
+        super().__init__(tensors[0].key, name, version, source, sink, priority, None, ready)
+        self.tensors = tensors
+        self.pushed = self.summed = pushed
+        self.mask = pushed.to_bytes((len(tensors) + 7) // 8, "little")
+        self.parts: list[PartOp] = []
+
+    def fits(self, layout: Layout | None) -> bool:
+        """Return whether the tensors are exactly one packed unit of the layout."""
+        unit = None if layout is None else layout.unit_of.get(self.key)
+        if unit is None or not unit.packed or unit.members != self.tensors:
+            return False
+        return self.source is None or self.nbytes == unit.nbytes
+
+    def record_sum(self, slice_: Slice, mask: bytes, members: int) -> None:
+        """Record the divisor of a slice's sum, and which of its tensors any rank has pushed."""
+        self.members = members
+        if others := int.from_bytes(mask, "little") & ~self.summed:
+            start, stop = slice_.offset, slice_.offset + slice_.length
+            for index, (_, offset, length) in enumerate(self.tensors):
+                if offset < stop and start < offset + length:
+                    self.summed |= others & 1 << index
+        self.present = self.summed != 0
+
+    def split(self, table: Table) -> list[PartOp]:
+        """Create one operation per tensor, to run instead of this one."""
+        self.parts = [PartOp(self, i, table.name(t.key)) for i, t in enumerate(self.tensors)]
+        return self.parts[:]
+
+
+class PartOp(Op):
+    """One tensor of a PackedOp that was split. It has no handle."""
+
+    __slots__ = ("_index", "parent")
+
+    def __init__(self, parent: PackedOp, index: int, name: str) -> None:
+        key, offset, length = parent.tensors[index]
+        source = None
+        if parent.source is not None and parent.pushed >> index & 1:
+            source = parent.source[offset : offset + length]
+        sink = None if parent.sink is None else _OffsetSink(parent.sink, offset)
+        super().__init__(
+            key, name, parent.version, source, sink, parent.priority, None, parent.ready
+        )
+        self.since = parent.since
+        self.parent = parent
+        self._index = index
+
+    def merge_outcome(self) -> bool:
+        """Add this part's outcome to its parent's. Return whether it was the last open part."""
+        parent = self.parent
+        parent.members = self.members
+        parent.present |= self.present
+        parent.summed |= self.present << self._index
+        parent.parts.remove(self)
+        return not parent.parts
+
+
+class _OffsetSink:
+    """Writes the sum of one tensor to its place in the sink of a buffer."""
+
+    def __init__(self, sink: Sink, offset: int) -> None:
+        self.average = sink.average
+        self._sink = sink
+        self._offset = offset
+
+    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+        self._sink.write(self._offset + offset, payload, members, exponent)
+
+    def whole(self) -> None: ...
