@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any, overload
 
 import torch
+from torch.autograd import profiler
 
 from gradsum import config
 from gradsum.errors import UsageError
+from gradsum.integers import whole
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.settings_table import Settings
 from gradsum.worker.calls import broadcast, join_call, pushpull
@@ -145,7 +147,7 @@ def push_pull(
     Raises TypeError for a dtype that has no sum, MismatchError if ranks disagree about the tensor,
     and StallTimeout if a rank does not call it within the setting ``stall_timeout``.
     """
-    return _start(tensor, average, name, priority, compression, inplace=False, waits=True).wait()
+    return _run(tensor, average, name, priority, compression, inplace=False)
 
 
 def push_pull_inplace(
@@ -157,7 +159,7 @@ def push_pull_inplace(
     compression: Compressor | str = Compression.none,
 ) -> Any:
     """Like ``push_pull``, but overwrite the given tensors with the result, and return them."""
-    return _start(tensor, average, name, priority, compression, inplace=True, waits=True).wait()
+    return _run(tensor, average, name, priority, compression, inplace=True)
 
 
 def push_pull_async(
@@ -188,6 +190,26 @@ def push_pull_async_inplace(
     Neither read nor modify the tensor before ``synchronize(handle)`` returns.
     """
     return _start(tensor, average, name, priority, compression, inplace=True)
+
+
+def _run(
+    tensor: pushpull.Tensors,
+    average: bool,
+    name: str | None,
+    priority: int | None,
+    compression: Compressor | str,
+    *,
+    inplace: bool,
+) -> Any:
+    """Run a blocking call, on the fast path if it repeats an earlier one."""
+    repeated = default.get().repeated.get(name)
+    plain = compression in (Compression.none, "none")
+    if repeated is not None and plain and not profiler._is_profiler_enabled:
+        urgency = pushpull.MOST_URGENT if priority is None else -whole(priority, "priority")
+        result = repeated.run(tensor, average, urgency, inplace)
+        if result is not None:
+            return result
+    return _start(tensor, average, name, priority, compression, inplace=inplace, waits=True).wait()
 
 
 def _start(

@@ -38,6 +38,13 @@ class OpenMemory:
         self._uses: dict[int, list[_Use]] = {}
         self._lists: list[_List] = []
         self._lock = threading.Lock()
+        self.blocking: dict[Handle, tuple[torch.Tensor, bool]] = {}
+        """The tensors of blocking calls, and whether they are written to. Unlike ``add``, an entry
+        here costs nothing unless another call overlaps it in time. Use it without the lock."""
+
+    def in_use(self) -> bool:
+        """Return whether any round may be open."""
+        return bool(self._uses or self._lists or self.blocking)
 
     def require_free(self, pairs: Sequence[tuple[str, torch.Tensor]], writes: bool) -> None:
         """Raise UsageError if a tensor's memory is used by an open round or by another of
@@ -86,6 +93,10 @@ class OpenMemory:
             self._uses.setdefault(_storage(tensor), []).append(use)
 
     def _forget_done(self) -> None:
+        for handle, (tensor, writes) in self.blocking.copy().items():
+            use = _Use(handle.name, _span(tensor), writes, handle)
+            self._uses.setdefault(_storage(tensor), []).append(use)
+            self.blocking.pop(handle, None)
         self._lists = [each for each in self._lists if not each.handle.done()]
         for place, uses in list(self._uses.items()):
             rest = [use for use in uses if use.handle is not None and not use.handle.done()]

@@ -22,6 +22,7 @@ from gradsum.scheduler.plan.policy import SUM, Policy, plainly, require_built
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
+from gradsum.worker.calls.repeated_sum import RepeatedSum
 from gradsum.worker.tensors.coder import Coder, Memory
 from gradsum.worker.tensors.interfaces import Session
 
@@ -38,6 +39,7 @@ class Client:
         self.chosen: Any = None
         """The Compressor that ``compression="auto"`` stands for, once that is known."""
         self.fusions: dict[tuple[str | None, Any], Any] = {}  # of lists, by name and compression
+        self.repeated: dict[str | None, RepeatedSum] = {}  # by the name of the call
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.closing: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -60,6 +62,7 @@ class Client:
                 hint="use broadcast_parameters() or broadcast_object()",
             )
         with self._lock:
+            self.repeated.pop(name, None)
             entry = self._entries.get(name)
             if (entry.spec.policy if entry else self._policies.setdefault(name, chosen)) != chosen:
                 raise MismatchError(

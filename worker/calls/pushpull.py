@@ -23,6 +23,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.fusion import FusedRound, Fusion
+from gradsum.worker.calls.repeated_sum import RepeatedSum, is_repeatable
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.profiler import marked
@@ -127,6 +128,8 @@ def start(
         pairs = _named(tensors, name)
         client.memory.require_free(pairs, inplace)
         entries = client.enter(_specs(client, name, pairs, compression))
+        if waits and is_repeatable(entries[0], pairs[0][1]):
+            client.repeated[name] = RepeatedSum(client.session, client.memory, entries[0], False)
         return PushPullHandle([call.alone(0, entries[0], pairs[0][1])], [], many=False)
     fusion = client.fusions.get((name, compression))
     fits = fusion is not None and fusion.fits(tensors)
@@ -135,6 +138,8 @@ def start(
     if fusion is None or not fits:
         specs = _specs(client, name, pairs, compression)
         fusion = client.fusions[name, compression] = Fusion(client, specs, tensors, name or "")
+    if waits and len(tensors) == 1 and is_repeatable(entry := fusion.alone[0][1], tensors[0]):
+        client.repeated[name] = RepeatedSum(client.session, client.memory, entry, True)
     return call.many(fusion, tensors)
 
 

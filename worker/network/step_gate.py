@@ -48,17 +48,19 @@ class StepGate:
         only in the main thread, where all ranks make them in the same order.
         """
         if call:
-            here = threading.current_thread() is threading.main_thread()
-            return here and not self._marked and not self.loops
+            if self._marked or self.loops:
+                return False
+            return threading.get_ident() == threading.main_thread().ident
         self._marked = True
         return not self.loops
 
     def arrive(self, now: float) -> threading.Event | None:
         """Pass a fence point. Returns an event to wait for if there is a fence here, else None."""
         with self._lock:
-            if not self._gate.waiting:
-                self._release = threading.Event()  # a new one: threads may still hold the last one
+            waiting = self._gate.waiting
             held = self._gate.arrive()
+            if held and not waiting:
+                self._release = threading.Event()  # a new one: threads may still hold the last one
             self._passed = (self._gate.step, now)
             return self._release if held else None
 

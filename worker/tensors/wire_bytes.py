@@ -63,7 +63,7 @@ def require_dense(tensor: object, name: str) -> torch.Tensor:
         raise TypeError(f"{name!r} is a {tensor.layout} tensor: call .to_dense() first")
     if tensor.is_quantized:
         raise TypeError(f"{name!r} is a quantized tensor: call .dequantize() first")
-    if tensor.device.type == "meta":
+    if tensor.is_meta:
         raise TypeError(f"{name!r} is on the meta device and holds no values: materialise it first")
     return tensor
 
@@ -118,12 +118,7 @@ def spec_of(
 
 def in_place(tensor: torch.Tensor) -> bool:
     """Whether the tensor's own memory can be sent and written to without a copy."""
-    return (
-        tensor.device.type == "cpu"
-        and tensor.is_contiguous()
-        and not tensor.is_conj()
-        and not tensor.is_neg()
-    )
+    return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
@@ -170,8 +165,13 @@ class Watch:
         """Raise UsageError if the tensor was replaced or written to."""
         if tensor is self._tensor and (self._version < 0 or tensor._version == self._version):
             return
-        raise UsageError(
-            f"tensor {name!r} was changed while its sum was on the way",
-            tensor=name,
-            hint="call synchronize() before you change, clip or replace it",
-        )
+        raise changed_error(name)
+
+
+def changed_error(name: str) -> UsageError:
+    """Return the error for a tensor that was modified or replaced during its round."""
+    return UsageError(
+        f"tensor {name!r} was changed while its sum was on the way",
+        tensor=name,
+        hint="call synchronize() before you change, clip or replace it",
+    )
