@@ -18,9 +18,11 @@ from gradsum.config import load
 from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout
 from gradsum.proto.dtypes import HALVES, size_of
 from gradsum.scheduler.plan.policy import BROADCAST
+from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings_table import Settings
 from gradsum.worker.calls.client import Client
+from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 from gradsum.worker.tensors.interfaces import Era
 
@@ -57,6 +59,22 @@ class NaiveHandle:
                 late()
         assert self.outcome is not None
         return self.outcome
+
+
+class NaivePackedHandle:
+    def __init__(self, op, handles):
+        self.name, self.op, self.handles = op.name, op, handles
+
+    def done(self):
+        return all(handle.done() for handle in self.handles.values())
+
+    def wait(self, timeout=None):
+        for part in self.op.parts[:]:
+            part.present, part.members = self.handles[part].wait(timeout)
+            if part.merge_outcome() and self.op.present:
+                self.op.sink.whole()
+        self.summed = self.op.summed
+        return self.op.outcome
 
 
 class _Part:
@@ -185,6 +203,8 @@ class NaiveSession:
         self.sharing = self.relayed = False
         self.notes: dict[str, Any] = {}
         self.trace: Any = None
+        self.layout: Layout | None = None
+        self.packed_ops = 0
         self.taken: list[memoryview] = []
         self._versions: dict[int, int] = {}
         self.turns: dict[str, int] = {}
@@ -243,6 +263,32 @@ class NaiveSession:
             parts[self.rank] = _Part(source, sink, handle)
             cluster.settle(key, version)
         return handle
+
+    def pack(self, pack_bytes):
+        """Pack all registered tensors from now on, as a fence does."""
+        with self.cluster.changed:
+            table = self.cluster.table
+            self.layout = Layout(
+                table,
+                slice_bytes=PIECE,
+                weights=(1.0,),
+                pack_bytes=pack_bytes,
+                packing=tuple(reversed(range(len(table)))),
+                packed=len(table),
+            )
+
+    def submit_packed(self, tensors, pushed, version, source, sink, priority=0, ready=None):
+        table = self.cluster.table
+        op = PackedOp(tensors, pushed, table[tensors[0].key].name, version, source, sink, priority)
+        self.packed_ops += 1
+        if ready is not None:
+            ready.wait()
+        for index, (_, offset, length) in enumerate(tensors):
+            assert pushed >> index & 1 or not source or not any(source[offset : offset + length])
+        parts = op.split(table)
+        return NaivePackedHandle(
+            op, {p: self.submit(p.key, version, p.source, p.sink, priority) for p in parts}
+        )
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
         return self.ask_all(tag, value)(LIMIT)

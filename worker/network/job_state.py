@@ -41,7 +41,7 @@ class JobState:
         self.entered = threading.Event()
         self.handles: set[Handle] = set()
         self._tickets: set[Ticket] = set()
-        self._refused: dict[str, GradsumError] = {}  # by tensor name
+        self.refusals: dict[str, GradsumError] = {}  # by tensor name
         self._coordinator_protocol = coordinator_protocol
 
     @property
@@ -102,11 +102,11 @@ class JobState:
 
     def refuse(self, name: str, error: GradsumError) -> None:
         """From now on operations on this tensor fail, because ranks disagree about it (I1)."""
-        self._refused[name] = error
+        self.refusals[name] = error
 
     def refused(self, name: str) -> GradsumError | None:
         """The error with which operations on this tensor fail, if any."""
-        return self.failure or self._refused.get(name)
+        return self.failure or self.refusals.get(name)
 
     def idle_for(self, now: float) -> float:
         """Seconds since a training thread last called gradsum."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from gradsum.errors import GradsumError, StallTimeout
+from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Outcome
 
 
@@ -89,6 +90,11 @@ class Handle:
         """The tensor's name."""
         return self.op.name
 
+    @property
+    def summed(self) -> int:
+        """After ``wait``: a bit for each tensor of the operation that any rank has pushed."""
+        return self.op.summed if isinstance(self.op, PackedOp) else int(self.op.present)
+
     def finish(self, error: GradsumError | None = None) -> None:
         """Settle, unless it is settled; called by the I/O thread or after its end."""
         if self._done:
@@ -96,7 +102,8 @@ class Handle:
         self._error = error
         self._done = True
         self._let_go()
-        self._tell_all()
+        if self._tell:
+            self._tell_all()
 
     def tell(self, call: Callable[[], None]) -> None:
         """Have ``call()`` run once it is settled: by the thread that settles it, or now. Such a
@@ -126,18 +133,21 @@ class Handle:
                 hint="the first push of its root starts it: see that this rank comes to it, or "
                 "raise stall_timeout",
             )
+        op = next(iter(self.op.parts), self.op) if isinstance(self.op, PackedOp) else self.op
         return StallTimeout(
-            f"tensor {self.op.name!r} version {self.op.version} is not complete after "
-            f"{limit:g} s: {lacking(self.op)}",
-            tensor=self.op.name,
+            f"tensor {op.name!r} version {op.version} is not complete after "
+            f"{limit:g} s: {lacking(op)}",
+            tensor=op.name,
             hint="all ranks must push the same tensors equally often: look for a call that only "
             "some of them make, as under `if rank() == 0:`, or make with another dtype or shape; "
             "where one needs longer, raise stall_timeout, or the timeout of the process group",
         )
 
     def _let_go(self) -> None:
-        with contextlib.suppress(RuntimeError):  # open already: two threads ended it at once
+        try:
             self._open.release()
+        except RuntimeError:  # open already: two threads ended it at once
+            return
 
     def done(self) -> bool:
         """Whether the result is there, or an error."""

@@ -19,11 +19,12 @@ from gradsum.proto.codec import pack
 from gradsum.proto.limits import MAX_GATHER
 from gradsum.scheduler.plan.policy import BROADCAST, STATE
 from gradsum.scheduler.plan.running_values import require_possible
+from gradsum.scheduler.plan.slicing import Member
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
-from gradsum.worker.tensors.interfaces import Era, Handle
+from gradsum.worker.tensors.interfaces import Era, Handle, PackedHandle
 
 
 class _Done:
@@ -86,6 +87,7 @@ class LocalSession:
 
     alone = True
     pack_bytes = 0
+    layout = None
     sharing = relayed = False
     elastic = False
     ranks = (0,)
@@ -145,6 +147,19 @@ class LocalSession:
 
         self._bytes += 0 if source is None else spec.nbytes
         return _Done(spec.name, Outcome(source is not None, 1), write, ready)
+
+    def submit_packed(
+        self,
+        tensors: tuple[Member, ...],
+        pushed: int,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int = 0,
+        ready: Ready | None = None,
+    ) -> PackedHandle:
+        """Raise ProtocolError: without a layout nothing is packed."""
+        raise ProtocolError("a process that trains alone has no packed units")
 
     def _add(self, key: int, wire: str, source: memoryview) -> memoryview:
         """A running value after this push."""

@@ -15,12 +15,14 @@ from gradsum.errors import GradsumError, StallTimeout, UsageError
 from gradsum.proto import control
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.limits import MAX_GATHER
+from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.settings_table import Settings
 from gradsum.worker.network.timeline import handle_of
 from gradsum.worker.protocol.events import Join
 from gradsum.worker.protocol.handle import Handle
+from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.member import Member
 from gradsum.worker.session.push_speed import PushSpeed
@@ -48,7 +50,7 @@ class Session:
         self.memory = self.member.memory
         self._job = self.member.job
         self._lock = threading.Lock()
-        self._specs: dict[int, TensorSpec] = {}
+        self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with sizes of a push
         self._groups = 0
         self._speed = PushSpeed()
 
@@ -123,7 +125,8 @@ class Session:
             message = control.Register(0, group, part, last)
             keys += self.member.ask(message, f"registering {len(part)} tensors")
         with self._lock:
-            self._specs.update(zip(keys, specs, strict=True))
+            for key, spec in zip(keys, specs, strict=True):
+                self._specs[key] = spec, (spec.nbytes, spec.held)
         return keys
 
     def submit(
@@ -141,19 +144,46 @@ class Session:
         or for a broadcast a reader. priority: smaller is more urgent. ready: when the bytes are
         there, if they are still on their way from a device.
         """
-        self.check()
-        spec = self._specs[key]
-        self._require_inside(f"tensor {spec.name!r}")
-        if self.joined and spec.policy.kind == SUM:
-            raise UsageError(
-                f"tensor {spec.name!r}: this rank has joined and pushes no more", tensor=spec.name
-            )
-        if source is not None and source.nbytes not in (spec.nbytes, spec.held):
+        spec, sizes = self._specs[key]
+        if source is not None and source.nbytes not in sizes:
             raise UsageError(
                 f"tensor {spec.name!r}: {source.nbytes} bytes given, {spec.nbytes} registered",
                 tensor=spec.name,
             )
-        op = Op(key, spec.name, version, source, sink, priority, ready=ready)
+        return self._start(Op(key, spec.name, version, source, sink, priority, None, ready), spec)
+
+    @property
+    def layout(self) -> slicing.Layout | None:
+        core = self.member.io_thread.core
+        return None if core is None else core.operations.layout
+
+    def submit_packed(
+        self,
+        tensors: tuple[slicing.Member, ...],
+        pushed: int,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int = 0,
+        ready: Ready | None = None,
+    ) -> Handle:
+        if self._job.refusals:  # the I/O thread checks only the first name
+            for tensor in tensors:
+                if error := self._job.refused(self._specs[tensor.key][0].name):
+                    raise error.renew()
+        spec, _ = self._specs[tensors[0].key]
+        op = PackedOp(tensors, pushed, spec.name, version, source, sink, priority, ready)
+        return self._start(op, spec)
+
+    def _start(self, op: Op, spec: TensorSpec) -> Handle:
+        """Pass an operation to the I/O thread, if this rank may push."""
+        self.member.check()
+        if self._job.outside:
+            self._require_inside(f"tensor {spec.name!r}")
+        if self.joined and spec.policy.kind == SUM:
+            raise UsageError(
+                f"tensor {spec.name!r}: this rank has joined and pushes no more", tensor=spec.name
+            )
         job, timeout = self._job, self.settings.stall_timeout
         handle = op.handle = handle_of(op, timeout, self.member.timeline, job.waited)
         job.called = time.monotonic()
@@ -203,10 +233,10 @@ class Session:
 
     def mark_step(self, *, call: bool = False) -> None:
         """A fence point, if steps or blocking calls are. Elastic jobs have theirs in the loop."""
-        if not (call and self.elastic) and self._job.step_gate.counts(call):
+        if self._job.step_gate.counts(call) and not (call and self._job.least):
             self.pass_point()
         else:
-            self.check()
+            self.member.check()
 
     def loop(self) -> None:
         """From now on only ``pass_point`` is a fence point: there others may come."""
@@ -231,7 +261,7 @@ class Session:
     def pass_point(self) -> None:
         """A fence point; blocks while a planned epoch begins here (E1). SystemExit if this process
         was asked to leave: all of its sums are in, and it begins no more (E6)."""
-        self.check()
+        self.member.check()
         step_gate, now = self._job.step_gate, time.monotonic()
         self._job.called, told, before = now, step_gate.told, self._job.era.fence
         release = step_gate.arrive(now)

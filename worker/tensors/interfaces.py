@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
+from gradsum.scheduler.plan.slicing import Layout, Member
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
@@ -51,6 +52,14 @@ class Handle(Protocol):
         It must not raise, and must not block: the I/O thread serves all tensors. The round ends
         after the setting ``stall_timeout`` at the latest.
         """
+
+
+class PackedHandle(Handle, Protocol):
+    """One rank's part in one round of several tensors."""
+
+    @property
+    def summed(self) -> int:
+        """After ``wait``: bit i is set if any rank has pushed tensor i (V5)."""
 
 
 class Result(Protocol):
@@ -133,6 +142,26 @@ class Session(Protocol):
         a broadcast. sink: receives the sum. It may write to the memory of ``source``, since a piece
         of the sum arrives only after the same piece was counted. priority: smaller is more urgent.
         ready: tells when the bytes are valid, if they are still being copied from a device.
+        """
+
+    @property
+    def layout(self) -> Layout | None:
+        """The units of the plan in force, if there is one. A new packing is a new object."""
+
+    def submit_packed(
+        self,
+        tensors: tuple[Member, ...],
+        pushed: int,
+        version: int,
+        source: memoryview | None,
+        sink: Sink | None,
+        priority: int = 0,
+        ready: Ready | None = None,
+    ) -> PackedHandle:
+        """Like ``submit``, for several tensors in one buffer; fastest for a unit of ``layout``.
+
+        tensors: their places in ``source`` and in the sink. pushed: bit i is set unless tensor i is
+        ABSENT, in which case its bytes must be zero.
         """
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:

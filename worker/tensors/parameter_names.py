@@ -76,9 +76,9 @@ class ParameterNames:
 
         A parameter that has replaced another one keeps the name.
         """
-        places = list(_places(groups))
-        if all(id(p) in self._handed for _, p in places):
+        if self._handed.issuperset([id(p) for group in groups for p in group["params"]]):
             return []
+        places = list(_places(groups))
         self._require_all_named(groups)
         found = {str(self._name(place, p)): p for place, p in places}
         if not self._by_place:

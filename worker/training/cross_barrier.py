@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from gradsum.worker.training.parameters import Round
+from gradsum.worker.training.parameters import GradientRound
 
 Group = dict[str, Any]
 Make = Callable[[list[Group]], None]
@@ -62,7 +62,7 @@ class DelayedStep:
 
     __slots__ = ("after", "options", "round")
 
-    def __init__(self, round_: Round, options: Options) -> None:
+    def __init__(self, round_: GradientRound, options: Options) -> None:
         self.round = round_
         self.options = options
         self.after = After.KEPT
@@ -79,7 +79,7 @@ class DelayedSteps:
         self._make = make
         self._due: dict[int, DelayedStep] = {}
 
-    def begin(self, rounds: Iterable[Round], groups: list[Group]) -> None:
+    def begin(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
         """Delay the steps for these rounds, the most urgent first."""
         options = {id(p): kept for kept in map(Options, groups) for p in kept.live["params"]}
         for round_ in sorted(rounds, key=lambda r: r.urgency):

@@ -60,6 +60,14 @@ class GradientKeys:
     def adopt(self, groups: list[dict[str, Any]]) -> None:
         """Register parameters that are new in ``groups``; hook those that require a gradient."""
         fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMED]
+        if fresh:
+            self._register(fresh)
+        myself = weakref.ref(self)
+        for index, tracked in enumerate(self._tracked):
+            if not tracked.hooks and tracked.parameter.requires_grad:
+                tracked.hook(partial(_guarded, myself, index), partial(_fired, myself, index))
+
+    def _register(self, fresh: list[tuple[str, torch.Tensor]]) -> None:
         first = self._window.version
         specs = [
             spec_of(f"{self.group}/{name}", p, Policy(pack=self.group), first, self._wire(p))
@@ -84,11 +92,7 @@ class GradientKeys:
                 self._replace(self._tracked[self._index[spec.name]], parameter, spec.shape)
         self._window.grow(len(new))
         self._pushes.grow(len(new), self.group)
-        if fresh:
-            self._meet({id(parameter) for _, parameter in fresh})
-        myself = weakref.ref(self)
-        for index, tracked in enumerate(self._tracked):
-            tracked.hook(partial(_guarded, myself, index), partial(_fired, myself, index))
+        self._meet({id(parameter) for _, parameter in fresh})
 
     def _replace(self, tracked: Tracked, parameter: torch.Tensor, shape: tuple[int, ...]) -> None:
         if shape != tracked.spec.shape or SUMMED[parameter.dtype][0] != tracked.spec.dtype:
@@ -130,7 +134,10 @@ class GradientKeys:
 
     def _unsent(self) -> list[int]:
         """All are checked before the first is pushed, so an error leaves none of them half sent."""
-        by_hand = [i for i, tracked in enumerate(self._tracked) if tracked.by_hand()]
+        sent = self._window.pushed
+        if len(sent) == len(self._tracked):
+            return []
+        by_hand = [i for i, each in enumerate(self._tracked) if i not in sent and each.by_hand()]
         push = [i for i in self._window.unsent(by_hand) if self._tracked[i].has_grad()]
         for index in push:
             self._check(index)
@@ -169,13 +176,13 @@ class GradientKeys:
         raise NotImplementedError
 
 
-def _guarded(keys: weakref.ref[GradientKeys], index: int) -> None:
+def _guarded(keys: weakref.ref[GradientKeys], index: int, _grad: torch.Tensor) -> None:
     alive = keys()
     if alive is not None:
         alive.guard(index)
 
 
-def _fired(keys: weakref.ref[GradientKeys], index: int) -> None:
+def _fired(keys: weakref.ref[GradientKeys], index: int, _parameter: torch.Tensor) -> None:
     alive = keys()
     if alive is not None:
         alive.fired(index)

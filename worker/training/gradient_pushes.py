@@ -2,6 +2,7 @@
 
 Servers read a gradient's own memory, and its mean is written there. If several optimizers hold the
 parameter, the mean gets memory of its own, since only a ``step()`` decides whose sum counts.
+Otherwise, gradients that the plan packs into one unit are one operation (packed_gradients.py).
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from gradsum.worker.tensors.packed import Part
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import Discard, Kept, TensorSink
 from gradsum.worker.tensors.staging import KEPT, NOTHING, Leaving, absent, exchange
+from gradsum.worker.training.packed_gradients import PackedGradients
 from gradsum.worker.training.parameter_usage import ForwardOrder
-from gradsum.worker.training.parameters import Round, Tracked
+from gradsum.worker.training.parameters import GradientRound, Round, Tracked
 from gradsum.worker.training.small_gradients import Small, SmallGradients
 from gradsum.worker.training.window import WindowEnd
 
@@ -41,7 +43,8 @@ class Pushes:
         self._tracked = tracked
         self._rivals = rivals
         self._average = average
-        self._open_rounds: list[Round] = []
+        self._open_rounds: list[GradientRound] = []
+        self._packed = PackedGradients(session, tracked, self._urgency, self._open_rounds, average)
         self._small = SmallGradients(average)
         self._coders: list[Coder] = []  # of the open window's pushes
 
@@ -56,17 +59,32 @@ class Pushes:
         """Set the urgencies: the forward order if the model is known, else the reverse order in
         which gradients got ready."""
         if order is None:
-            self._urgency = {index: place for place, index in enumerate(reversed(ready))}
+            self._urgency |= {index: place for place, index in enumerate(reversed(ready))}
             return
         order.end()
         places = [order.position(tracked.parameter) for tracked in self._tracked]
-        self._urgency = {i: len(places) if p is None else p for i, p in enumerate(places)}
+        self._urgency |= {i: len(places) if p is None else p for i, p in enumerate(places)}
 
-    @marked("gradsum::push")
     def push(self, index: int, version: int) -> None:
         """Push a gradient that is complete."""
+        packed = self._packed
+        if packed.version != version:
+            self._open_window(version)
+        grad = self._tracked[index].dense_grad()
+        if index not in packed.places or not packed.add_gradient(index, grad):
+            self._push_alone(index, version, grad)
+
+    def _open_window(self, version: int) -> None:
+        self._packed.open_window(version, None if self._rivals else self._session.layout)
+
+    def _submit_buffers(self, version: int, *, wanted: bool) -> None:
+        if self._packed.version != version:
+            self._open_window(version)
+        self._packed.submit_rest(wanted=wanted)
+
+    @marked("gradsum::push")
+    def _push_alone(self, index: int, version: int, grad: torch.Tensor) -> None:
         tracked = self._tracked[index]
-        grad = tracked.dense_grad()
         session = self._session
         if (
             session.sharing
@@ -97,7 +115,7 @@ class Pushes:
             )
             self._submit(index, version, source, sink, grad)
 
-    def end(self, end: WindowEnd) -> list[Round]:
+    def end(self, end: WindowEnd) -> list[GradientRound]:
         """Push what a window has left to its end, and return all of its rounds.
 
         If that fails, this rank is ABSENT in the rest of the window, so that the next one may
@@ -108,6 +126,7 @@ class Pushes:
                 self.push(left[-1], end.version)
                 left.pop()
             self._small.flush(self._submit)
+            self._submit_buffers(end.version, wanted=True)
         except GradsumError:
             raise
         except Exception:  # such as a lack of memory on the device
@@ -117,22 +136,24 @@ class Pushes:
         self._declare_absent(end, wanted=True)
         return self._take_rounds()
 
-    def drop(self, end: WindowEnd) -> list[Round]:
+    def drop(self, end: WindowEnd) -> list[GradientRound]:
         """End a window whose sums are not wanted. Its rounds have ended, too, if this rank has
         pushed a gradient for them."""
         coders, self._coders = self._coders, []
         absent = end.absent + self._small.take_back()
+        self._submit_buffers(end.version, wanted=False)
         self._declare_absent(end._replace(absent=absent), wanted=False)
         rounds = self._take_rounds()
         for round_ in rounds:
-            if round_.grad is not None:
-                round_.wait()
+            round_.discard()
         for coder in coders:
             coder.take_back()
         return rounds
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         for index in end.absent:
+            if index in self._packed.places:
+                continue
             tracked = self._tracked[index]
             sink = absent(
                 tracked.parameter, tracked.spec, tracked.empty_grad, self._average, tracked.staging
@@ -157,12 +178,14 @@ class Pushes:
 
     def copy_gradients(self) -> None:
         """Replace gradients in flight by copies: their memory belongs to the open rounds."""
+        self._packed.dissolve_buffers()
         self._small.flush(self._submit)
         for round_ in self._open_rounds:
             parameter = round_.tracked.parameter
             if parameter.grad is not None and parameter.grad is round_.grad:
                 parameter.grad = parameter.grad.clone()
 
-    def _take_rounds(self) -> list[Round]:
-        rounds, self._open_rounds = self._open_rounds, []
+    def _take_rounds(self) -> list[GradientRound]:
+        rounds = self._open_rounds[:]
+        self._open_rounds.clear()
         return rounds

@@ -25,7 +25,7 @@ from gradsum.worker.training.discard_check import DiscardCheck
 from gradsum.worker.training.gradient_keys import GradientKeys
 from gradsum.worker.training.learning_rates import LearningRates
 from gradsum.worker.training.parameter_usage import ForwardOrder
-from gradsum.worker.training.parameters import Round
+from gradsum.worker.training.parameters import GradientRound
 from gradsum.worker.training.window import FirstWindow
 
 
@@ -183,7 +183,7 @@ class Gradients(GradientKeys):
         self.remember()
         self._take_over()
 
-    def leave(self, groups: list[dict[str, Any]]) -> list[Round]:
+    def leave(self, groups: list[dict[str, Any]]) -> list[GradientRound]:
         """End the window and return its rounds, which are still in flight."""
         self._session.check()
         self.adopt(groups)
@@ -193,7 +193,7 @@ class Gradients(GradientKeys):
         self._passive = self._stale = False
         return self._end()
 
-    def _end(self) -> list[Round]:
+    def _end(self) -> list[GradientRound]:
         push = self._unsent()
         first = self._window.first_window()
         end = self._window.close(push)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -18,6 +18,7 @@ from gradsum.worker.tensors.coder import coder_of
 from gradsum.worker.tensors.interfaces import Handle, Result
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import Watch, in_place, is_expanded
 
 
@@ -32,22 +33,17 @@ class Tracked:
         """Whether ``cross_barrier`` has delayed its step of the last window."""
         self.staging = Staging()
         self.coder = coder_of(spec)
-        self._hooks: list[Any] = []
+        self.hooks: list[Any] = []
         self._shared: torch.Tensor | None = None
         self._seen: weakref.ref[torch.Tensor] | None = None
         self._version = -1
 
-    def hook(self, guard: Callable[[], None], fired: Callable[[], None]) -> None:
-        """From now on call ``guard`` before a gradient is accumulated, and ``fired`` after.
-
-        Does nothing for a frozen parameter, or one that already has its hooks.
-        """
-        if self._hooks or not self.parameter.requires_grad:
-            return
+    def hook(self, guard: Callable[[Any], None], fired: Callable[[Any], None]) -> None:
+        """From now on call ``guard`` before a gradient is accumulated, and ``fired`` after."""
         parameter: Any = self.parameter  # torch leaves these two methods untyped
-        self._hooks = [
-            parameter.register_hook(lambda _grad: guard()),
-            parameter.register_post_accumulate_grad_hook(lambda _parameter: fired()),
+        self.hooks = [
+            parameter.register_hook(guard),
+            parameter.register_post_accumulate_grad_hook(fired),
         ]
 
     def accumulates(self) -> bool:
@@ -61,9 +57,9 @@ class Tracked:
             return False
 
     def unhook(self) -> None:
-        for hook in self._hooks:
+        for hook in self.hooks:
             hook.remove()
-        self._hooks = []
+        self.hooks = []
 
     def remember(self) -> None:
         """Mark the gradient as used: it counts as set by hand only if it changes later."""
@@ -98,7 +94,7 @@ class Tracked:
         if grad.layout != torch.strided:
             grad = grad.to_dense()
             self.parameter.grad = grad
-        elif is_expanded(grad):  # set by hand: torch's optimizers only read it
+        elif not grad.is_contiguous() and is_expanded(grad):  # set by hand, and not writable
             grad = grad.contiguous()
             self.parameter.grad = grad
         return grad
@@ -148,8 +144,35 @@ class Tracked:
                 grad.copy_(mean)
 
 
+class GradientRound(Protocol):
+    """One gradient's part in a window. grad: what this rank has pushed; None if it was absent."""
+
+    tracked: Tracked
+    grad: torch.Tensor | None
+    urgency: int
+
+    @property
+    def done(self) -> bool:
+        """Whether ``wait`` would return, or raise, at once."""
+
+    def wait(self) -> bool:
+        """Wait for the sum; False if no rank has pushed a gradient. Raises the error that ended the
+        round."""
+
+    def finish(self) -> None:
+        """After ``wait``: make the mean the gradient. UsageError if the pushed one has changed
+        (V4)."""
+
+    def mean(self) -> torch.Tensor:
+        """After ``wait``: the mean, independent of what ``.grad`` is by now. UsageError if the
+        pushed gradient has changed (V4)."""
+
+    def discard(self) -> None:
+        """Wait until the caller may overwrite the pushed gradient."""
+
+
 class Round:
-    """One tensor's part in a window."""
+    """The GradientRound of a gradient with a handle of its own."""
 
     __slots__ = ("_handle", "_sink", "_watch", "grad", "tracked", "urgency")
 
@@ -170,26 +193,19 @@ class Round:
 
     @property
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
         return self._handle.done()
 
     @marked("gradsum::wait")
     def wait(self) -> bool:
-        """Wait for the sum; False if no rank has pushed a gradient. Raises the error that ended the
-        round."""
         return self._handle.wait().present
 
     def finish(self) -> None:
-        """After ``wait``: make the mean the gradient. UsageError if the pushed one has changed
-        (V4)."""
         if self._watch is not None:
             self._watch.require_same(self.tracked.parameter.grad, self.tracked.spec.name)
         if self._sink is not None:
             self.tracked.take(self._sink.finish())
 
     def mean(self) -> torch.Tensor:
-        """After ``wait``: the mean, independent of what ``.grad`` is by now. UsageError if the
-        pushed gradient has changed (V4)."""
         if self._watch is not None:
             self._watch.require_same(self.grad, self.tracked.spec.name)
         if self._sink is None:
@@ -198,3 +214,7 @@ class Round:
                 tensor=self.tracked.spec.name,
             )
         return self._sink.finish()
+
+    def discard(self) -> None:
+        if self.grad is not None and self.wait() and isinstance(self._sink, TensorSink):
+            self._sink.finish()  # else a copy to the device could land after zero_grad()

@@ -46,7 +46,7 @@ class Window:
         self._continued = False
         self._count: dict[int, int] = {}
         self._ready: dict[int, None] = {}
-        self._pushed: set[int] = set()
+        self.pushed: set[int] = set()
 
     def grow(self, count: int) -> None:
         """``count`` more tensors take part from this window on (V3)."""
@@ -120,22 +120,23 @@ class Window:
         self._ready[index] = None
         if held:
             return False
-        self._count[index] = self._count.get(index, 0) + 1
-        return self.is_complete(index)
+        count = self._count[index] = self._count.get(index, 0) + 1
+        need = self._need  # is_complete, without a call: this runs in every hook
+        return need is not None and count >= self.passes and 0 < need.get(index, 0) <= count
 
     def sent(self, index: int) -> None:
         """The tensor was pushed before the end of this window."""
-        self._pushed.add(index)
+        self.pushed.add(index)
 
     def unsent(self, by_hand: Collection[int] = ()) -> list[int]:
         """Tensors with a gradient that was not pushed yet, ordered by their last firing."""
         given = [*self._ready, *(i for i in sorted(by_hand) if i not in self._ready)]
-        return [i for i in given if i not in self._pushed]
+        return [i for i in given if i not in self.pushed]
 
     def close(self, push: list[int]) -> WindowEnd:
         """End the window. Of the tensors that were not pushed yet, those in ``push`` are pushed now
         and the others are ABSENT."""
-        present = self._pushed.union(push)
+        present = self.pushed.union(push)
         absent = [i for i in range(self._size) if i not in present]
         end = WindowEnd(self.version, push, absent)
         if self._recounting and self._count and not self._continued:
@@ -146,5 +147,5 @@ class Window:
         self.synchronized = True
         self._count.clear()
         self._ready.clear()
-        self._pushed.clear()
+        self.pushed.clear()
         return end

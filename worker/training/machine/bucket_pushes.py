@@ -29,7 +29,7 @@ from gradsum.worker.training.machine.buckets import (
     divide,
 )
 from gradsum.worker.training.machine.two_level_sums import TwoLevelSums, sums_by_machine
-from gradsum.worker.training.parameters import Round, Tracked
+from gradsum.worker.training.parameters import GradientRound, Round, Tracked
 from gradsum.worker.training.window import WindowEnd
 
 
@@ -102,7 +102,7 @@ class BucketPushes(Pushes):
         if not self._rivals:  # else it may be another one that steps on all ranks
             self._begin_complete()
 
-    def drop(self, end: WindowEnd) -> list[Round]:
+    def drop(self, end: WindowEnd) -> list[GradientRound]:
         rounds = super().drop(end)
         for coder in self._sums.coders:
             coder.take_back()

@@ -1,0 +1,267 @@
+"""Submits the gradients of each packed unit of the plan (E8) as one operation.
+
+A hook only records its gradient. The buffer is filled and submitted with its last gradient, or at
+the end of the window with the others ABSENT (V5). Rules:
+
+- Buffers follow the plan that is in force when a window first pushes. If a fence changes it within
+  the window, the core splits the operations.
+- The gradients of a unit with several dtypes or devices, or complex ones, are submitted one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from gradsum.scheduler.plan.slicing import Layout, Member
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.flat_buffer import DeviceTransfer, FlatBuffer, HostTransfer
+from gradsum.worker.tensors.interfaces import PackedHandle, Session
+from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.sinks import Discard
+from gradsum.worker.tensors.wire_bytes import WIRE, changed_error
+from gradsum.worker.training.parameters import GradientRound, Tracked
+
+
+class GradientBuffer:
+    """The parameters of one packed unit, and the gradients that it has in the open window."""
+
+    def __init__(
+        self, members: tuple[Member, ...], indices: list[int], tracked: list[Tracked], average: bool
+    ) -> None:
+        self.members = members
+        self.indices = indices
+        self.tracked = tracked
+        self.flat = FlatBuffer([t.parameter for t in tracked], tracked[0].spec.wire, average)
+        self.lanes = devices.lanes_of(self.flat.device)
+        self.submitted = 0  # the last window
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget the recorded gradients."""
+        self.grads: dict[int, torch.Tensor] = {}  # by place
+        self.versions: dict[int, int] = {}
+        self.computed: list[Ready] = []
+
+
+class PackedGradients:
+    """The buffers of one optimizer.
+
+    tracked, urgency: by index in registration order. rounds: the list to which the rounds of
+    submitted gradients are appended.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        tracked: Sequence[Tracked],
+        urgency: Mapping[int, int],
+        rounds: list[GradientRound],
+        average: bool,
+    ) -> None:
+        self._session = session
+        self._tracked = tracked
+        self._urgency = urgency
+        self._rounds = rounds
+        self._average = average
+        self._layout: Layout | None = None
+        self._buffers: list[GradientBuffer] = []
+        self.version = 0
+        """The open window."""
+        self.places: dict[int, tuple[GradientBuffer, int]] = {}
+        """The buffer of each gradient that has one, and its place there."""
+
+    def open_window(self, version: int, layout: Layout | None) -> None:
+        """Start a window with the packed units of a layout; without any if it is None."""
+        self.version = version
+        if layout is not None and layout is self._layout:
+            return
+        self._layout, self._buffers, self.places = layout, [], {}
+        if layout is None:
+            return
+        index_of = {tracked.key: index for index, tracked in enumerate(self._tracked)}
+        for key in reversed(index_of):
+            unit = layout.units.get(key)
+            if unit is None or not unit.packed or any(m.key not in index_of for m in unit.members):
+                continue
+            indices = [index_of[member.key] for member in unit.members]
+            tracked = [self._tracked[index] for index in indices]
+            if _can_share_buffer(tracked):
+                buffer = GradientBuffer(unit.members, indices, tracked, self._average)
+                self._buffers.append(buffer)
+                self.places.update((index, (buffer, at)) for at, index in enumerate(indices))
+
+    def add_gradient(self, index: int, grad: torch.Tensor) -> bool:
+        """Record a gradient of ``places``, and submit its buffer if that is complete. Return False
+        if the gradient must be submitted alone, because its parameter was converted or moved."""
+        buffer, place = self.places[index]
+        flat = buffer.flat
+        if (grad.dtype, grad.shape, grad.device) != (flat.dtype, flat.shapes[place], flat.device):
+            self.dissolve_buffers()
+            return False
+        if buffer.lanes is not None:
+            buffer.computed.append(buffer.lanes.mark())
+        buffer.versions[place] = grad._version
+        buffer.grads[place] = grad
+        if len(buffer.grads) == len(buffer.members):
+            try:
+                self._submit(buffer, range(len(buffer.members)))
+            except BaseException:
+                del buffer.grads[place]  # for the caller it is not sent; the others count as sent
+                raise
+        return True
+
+    def submit_rest(self, *, wanted: bool) -> None:
+        """Submit the incomplete buffers. If their sums are not wanted, push none of their
+        gradients."""
+        for buffer in self._buffers:
+            if buffer.submitted != self.version:
+                if not wanted:
+                    buffer.clear()
+                self._submit(buffer, range(len(buffer.members)), wanted)
+
+    def dissolve_buffers(self) -> None:
+        """Submit the recorded gradients, and leave the rest of the window to the caller."""
+        self._layout = None
+        while self._buffers:
+            buffer = self._buffers[-1]
+            if buffer.grads:
+                self._submit(buffer, sorted(buffer.grads))
+            for index in self._buffers.pop().indices:
+                del self.places[index]
+
+    @marked("gradsum::push")
+    def _submit(self, buffer: GradientBuffer, places: Sequence[int], wanted: bool = True) -> None:
+        grads, members = buffer.grads, buffer.members
+        transfer = (
+            HostTransfer(buffer.flat, grads, self._session)
+            if buffer.lanes is None
+            else DeviceTransfer(buffer.flat, grads, buffer.lanes, buffer.computed)
+        )
+        if len(places) < len(members):
+            members = tuple(members[place] for place in places)
+        pushed = (1 << len(places)) - 1
+        if len(grads) < len(places):
+            pushed = sum(1 << place for place in grads)
+        urgencies = list(map(self._urgency.get, buffer.indices, buffer.indices))
+        handle = self._session.submit_packed(
+            members,
+            pushed,
+            self.version,
+            transfer.source,
+            transfer.sink if wanted else Discard(),
+            min(urgencies),
+            transfer.ready,
+        )
+        round_ = BufferRound(buffer, handle, transfer, pushed)
+        self._rounds += [PackedRound(round_, buffer, at, urgencies[at]) for at in places]
+        buffer.submitted = self.version
+        buffer.clear()
+
+
+def _can_share_buffer(tracked: list[Tracked]) -> bool:
+    """Return whether the parameters are as registered, with one real dtype and one device."""
+    first = tracked[0].parameter
+    return (first.is_cpu or devices.lanes_of(first.device) is not None) and all(
+        each.parameter.dtype == first.dtype == WIRE.get(each.spec.dtype)
+        and each.parameter.device == first.device
+        and each.parameter.shape == each.spec.shape
+        for each in tracked
+    )
+
+
+class BufferRound:
+    """One buffer's part in a window.
+
+    foreign: after ``wait``, a bit for each gradient that only other ranks have pushed. means: after
+    ``unpack``, new tensors with the means of these, by place.
+    """
+
+    __slots__ = ("_pushed", "_tracked", "foreign", "handle", "means", "transfer")
+
+    def __init__(
+        self,
+        buffer: GradientBuffer,
+        handle: PackedHandle,
+        transfer: HostTransfer | DeviceTransfer,
+        pushed: int,
+    ) -> None:
+        self._tracked = buffer.tracked
+        self._pushed = pushed
+        self.handle = handle
+        self.transfer = transfer
+        self.foreign: int | None = None
+        self.means: dict[int, torch.Tensor] | None = None
+
+    @marked("gradsum::wait")
+    def wait(self) -> int:
+        """Wait for the sums, and return ``foreign``."""
+        self.handle.wait()
+        self.foreign = self.handle.summed & ~self._pushed
+        return self.foreign
+
+    def unpack(self) -> dict[int, torch.Tensor]:
+        """Write the means to the pushed gradients, and return ``means``."""
+        means = {}
+        if foreign := self.foreign:
+            with torch.inference_mode(False):  # a delayed step may be made inside it
+                means = {
+                    place: tracked.empty_grad()
+                    for place, tracked in enumerate(self._tracked)
+                    if foreign >> place & 1
+                }
+        self.transfer.unpack(means)
+        self.means = means
+        return means
+
+
+class PackedRound:
+    """The GradientRound of a gradient in a buffer."""
+
+    __slots__ = ("_place", "_round", "_version", "grad", "tracked", "urgency")
+
+    def __init__(
+        self, round_: BufferRound, buffer: GradientBuffer, place: int, urgency: int
+    ) -> None:
+        self.tracked = buffer.tracked[place]
+        self.grad = buffer.grads.get(place)
+        self.urgency = urgency
+        self._round = round_
+        self._place = place
+        self._version = buffer.versions.get(place)
+
+    @property
+    def done(self) -> bool:
+        return self._round.handle.done()
+
+    def wait(self) -> bool:
+        foreign = self._round.foreign
+        if foreign is None:
+            foreign = self._round.wait()
+        return self.grad is not None or bool(foreign >> self._place & 1)
+
+    def finish(self) -> None:
+        mean = self.mean()
+        if self.grad is None:
+            self.tracked.take(mean)
+        elif self.tracked.parameter.grad is not mean:
+            raise changed_error(self.tracked.spec.name)
+
+    def mean(self) -> torch.Tensor:
+        round_, mean = self._round, self.grad
+        if mean is not None and mean._version != self._version:
+            raise changed_error(self.tracked.spec.name)
+        means = round_.unpack() if round_.means is None else round_.means
+        if mean is None:
+            mean = means[self._place]
+        round_.transfer.await_copy(mean)
+        return mean
+
+    def discard(self) -> None:
+        if self.grad is not None:
+            self.wait()
+            if self._round.means is None:
+                self._round.unpack()
+            self._round.transfer.await_copy(self.grad)
