@@ -6,6 +6,7 @@ BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install -qq --disable-pip-version-check -c constraints.txt
 DEMO   := -m gradsum.examples.digits --compare
 ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
+KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
@@ -13,7 +14,7 @@ FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-long test-torch test-deploy chaos oracle gpu bench bench-short lint wheel clean
+.PHONY: help install demo test test-long test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -22,6 +23,7 @@ help:
 	@echo "make test-long  the tests that take minutes"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
+	@echo "make test-asan  the C kernels under AddressSanitizer; needs gcc"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: an hour"
 	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum"
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
@@ -52,6 +54,9 @@ test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
 	$(BIN)/python -m pytest -q -m deploy tests/deploy_real
 
+test-asan: $(VENV)/.installed-test
+	$(BIN)/python tests/kernels/sanitize.py
+
 chaos: $(VENV)/.installed-test
 	$(BIN)/python -m tests.chaos.run
 
@@ -77,7 +82,7 @@ wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) .venv-torch-* .venv-deploy build dist gradsum.egg-info
+	rm -rf $(VENV) .venv-torch-* .venv-deploy build dist gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
@@ -88,12 +93,12 @@ $(BIN)/python:
 	@$(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo "no venv module: install python3-venv, or set PYTHON"; exit 1; }
 
-$(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
 	@$(PIP) -e .
 	@touch $@
 
-$(VENV)/.installed-test: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.installed-test: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
 	@$(PIP) -e '.[test]'
 	@touch $(VENV)/.installed $@

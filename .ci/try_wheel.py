@@ -2,11 +2,13 @@
 
 The throw-away venv sees the dependencies of the venv that runs this (a .pth line), so nothing is
 downloaded; packages of that venv that are installed as editable stay invisible to it.
+A second wheel is built without a compiler, and must sum with numpy.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -33,6 +35,14 @@ assert total.tolist() == [0.0, 1.0, 2.0, 3.0, 4.0], total
 print("sum of", gradsum.size(), "worker is right")
 gradsum.shutdown()
 """
+KERNELS = """
+from gradsum.proto import kernels
+from gradsum.server.reduce.adder import Adder
+total = Adder().start("bfloat16", bytes.fromhex("803f"), True)  # the mean of 1 and 3
+total.add(bytes.fromhex("4040"))
+assert bytes(total.finish(2, True).payload) == bytes.fromhex("0040")
+print(kernels.unavailable or kernels.native.INSTRUCTIONS)
+"""
 
 
 def run(*command: str | Path, cwd: Path) -> str:
@@ -53,10 +63,9 @@ def run(*command: str | Path, cwd: Path) -> str:
     return done.stdout
 
 
-def install(folder: Path) -> Path:
-    """Build into ``folder`` and install the wheel; returns the venv's bin folder."""
-    run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, ROOT, cwd=folder)
-    (wheel,) = folder.glob("gradsum-*.whl")
+def install(wheel: Path) -> Path:
+    """Install a wheel into a venv beside it; returns the venv's bin folder."""
+    folder = wheel.parent
     place = folder / "venv"
     venv.create(place, with_pip=False, symlinks=True)
     pip = (sys.executable, "-m", "pip", "--python", place, "--disable-pip-version-check")
@@ -69,10 +78,32 @@ def install(folder: Path) -> Path:
     return place / "bin"
 
 
+def check_kernels(bin_: Path, *, built: bool) -> None:
+    """Check that an installation sums, and that it has the C extension exactly if expected."""
+    said = run(bin_ / "python", "-c", KERNELS, cwd=bin_.parent).strip()
+    if ("not built" in said) == built:
+        raise SystemExit(f"kernels of a wheel built with{'' if built else 'out'} compiler: {said}")
+    print("wheel: kernels:", said)
+
+
+def build_without_compiler(folder: Path) -> Path:
+    """Build a wheel from the sdist in ``folder``, with a compiler that does not exist."""
+    (sdist,) = folder.glob("gradsum-*.tar.gz")
+    pip = ("env", f"CC={folder / 'missing'}", sys.executable, "-m", "pip", "wheel", "-w", "plain")
+    options = ("--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir")
+    run(*pip, *options, sdist, cwd=folder)
+    return next(folder.glob("plain/gradsum-*.whl"))
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="gradsum-wheel-") as name:
         folder = Path(name)
-        bin_ = install(folder)
+        run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, ROOT, cwd=folder)
+        bin_ = install(next(folder.glob("gradsum-*.whl")))
+        compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC")).split()[0]
+        headers = Path(sysconfig.get_path("include"), "Python.h").exists()
+        check_kernels(bin_, built=headers and shutil.which(compiler) is not None)
+        check_kernels(install(build_without_compiler(folder)), built=False)
         where = run(bin_ / "python", "-c", "import gradsum; print(gradsum.__file__)", cwd=folder)
         if not where.startswith(str(folder.resolve())):
             raise SystemExit(f"imported {where.strip()}, not the wheel")

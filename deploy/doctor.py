@@ -22,7 +22,7 @@ from gradsum.deploy.progress import Progress
 from gradsum.deploy.status import amount, ask, columns
 from gradsum.deploy.terminal_text import coloured, paint, printable
 from gradsum.errors import ConfigError, GradsumError, Unreachable
-from gradsum.proto import machine_limits
+from gradsum.proto import kernels, machine_limits
 from gradsum.proto.address import (
     is_loopback,
     is_unspecified,
@@ -114,6 +114,15 @@ def _packages(look: Look) -> Iterator[Finding]:
             level = WARN if name in ("torch", "uvloop") else FAIL
             yield Finding(name, level, "not installed", f"pip install {name}")
     yield Finding("libzmq", OK, zmq.zmq_version())
+
+
+def _kernels(look: Look) -> Iterator[Finding]:
+    if kernels.native is not None:
+        yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
+        return
+    text = f"numpy, which sums 16-bit floats several times slower: {kernels.unavailable}"
+    hint = "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"
+    yield Finding("kernels", WARN, text, hint if "not built" in text else "")
 
 
 def _cores(look: Look) -> Iterator[Finding]:
@@ -263,6 +272,7 @@ Check = Callable[[Look], Iterator[Finding]]
 CHECKS: tuple[Check, ...] = (
     _python,
     _packages,
+    _kernels,
     _cores,
     _memory,
     _files,

@@ -9,6 +9,7 @@ from gradsum.proto.codec import pack, unpack
 from gradsum.proto.limits import MAX_INT
 
 MAX_PLACE: Final = 64  # bytes of an encoded place
+OFFSET_BYTES: Final = 8
 
 
 class Place(NamedTuple):
@@ -28,6 +29,12 @@ class Place(NamedTuple):
 def encode_place(place: Place) -> bytes:
     """The bytes of a place."""
     return pack(place)
+
+
+def encode_prefix(place: Place) -> bytes:
+    """Encode what the places of one segment have in common. Followed by an offset of OFFSET_BYTES
+    in big-endian order, it is an encoded place."""
+    return pack(place._replace(offset=1 << 32))[:-OFFSET_BYTES]  # msgpack writes this as a uint64
 
 
 def decode_place(data: bytes | memoryview) -> Place:

@@ -3,7 +3,8 @@
 # That is the small one, for the coordinator and the servers: they do not need torch. With
 # `--target worker` it also has a torch for CPUs, to try jobs with.
 
-FROM docker.io/library/python:3.13-slim AS build
+# The full image has a compiler for the C kernels.
+FROM docker.io/library/python:3.13 AS build
 WORKDIR /source
 COPY . .
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
@@ -11,7 +12,7 @@ RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 FROM docker.io/library/python:3.13-slim AS base
 COPY --from=build /source/constraints.txt /wheels/
 COPY --from=build /wheels /wheels
-RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil \
+RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \
  && pip install --no-cache-dir --no-deps /wheels/*.whl
 
 FROM base AS worker

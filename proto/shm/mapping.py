@@ -17,7 +17,13 @@ import stat
 from typing import Final
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.memory_reference import Place
+from gradsum.proto.memory_reference import (
+    MAX_PLACE,
+    OFFSET_BYTES,
+    Place,
+    decode_place,
+    encode_prefix,
+)
 
 MOST: Final = 4096  # segments of one peer; a peer that names more is refused
 
@@ -27,11 +33,27 @@ _Key = tuple[int, int, int, int]
 class Mappings:
     """Views of one peer's memory, for one thread. A view stays valid without this object."""
 
-    __slots__ = ("_maps", "_most")
+    __slots__ = ("_maps", "_most", "_prefixes")
 
     def __init__(self, most: int = MOST) -> None:
         self._maps: dict[_Key, memoryview] = {}
+        self._prefixes: dict[bytes, tuple[int, memoryview]] = {}  # owner and memory of a segment
         self._most = most
+
+    def read(self, data: bytes | memoryview, length: int, pid: int | None) -> memoryview:
+        """Return the ``view`` of an encoded place, which must belong to ``pid`` if that is given.
+        A place in a segment that is mapped already is not decoded."""
+        raw = bytes(data[:MAX_PLACE])
+        known = self._prefixes.get(raw[:-OFFSET_BYTES])
+        if known is not None:
+            owner, memory = known
+            offset = int.from_bytes(raw[-OFFSET_BYTES:])
+            if pid in (None, owner) and offset + length <= memory.nbytes:
+                return memory[offset : offset + length]
+        place = decode_place(data)
+        if pid is not None and place.pid != pid:
+            raise ProtocolError(f"a place of process {place.pid}, not of {pid}")
+        return self.view(place, length)
 
     def view(self, place: Place, length: int) -> memoryview:
         """The ``length`` bytes at a place, read-only. They stay mapped as long as the view exists.
@@ -44,6 +66,7 @@ class Mappings:
             if len(self._maps) >= self._most:
                 raise ProtocolError(f"more than {self._most} segments of shared memory")
             found = self._maps[key] = _map(place)
+            self._prefixes[encode_prefix(place)] = place.pid, found
         if place.offset + length > len(found):
             raise ProtocolError(
                 f"{length} bytes at {place.offset} of a segment of {len(found)}",

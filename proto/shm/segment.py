@@ -23,7 +23,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.proto.memory_reference import Place
+from gradsum.proto import kernels
+from gradsum.proto.memory_reference import OFFSET_BYTES, Place, decode_place, encode_prefix
 
 PAGE: Final = 4096  # bytes; blocks begin at a page
 _FUTURE_WRITE: Final = 0x10  # F_SEAL_FUTURE_WRITE, Linux 5.1; Python's fcntl does not name it
@@ -63,7 +64,7 @@ def home() -> str:
 class _Segment:
     """One memfd, mapped by its owner; ``top``: bytes that have been cut into blocks."""
 
-    __slots__ = ("base", "device", "fd", "inode", "map", "size", "top")
+    __slots__ = ("base", "fd", "map", "prefix", "size", "top")
 
     def __init__(self, size: int) -> None:
         """OSError or ValueError if the system has no memory left."""
@@ -78,8 +79,15 @@ class _Segment:
         except (OSError, ValueError):
             os.close(self.fd)
             raise
-        self.device, self.inode = known.st_dev, known.st_ino
+        self.prefix = encode_prefix(Place(os.getpid(), self.fd, known.st_dev, known.st_ino, 0))
         self.base = int(np.frombuffer(self.map, np.uint8).ctypes.data)
+
+
+class _Lease(weakref.ref[Bytes]):
+    """A weak reference to a block. Its callback appends it to a free list, without Python code."""
+
+    __slots__ = ("position",)
+    position: tuple[_Segment, int]
 
 
 def _memfd() -> int:
@@ -108,7 +116,8 @@ class Arena:
         self._limit = limit
         self._segment_bytes = segment_bytes
         self._segments: list[_Segment] = []
-        self._free: dict[int, deque[tuple[_Segment, int]]] = {}
+        self._free: dict[int, deque[_Lease]] = {}
+        self._leases: dict[tuple[_Segment, int], _Lease] = {}  # only a live reference calls back
         self._closed = False
         self._refused = False
         self._process = os.getpid()
@@ -131,23 +140,24 @@ class Arena:
             return None
         size = -(-nbytes // PAGE) * PAGE
         with self._lock:
-            found = self._find(size)
+            free = self._free.get(size)
+            found = free.pop().position if free else self._cut(size)
             if found is None:
                 return None
             segment, offset = found
             block = np.frombuffer(segment.map, np.uint8, nbytes, offset)
-            finalizer = weakref.finalize(block, self._free[size].append, found)
-        finalizer.atexit = False
+            lease = self._leases[found] = _Lease(block, self._free[size].append)
+            lease.position = found
         return block
 
-    def _find(self, size: int) -> tuple[_Segment, int] | None:
-        free = self._free.setdefault(size, deque())
-        if free:
-            return free.pop()
+    def _cut(self, size: int) -> tuple[_Segment, int] | None:
+        """Cut a new block from a segment."""
+        self._free.setdefault(size, deque())
         if self._segments and not self.used:  # slices have another size: cut the segments again
             for segment in self._segments:
                 segment.top = 0
             self._free = {size: deque()}
+            self._leases.clear()
         if self.capacity + size > self._limit:
             return None
         room = [segment for segment in self._segments if segment.top + size <= segment.size]
@@ -166,14 +176,22 @@ class Arena:
 
     def place(self, buffer: Any) -> Place | None:
         """Where a buffer lies; None if it is not wholly inside one of these segments."""
+        encoded = self.locate(buffer)
+        return None if encoded is None else decode_place(encoded)
+
+    def locate(self, buffer: Any) -> bytes | None:
+        """Return the ``place`` of a buffer in its encoded form."""
         if self._closed or os.getpid() != self._process:
             return None
-        array = np.frombuffer(buffer, np.uint8)
-        address = int(array.__array_interface__["data"][0])
+        if kernels.native is not None:
+            address, nbytes = kernels.native.locate(buffer)
+        else:
+            array = np.frombuffer(buffer, np.uint8)
+            address, nbytes = array.__array_interface__["data"][0], array.nbytes
         for segment in self._segments:
-            offset = address - segment.base
-            if 0 <= offset <= segment.size - array.nbytes:
-                return Place(self._process, segment.fd, segment.device, segment.inode, offset)
+            offset: int = address - segment.base
+            if 0 <= offset <= segment.size - nbytes:
+                return segment.prefix + offset.to_bytes(OFFSET_BYTES)
         return None
 
     def probe(self) -> Place | None:

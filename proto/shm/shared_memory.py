@@ -19,8 +19,8 @@ from typing import Any, Final
 import numpy as np
 
 from gradsum.errors import ProtocolError
-from gradsum.proto import machine_limits
-from gradsum.proto.memory_reference import Place, decode_place, encode_place
+from gradsum.proto import kernels, machine_limits
+from gradsum.proto.memory_reference import decode_place, encode_place
 from gradsum.proto.shm.mapping import Mappings
 from gradsum.proto.shm.segment import Arena, home
 
@@ -68,28 +68,27 @@ class SharedMemory:
 
     def lay(self, payload: Any) -> bytes | None:
         """The encoded place of memory from ``take``; None for other memory."""
-        place = self._arena.place(payload)
-        return None if place is None else encode_place(place)
+        return self._arena.locate(payload)
 
     def copy(self, payload: Any) -> tuple[np.ndarray[Any, Any], bytes] | None:
         """A copy in shared memory and its encoded place; None if there is no room."""
         view = memoryview(payload)
         block = self._arena.take(view.nbytes)
-        place = None if block is None else self._arena.place(block)
+        place = None if block is None else self._arena.locate(block)
         if block is None or place is None:
             return None
-        np.copyto(block, np.frombuffer(view, np.uint8))
-        return block, encode_place(place)
+        if kernels.native is not None:
+            kernels.native.copy(block, 0, view)
+        else:
+            np.copyto(block, np.frombuffer(view, np.uint8))
+        return block, place
 
     def read(
         self, peer: Hashable, data: bytes | memoryview, length: int, pid: int | None = None
     ) -> memoryview:
         """The bytes at a peer's place, read-only. ProtocolError if they cannot be read, or if the
         place belongs to another process than ``pid``."""
-        place: Place = decode_place(data)
-        if pid is not None and place.pid != pid:
-            raise ProtocolError(f"a place of process {place.pid}, not of {pid}")
-        return self._mappings[peer].view(place, length)
+        return self._mappings[peer].read(data, length, pid)
 
     def forget(self, peer: Hashable) -> None:
         """Forget a lost peer; existing views stay valid."""

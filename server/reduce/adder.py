@@ -8,6 +8,8 @@
   want the mean, it is divided here and rounded once: a mean always fits the type of its numbers,
   while a sum may not. If readers divided, they would round twice or receive twice the bytes.
 - Other floats are divided by the readers: that is exact enough and shares the work.
+- float32 and half types go to the C kernels first. Those decline a payload that might overflow, so
+  overflow is handled in one place, with numpy.
 """
 
 from __future__ import annotations
@@ -16,8 +18,10 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
+from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.dtypes import HALVES
+from gradsum.proto.kernels import FLOAT32
 from gradsum.server.reduce.buffers import (
     WIDER,
     Array,
@@ -25,6 +29,7 @@ from gradsum.server.reduce.buffers import (
     Take,
     Total,
     elements,
+    make_total,
     nowhere,
     owned,
     wider,
@@ -54,99 +59,91 @@ class Accumulator(Protocol):
 class _Exact:
     """A sum in the numbers' own type: integers wrap around, floats become infinite."""
 
-    __slots__ = ("_dtype", "_payload", "_sum", "_take", "_view")
+    __slots__ = ("_added", "_payload", "_spare", "_take", "_wide", "_wire")
 
-    def __init__(self, dtype: np.dtype[Any], payload: Any, take: Take) -> None:
-        self._dtype = dtype
+    def __init__(self, wire: str, payload: Any, take: Take, spare: Array) -> None:
+        """spare: working memory for one block."""
+        self._wire = wire
         self._take = take
         self._payload = payload
-        self._view = elements(payload, dtype)
-        self._sum: Array | None = None
-
-    def _place(self) -> Array:
-        """The memory for the sum: shared, else that of the payload, else new."""
-        block = self._take(self._view.nbytes) if self._view.nbytes else None
-        if block is not None:
-            self._payload = block.data
-            return block.view(self._dtype)
-        if self._view.flags.writeable:
-            return self._view
-        fresh = np.empty_like(self._view)
-        self._payload = fresh.view(np.uint8).data
-        return fresh
+        self._spare = spare
+        self._added = False
+        self._wide: Array | None = None  # the sum, once a _Floats has overflowed
 
     def add(self, payload: Any, wide: bool = False) -> None:
-        if self._sum is None:
-            self._sum = self._place()
-        if wide:
-            self._add_wide(payload, self._sum)
-        else:
-            self._add(elements(payload, self._dtype), self._sum)
-        self._view = self._sum
+        out = before = self._payload
+        if not self._added:  # the sum goes to shared memory, else over the payload, else to new
+            view = memoryview(before)
+            block = self._take(view.nbytes) if view.nbytes else None
+            if block is not None:
+                out = block.data
+            elif view.readonly:
+                out = np.empty(view.nbytes, np.uint8).data
+        native = kernels.native
+        if (
+            native is None
+            or wide
+            or self._wire != "float32"
+            or self._wide is not None
+            or not native.add(out, FLOAT32, before, FLOAT32, payload, FLOAT32, 1)
+        ):
+            total = elements(before, self._wire)
+            result = total if out is before else elements(out, self._wire)
+            if wide:
+                self._add_wide(total, elements(payload, WIDER[self._wire]), result)
+            else:
+                self._add(total, elements(payload, self._wire), result)
+        self._payload, self._added = out, True
 
-    def _add_wide(self, payload: Any, out: Array) -> None:
-        given = elements(payload, WIDER[self._dtype.name])
-        if self._dtype == np.int64:
+    def _add_wide(self, total: Array, given: Array, out: Array) -> None:
+        if self._wire == "int64":
             upper, lower = given.reshape(2, -1)
             given = (upper << 32) + lower
         with np.errstate(all="ignore"):
-            self._add(given.astype(self._dtype), out)
+            self._add(total, given.astype(self._wire), out)
 
-    def _add(self, given: Array, out: Array) -> None:
+    def _add(self, total: Array, given: Array, out: Array) -> None:
         with np.errstate(all="ignore"):
-            np.add(self._view, given, out=out)
+            np.add(total, given, out=out)
 
     def finish(self, members: int, mean: bool) -> Total:
-        if self._sum is None:
+        if not self._added:
             self._payload = owned(self._payload, self._take)
-        return Total(self._payload, 0, members)
+        elif self._wide is not None:
+            out = elements(self._payload, self._wire)
+            with np.errstate(all="ignore"):
+                np.copyto(out, self._wide / (members if mean else 1), casting="unsafe")
+            return Total(self._payload, 0, 1 if mean else members)
+        return make_total((self._payload, 0, members))
 
     def part(self) -> Part:
-        return Part(self.finish(1, False).payload, False)
+        payload, wide = self.finish(1, False).payload, self._wide
+        if wide is not None and wide.dtype == WIDER[self._wire]:
+            fits = np.isfinite(elements(payload, self._wire)) | ~np.isfinite(wide)
+            if not fits.all():
+                return Part(wide.view(np.uint8).data, True)
+        return Part(payload, False)
 
 
 class _Floats(_Exact):
     """The mean of float32 or float64: summed in the own type until a number would overflow."""
 
-    __slots__ = ("_spare", "_wide")
+    __slots__ = ()
 
-    def __init__(self, dtype: np.dtype[Any], payload: Any, take: Take, spare: Array) -> None:
-        """spare: working memory for one block."""
-        super().__init__(dtype, payload, take)
-        self._spare = spare.view(dtype)[:BLOCK]
-        self._wide: Array | None = None
-
-    def _add(self, given: Array, out: Array) -> None:
+    def _add(self, total: Array, given: Array, out: Array) -> None:
+        added = 0
         if self._wide is None:
-            added = _add_finite(self._view, given, out, self._spare)
+            added = _add_finite(total, given, out, self._spare.view(self._wire))
             if added == given.size:
                 return
-            self._wide = self._view.astype(_WIDER[self._dtype.name])
-            given, rest = given[added:], self._wide[added:]
-        else:
-            rest = self._wide
+        self._add_wide(total, given, out, added)
+
+    def _add_wide(self, total: Array, given: Array, out: Array, start: int = 0) -> None:
         with np.errstate(all="ignore"):
-            np.add(rest, given, out=rest)
-
-    def _add_wide(self, payload: Any, out: Array) -> None:
-        if self._wide is None:
-            self._wide = self._view.astype(_WIDER[self._dtype.name])
-        self._add(elements(payload, WIDER[self._dtype.name]), out)
-
-    def part(self) -> Part:
-        wide = self._wide
-        found = super().part()
-        if wide is None or wide.dtype != WIDER[self._dtype.name]:
-            return found
-        fits = np.isfinite(elements(found.payload, self._dtype)) | ~np.isfinite(wide)
-        return found if fits.all() else Part(wide.view(np.uint8).data, True)
-
-    def finish(self, members: int, mean: bool) -> Total:
-        if self._wide is None or self._sum is None:
-            return super().finish(members, mean)
-        with np.errstate(all="ignore"):
-            np.copyto(self._sum, self._wide / (members if mean else 1), casting="unsafe")
-        return Total(self._payload, 0, 1 if mean else members)
+            if self._wide is None:
+                self._wide = total.astype(_WIDER[self._wire])
+            rest = self._wide[start:]
+            np.add(rest, given[start:], out=rest)
 
 
 def _add_finite(one: Array, other: Array, out: Array, spare: Array) -> int:
@@ -198,7 +195,7 @@ class Adder:
                 self._blocks[wire] = Blocks(wire)
             return Halves(self._blocks[wire], payload, self._take)
         if not mean:
-            return _Exact(np.dtype(wire), payload, self._take)
+            return _Exact(wire, payload, self._take, self._spare)
         if wire in _WIDER:
-            return _Floats(np.dtype(wire), payload, self._take, self._spare)
+            return _Floats(wire, payload, self._take, self._spare)
         return IntegerMean(wire, payload, self._take)

@@ -7,6 +7,7 @@ not change until the sum is delivered.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -24,6 +25,10 @@ class Total(NamedTuple):
     payload: Any
     exponent: int
     divisor: int
+
+
+make_total: Final[Callable[[tuple[Any, int, int]], Total]] = partial(tuple.__new__, Total)
+"""Builds a Total from a tuple, without the Python call of its constructor."""
 
 
 class Part(NamedTuple):

@@ -1,8 +1,8 @@
 """Sums of float16 and bfloat16: added and divided in float32, then rounded once, to nearest even.
 
-numpy has no bfloat16, and converts float16 number by number. Here both are converted by their bits,
-block by block. torch would add bfloat16 1.3 times and float16 twice as fast, but importing it takes
-190 MB and several seconds without heartbeats, and some servers do not have it.
+The C kernels do that in one pass. Without them, and for the payloads that they decline, numpy
+converts both types by their bits, block by block: it has no bfloat16, and its own conversion of
+float16 is slow. Servers do not import torch.
 """
 
 from __future__ import annotations
@@ -12,7 +12,19 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.server.reduce.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
+from gradsum.proto import kernels
+from gradsum.proto.kernels import FLOAT32
+from gradsum.server.reduce.buffers import (
+    WIDER,
+    Array,
+    Part,
+    Take,
+    Total,
+    elements,
+    make_total,
+    owned,
+    room,
+)
 
 BLOCK: Final = 1 << 16  # elements converted at once: few calls, and the data stays in the cache
 
@@ -41,10 +53,11 @@ class Blocks:
     the smallest numbers still have 13 more binary digits than a float16.
     """
 
-    __slots__ = ("_dropped", "_half", "limit", "next", "scale", "total", "wider")
+    __slots__ = ("_dropped", "_half", "code", "limit", "next", "scale", "total", "wider")
 
     def __init__(self, wire: str) -> None:
         bfloat16 = wire == "bfloat16"
+        self.code = kernels.TYPES[wire]
         self._dropped = _SIXTEEN if bfloat16 else _THIRTEEN
         self.scale = np.float32(1.0 if bfloat16 else 2.0**-112)
         self._half = _constant((1 << int(self._dropped) - 1) - 1)
@@ -87,19 +100,26 @@ class Blocks:
 
 class Halves:
     """A sum of half numbers. The latest payload waits for the next one or for the end, so that the
-    sum of two ranks is added, divided and rounded in one pass."""
+    sum of two ranks is added, divided and rounded in one pass.
 
-    __slots__ = ("_blocks", "_size", "_take", "_waiting", "_wide")
+    Earlier payloads are summed in ``_partial`` by the kernels, or in ``_wide`` by numpy, which
+    scales them (see ``Blocks``). Once numpy has taken a sum over, it finishes it.
+    """
+
+    __slots__ = ("_blocks", "_partial", "_size", "_take", "_waiting", "_wide")
 
     def __init__(self, blocks: Blocks, payload: Any, take: Take) -> None:
         self._blocks = blocks
         self._take = take
         self._waiting = [payload]
         self._size = memoryview(payload).nbytes // 2
+        self._partial: Array | None = None
         self._wide: Array | None = None
 
     def add(self, payload: Any, wide: bool = False) -> None:
-        if wide or self._wide is not None or len(self._waiting) == 2:
+        if wide or self._wide is not None:
+            self._fold()
+        elif (self._partial is not None or len(self._waiting) == 2) and not self._fold_natively():
             self._fold()
         if wide and self._wide is not None:
             self._wide = self._wide + elements(payload, self._blocks.wider) * self._blocks.scale
@@ -108,8 +128,10 @@ class Halves:
 
     def part(self) -> Part:
         """Rounded once, unless a number would overflow the type."""
-        if self._wide is None and len(self._waiting) == 1:
+        if self._wide is None and self._partial is None and len(self._waiting) == 1:
             return Part(owned(self._waiting[0], self._take), False)
+        if (rounded := self._round_natively(1)) is not None:
+            return Part(rounded, False)
         out = room(2 * self._size, self._take)
         if self._round(out, 1, strict=True):
             return Part(out.data, False)
@@ -120,8 +142,10 @@ class Halves:
     def finish(self, members: int, mean: bool) -> Total:
         """A sum that overflows its type is scaled, for readers whose tensors have a wider type than
         the wire; other readers get infinity."""
-        if self._wide is None and len(self._waiting) == 1:
+        if self._wide is None and self._partial is None and len(self._waiting) == 1:
             return Total(owned(self._waiting[0], self._take), 0, members)
+        if (rounded := self._round_natively(members if mean else 1)) is not None:
+            return make_total((rounded, 0, 1 if mean else members))
         exponent = 0
         if mean:  # block by block, so it can overwrite one of its operands
             out = room(2 * self._size, self._take, *self._waiting[:1])
@@ -133,19 +157,54 @@ class Halves:
                 self._round(out, 2**exponent)
         return Total(out.data, exponent, 1 if mean else members)
 
+    def _fold_natively(self) -> bool:
+        """Add the waiting payloads to the partial sum. Returns False if numpy must do it."""
+        native, code, out = kernels.native, self._blocks.code, self._partial
+        if native is None:
+            return False
+        first, first_code = (self._waiting[0], code) if out is None else (out, FLOAT32)
+        if out is None:
+            out = np.empty(self._size, np.float32)
+        if not native.add(out, FLOAT32, first, first_code, self._waiting[-1], code, 1):
+            return False
+        self._partial, self._waiting = out, []
+        return True
+
+    def _round_natively(self, divisor: int) -> memoryview | None:
+        """Add the last payload, divide and round. Returns None if numpy must do it."""
+        native, code, partial = kernels.native, self._blocks.code, self._partial
+        if native is None or self._wide is not None or not self._size:
+            return None
+        block = self._take(2 * self._size)
+        out = memoryview(self._waiting[0]).cast("B") if block is None else block.data
+        if out.readonly:
+            out = np.empty(2 * self._size, np.uint8).data
+        first, first_code = (self._waiting[0], code) if partial is None else (partial, FLOAT32)
+        added = native.add(out, code, first, first_code, self._waiting[-1], code, divisor)
+        return out if added else None
+
+    def _adopt_partial(self) -> None:
+        """Convert the kernels' partial sum to the wide sum of numpy, which is exact."""
+        if self._partial is not None:
+            self._partial *= self._blocks.scale
+            self._wide, self._partial = self._partial, None
+
     def _fold(self) -> None:
         """Add the waiting payloads to the wide sum."""
+        self._adopt_partial()
         wide = np.empty(self._size, "f4") if self._wide is None else self._wide
         for start in range(0, self._size, BLOCK):
             total = self._sum(start)
             if total.dtype.itemsize > wide.dtype.itemsize:
-                wide = wide.astype(total.dtype)
+                with np.errstate(invalid="ignore"):  # later blocks may be uninitialised
+                    wide = wide.astype(total.dtype)
                 self._wide = None if self._wide is None else wide
             wide[start : start + BLOCK] = total
         self._wide, self._waiting = wide, []
 
     def _round(self, out: Array, divisor: int, *, strict: bool = False) -> bool:
         """Divide and round the sum into ``out``; strict: False if a number overflows the type."""
+        self._adopt_partial()
         halves = out.view("u2")
         for start in range(0, self._size, BLOCK):
             total = self._sum(start)

@@ -13,7 +13,7 @@ import pytest
 from gradsum.config import load
 from gradsum.deploy import doctor
 from gradsum.deploy.doctor import FAIL, OK, WARN, Finding, Look
-from gradsum.proto import machine_limits
+from gradsum.proto import kernels, machine_limits
 from gradsum.proto.transport.ports import free_port
 from gradsum.settings_table import Settings
 
@@ -63,6 +63,16 @@ def test_text_names_settings_and_findings(capsys: pytest.CaptureFixture[str]) ->
     assert "warn  variables: GRADSUM_LEASES has no effect on gradsum" in text
     assert "hint: did you mean GRADSUM_LEASE?" in text
     assert "stall_timeout" in text
+
+
+def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    if kernels.native is not None:
+        found = by_name(doctor.examine(look()))["kernels"]
+        assert (found.level, found.text) == (OK, f"C with {kernels.native.INSTRUCTIONS}")
+    monkeypatch.setattr(kernels, "native", None)
+    monkeypatch.setattr(kernels, "unavailable", "the C extension was not built")
+    (found,) = doctor._kernels(look())
+    assert found.level == WARN and "numpy" in found.text and "compiler" in found.hint
 
 
 def test_few_open_files_are_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:

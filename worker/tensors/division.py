@@ -6,6 +6,7 @@ division for floats and complex numbers, floor division for integers.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from gradsum.worker.tensors.wire_bytes import WIRE, wire_bytes
 
 
 def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) -> None:
-    """float32, float64 and integers: one pass in numpy, without a temporary array for floats."""
+    """Write a payload of the array's own type in one pass. Half types need a divisor of 1."""
     source = np.frombuffer(payload, dtype=out.dtype)
     if divisor == 1:
         out[...] = source
@@ -24,6 +25,24 @@ def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) ->
         np.divide(source, divisor, out=out)
     else:
         out[...] = np.floor_divide(source, np.int64(divisor))
+
+
+@cache
+def _float16_table() -> np.ndarray[Any, Any]:
+    """Every float16 as float32. The product makes NaNs quiet, as the processor's cast does."""
+    with np.errstate(invalid="ignore"):
+        return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(1)
+
+
+def write_widened(out: np.ndarray[Any, Any], payload: memoryview, wire: str, divisor: int) -> None:
+    """Write 16-bit floats to a float32 array, with the same bits as the C kernel."""
+    bits = np.frombuffer(payload, np.uint16)
+    if wire == "bfloat16":
+        np.left_shift(bits, 16, out=out.view(np.uint32), dtype=np.uint32)
+    else:
+        np.take(_float16_table(), bits, out=out, mode="clip")
+    if divisor != 1:
+        np.divide(out, divisor, out=out)
 
 
 def write_halves(

@@ -4,18 +4,22 @@
   the user's thread, writes to strided memory, and makes the user's next operations wait for a
   device.
 - Tensors created in the user's ``inference_mode`` can be written in that mode only, and modes
-  belong to a thread. So sinks write in ``inference_mode``, where every tensor is writable.
+  belong to a thread. So sinks write to the memory itself, or in ``inference_mode``, where every
+  tensor is writable.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
+import numpy as np
 import torch
 
+from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.dtypes import HALVES, size_of
-from gradsum.worker.tensors.division import write_coded, write_halves, write_plain
+from gradsum.worker.tensors.division import write_coded, write_halves, write_plain, write_widened
 from gradsum.worker.tensors.places import LaterPlace, Place, place_of
 from gradsum.worker.tensors.wire_bytes import WIRE, reals, wire_bytes
 
@@ -60,6 +64,9 @@ class TensorSink:
         self.average = average
         self._wire = wire
         self._flat: torch.Tensor | None = None
+        self._array: np.ndarray[Any, Any] | None = None  # the place's memory; bfloat16 as int16
+        self._same_type = False  # whether the tensor has the payload's element type
+        self._code: int | None = None  # the payload's kernel type, if the tensor is float32
         self._place: Place
         if isinstance(target, torch.Tensor):
             self._place = place_of(target)
@@ -68,22 +75,57 @@ class TensorSink:
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write one piece of the sum. offset: its first byte in the payload of the whole tensor."""
+        array = self._array
+        if array is None:
+            if self._wire not in WIRE:
+                self._convert(offset, payload, members if self.average else 1, exponent)
+                return
+            array = self._open()
+        native, divisor = kernels.native, members if self.average else 1
+        if exponent or not payload:
+            self._convert(offset, payload, divisor, exponent)
+        elif native is not None and self._same_type and divisor == 1:
+            native.copy(array, offset, payload)
+        elif native is not None and self._code is not None:
+            start = offset if self._same_type else 2 * offset
+            native.divide(array, start, payload, self._code, divisor)
+        elif self._same_type and (divisor == 1 or self._wire not in HALVES):
+            size = array.itemsize
+            write_plain(array[offset // size : (offset + len(payload)) // size], payload, divisor)
+        elif self._code is not None:
+            piece = array[offset // 2 : (offset + len(payload)) // 2]
+            write_widened(piece, payload, self._wire, divisor)
+        else:
+            self._convert(offset, payload, divisor, exponent)
+
+    def _open(self) -> np.ndarray[Any, Any]:
+        """Look up the place's memory and element type, once for all pieces."""
+        dense = self._place.dense
+        if dense.dtype.is_complex:
+            dense = reals(dense)
+        dtype = dense.dtype
+        self._same_type = dtype is WIRE[self._wire]
+        if dtype is torch.float32:
+            self._code = kernels.TYPES.get(self._wire)
+        elif dtype is torch.bfloat16:
+            dense = dense.view(torch.int16)
+        self._array = array = dense.numpy().reshape(-1)
+        return array
+
+    def _convert(self, offset: int, payload: memoryview, divisor: int, exponent: int) -> None:
+        """Write a piece with torch: one that is coded, scaled, or of another type."""
         if self._flat is None:
             self._flat = reals(self._place.dense)
-        if not len(payload):
+        if not payload:
             return
         form, size = form_of(self._wire), size_of(self._wire)
         start = offset // size
-        divisor = members if self.average else 1
         with torch.inference_mode():
             if form is not None:
                 write_coded(self._flat[start * form.coding.block :], payload, form.coding, divisor)
-                return
-            piece = self._flat[start : start + len(payload) // size]
-            if WIRE[self._wire] != piece.dtype or self._wire in HALVES:
-                write_halves(piece, payload, self._wire, divisor, exponent)
             else:
-                write_plain(piece.numpy(), payload, divisor)
+                piece = self._flat[start : start + len(payload) // size]
+                write_halves(piece, payload, self._wire, divisor, exponent)
 
     def whole(self) -> None:
         """All pieces have arrived."""

@@ -1,0 +1,141 @@
+/* The Python interface of the kernels: checks arguments and calls loops.h. See _native.pyi. */
+#define PY_SSIZE_T_CLEAN
+#define Py_LIMITED_API 0x030B0000
+#include <Python.h>
+
+#include "loops.h"
+
+/* Below this many bytes a loop takes less time than getting the GIL back may. */
+#define RELEASE_GIL_BYTES (256 << 10)
+/* A destination of this size will not stay in the cache, so it is written without being read. */
+#define STREAMING_BYTES (8 << 20)
+
+static PyThreadState *release_gil(Py_ssize_t nbytes) {
+    return nbytes > RELEASE_GIL_BYTES ? PyEval_SaveThread() : NULL;
+}
+
+static void acquire_gil(PyThreadState *state) {
+    if (state) PyEval_RestoreThread(state);
+}
+
+static bool require(bool condition, const char *message) {
+    if (!condition) PyErr_SetString(PyExc_ValueError, message);
+    return condition;
+}
+
+static bool require_type(int type) {
+    return require(type >= FLOAT32 && type <= FLOAT16, "unknown element type");
+}
+
+static bool require_count(const Py_buffer *buffer, int type, size_t count) {
+    if ((size_t)buffer->len == count * SIZE(type)) return true;
+    PyErr_Format(PyExc_ValueError, "a buffer of %zd bytes does not hold %zu elements of %zu bytes",
+                 buffer->len, count, SIZE(type));
+    return false;
+}
+
+/* Check that nbytes at offset lie inside out, and are either the source or disjoint from it. */
+static bool require_room(const Py_buffer *out, Py_ssize_t offset, size_t nbytes,
+                         const Py_buffer *source) {
+    if (offset < 0 || offset > out->len || nbytes > (size_t)(out->len - offset)) {
+        PyErr_Format(PyExc_ValueError, "%zu bytes at offset %zd do not fit a buffer of %zd", nbytes,
+                     offset, out->len);
+        return false;
+    }
+    uintptr_t to = (uintptr_t)out->buf + offset, from = (uintptr_t)source->buf;
+    bool same = to == from && nbytes == (size_t)source->len;
+    return require(same || to + nbytes <= from || from + source->len <= to,
+                   "the result partly overlaps an operand");
+}
+
+static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer out, a, b;
+    int out_type, a_type, b_type;
+    Py_ssize_t divisor;
+    if (!PyArg_ParseTuple(args, "w*iy*iy*in:add", &out, &out_type, &a, &a_type, &b, &b_type,
+                          &divisor))
+        return NULL;
+    PyObject *result = NULL;
+    size_t count = a.len / SIZE(a_type);
+    if (require_type(b_type) &&
+        require(a_type == FLOAT32 || a_type == b_type, "unsupported type of the first operand") &&
+        require(out_type == FLOAT32 || out_type == b_type, "unsupported type of the result") &&
+        require(divisor == 1 || (divisor > 1 && out_type != FLOAT32), "unsupported divisor") &&
+        require_count(&a, a_type, count) && require_count(&b, b_type, count) &&
+        require_count(&out, out_type, count) && require_room(&out, 0, out.len, &a) &&
+        require_room(&out, 0, out.len, &b)) {
+        PyThreadState *state = release_gil(b.len);
+        bool added = add_elements(out.buf, out_type, a.buf, a_type, b.buf, b_type, count, divisor);
+        acquire_gil(state);
+        result = PyBool_FromLong(added);
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&a);
+    PyBuffer_Release(&b);
+    return result;
+}
+
+static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer out, source;
+    Py_ssize_t offset, divisor;
+    int type;
+    if (!PyArg_ParseTuple(args, "w*ny*in:divide", &out, &offset, &source, &type, &divisor))
+        return NULL;
+    size_t count = source.len / SIZE(type);
+    bool valid = require_type(type) && require(divisor >= 1, "unsupported divisor") &&
+                 require_count(&source, type, count) &&
+                 require_room(&out, offset, 4 * count, &source);
+    if (valid) {
+        PyThreadState *state = release_gil(source.len);
+        divide_elements((char *)out.buf + offset, source.buf, type, count, divisor,
+                        out.len >= STREAMING_BYTES);
+        acquire_gil(state);
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&source);
+    return valid ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer out, source;
+    Py_ssize_t offset;
+    if (!PyArg_ParseTuple(args, "w*ny*:copy", &out, &offset, &source)) return NULL;
+    bool valid = require_room(&out, offset, source.len, &source);
+    if (valid) {
+        PyThreadState *state = release_gil(source.len);
+        copy_bytes((char *)out.buf + offset, source.buf, source.len, out.len >= STREAMING_BYTES);
+        acquire_gil(state);
+    }
+    PyBuffer_Release(&out);
+    PyBuffer_Release(&source);
+    return valid ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
+    Py_buffer buffer;
+    if (PyObject_GetBuffer(object, &buffer, PyBUF_SIMPLE) < 0) return NULL;
+    PyObject *result = Py_BuildValue("Nn", PyLong_FromVoidPtr(buffer.buf), buffer.len);
+    PyBuffer_Release(&buffer);
+    return result;
+}
+
+static PyMethodDef methods[] = {
+    {"add", add, METH_VARARGS, "Add two buffers, divide and round."},
+    {"divide", divide, METH_VARARGS, "Divide a buffer into float32."},
+    {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
+    {"locate", locate, METH_O, "Return the address and length of a buffer."},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_methods = methods};
+
+PyMODINIT_FUNC PyInit__native(void) {
+    if (!processor_supported()) {
+        PyErr_SetString(PyExc_ImportError, "the C extension needs a processor with " INSTRUCTIONS);
+        return NULL;
+    }
+    PyObject *module = PyModule_Create(&definition);
+    if (module && PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
+        Py_CLEAR(module);
+    return module;
+}

@@ -1,0 +1,17 @@
+"""Declares the optional C extension. All other metadata is in pyproject.toml."""
+
+from setuptools import Extension, setup
+
+setup(
+    ext_modules=[
+        Extension(
+            "gradsum.proto.kernels._native",
+            sources=["proto/kernels/module.c"],
+            depends=["proto/kernels/loops.h", "proto/kernels/vectors.h"],
+            extra_compile_args=["-O3", "-g0", "-ffp-contract=off"],
+            py_limited_api=True,
+            optional=True,  # if it does not compile, gradsum uses numpy
+        )
+    ],
+    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+)
