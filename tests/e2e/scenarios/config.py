@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import torch
 
 import gradsum
 from gradsum.errors import ConfigError
+from gradsum.proto.address import parse_address
+from gradsum.proto.plans import Replan
+from gradsum.proto.transport.client import request
 from tests.e2e.models import (
     mlp,
     parameter,
@@ -134,3 +138,28 @@ def packing_can_be_turned_off(stage: Stage) -> None:
         equal(stage.pushes() - before, 5)
         equal([p.item() for p in ps], [-2.0 * step] * 5)
     equal((stage.status()["packing"], stage.epoch()), (0, epoch))
+
+
+@scenario(ranks=(3,), services=("plain", "relay"))
+def gradients_are_packed_anew_in_the_middle_of_a_window(stage: Stage) -> None:
+    """At each fence rank 0 has submitted its buffers, rank 1 has a part of one, rank 2 nothing."""
+    ps = [parameter(0.0, 0.0, 0.0) for _ in range(6)]
+    optimizer = sgd(*ps, lr=1.0)
+    for step, pack_bytes in enumerate((0, 72, 24, 36, 1), 1):
+        optimizer.zero_grad()
+        for i, p in enumerate(ps[: stage.mine(6, 1, 0)]):
+            push(p, 3.0 * (step + i))
+        if pack_bytes and stage.rank == 0:
+            request(
+                parse_address(stage.place.coordinator or ""), Replan(1, 16, pack_bytes), stage.limit
+            )
+        core, deadline = stage.session.member.io_thread.core, time.monotonic() + stage.limit
+        while pack_bytes and core.plan.message.pack_bytes != pack_bytes:
+            assert time.monotonic() < deadline, "no fence"
+            gradsum.barrier()
+            gradsum.mark_step()
+        if stage.rank:
+            push(ps[1], 30.0 * stage.rank)
+        optimizer.step()
+        means = [2 * step, step + 31, *range(step + 2, step + 6)]
+        equal([p.grad.tolist() for p in ps], [[mean] * 3 for mean in means])
