@@ -79,11 +79,12 @@ _MODULES: Final = ("horovod", "torch")
 
 def __getattr__(name: str) -> Any:
     if name in _HOMES:
-        return getattr(import_module(_HOMES[name]), name)
+        found = globals()[name] = getattr(import_module(_HOMES[name]), name)  # looked up once
+        return found
     if name in _MODULES:
         return import_module(f"gradsum.{name}")
     raise AttributeError(f"module 'gradsum' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES, *_MODULES])
+    return sorted({*globals(), *_HOMES, *_MODULES})

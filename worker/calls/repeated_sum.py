@@ -70,7 +70,7 @@ class RepeatedSum:
             memory.require_free([(name, tensor)], inplace)
         result = tensor
         if not inplace:
-            result = torch.empty(self._shape, dtype=tensor.dtype, device="cpu")
+            result = torch.empty_like(tensor, memory_format=torch.contiguous_format)
             array = result.numpy()
         sink = ArraySink(array.ravel(), average)
         handle = self._entry.submit(session, source.cast("B"), sink, urgency)
