@@ -39,9 +39,11 @@ def server(launch: Launch, address: str) -> tuple[str, ...]:
     return (*launch.daemon, "server", *options, *_log(launch.env, launch.verbose))
 
 
-def relay(launch: Launch, address: str) -> tuple[str, ...]:
-    """The command line of this machine's relay, to which only the workers here connect."""
-    options = ("--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *SILENT)
+def relay(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
+    """The command line of a shard of this machine's relay; only the workers here connect to it."""
+    options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *SILENT]
+    if shards > 1:
+        options += ["--shards", str(shards), "--shard", str(shard)]
     return (*launch.daemon, "server", *options, *_log(launch.env, launch.verbose))
 
 

@@ -37,10 +37,11 @@ from gradsum.deploy.local_jobs import ADDRESS, PREFIX
 from gradsum.deploy.output import Console
 from gradsum.deploy.scratch_folder import scratch
 from gradsum.errors import ConfigError
+from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport.ports import free_port
 
 SETTLE = 3.0  # seconds to wait for the process that has caused the failure of others
-RELAY = "relay"  # label of the relay's lines
+RELAY = "relay"  # label of the relay's lines; shards add their number
 RELAYS = 20  # restarts of a relay; if it fails more often, the cause will last
 LAST_LIMIT = 5.0  # seconds to wait for killed processes to disappear
 
@@ -55,10 +56,17 @@ def run(launch: Launch) -> int:
         )
     if launch.servers:
         _require_sizes(launch.layout.workers, launch.min_workers, launch.max_workers)
+    if launch.relay_shards != 1 and not launch.relayed:
+        raise ConfigError(
+            f"--relay-shards cannot be combined with --local {launch.local}, which has no relay",
+            hint="leave out one of the two",
+        )
+    shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
+    require_ports(launch.port_range, launch.servers + shards)
     become_reaper()
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     with scratch(PREFIX) as folder:
-        return _Job(launch, console, folder).run()
+        return _Job(launch, console, folder, shards).run()
 
 
 def _require_sizes(workers: int, least: int, most: int) -> None:
@@ -76,7 +84,8 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
 
 
 class _Job:
-    def __init__(self, launch: Launch, console: Console, folder: Path) -> None:
+    def __init__(self, launch: Launch, console: Console, folder: Path, shards: int) -> None:
+        self._shards = shards  # of the relay
         self._launch = launch
         self._console = console
         self._folder = folder
@@ -111,13 +120,12 @@ class _Job:
             base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
             env = daemons.environment(self._launch)
             env["GRADSUM_LAUNCHER"] = base["GRADSUM_LAUNCHER"]  # where several launch, it may wait
-            self._spawn(
-                daemons.relay(self._launch, address),
-                env,
-                RELAY,
-                "the relay of this machine",
-                daemon=True,
-            )
+            for shard in range(self._shards):
+                label, name = RELAY, "the relay of this machine"
+                if self._shards > 1:
+                    label, name = f"{label}{shard}", f"shard {shard} of {name}"
+                command = daemons.relay(self._launch, address, shard, self._shards)
+                self._spawn(command, env, label, name, daemon=True)
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
             env = base | rank_variables.worker_variables(self._launch.layout, local)
@@ -218,11 +226,11 @@ class _Job:
         """
         if self._watch.signals or child.victim or child.label == "coordinator":
             return False
-        if child.label == RELAY:  # its workers wait for the next one
-            return self._relays < RELAYS
+        if child.label.startswith(RELAY):  # its workers wait for the next one
+            return self._relays < RELAYS * self._shards
         if child.daemon:
             running = self._watch.running(daemons=True)
-            others = any(c.label not in ("coordinator", RELAY) for c in running)
+            others = any(not c.label.startswith(("coordinator", RELAY)) for c in running)
             return others or self._restarts < self._launch.max_restarts
         others = bool(self._watch.running(daemons=False))
         return self._launch.min_workers > 0 and (others or self._restartable)
@@ -235,7 +243,7 @@ class _Job:
 
     def _restart(self, child: Child) -> bool:
         """Start a replacement for a failed child if possible."""
-        if child.label == RELAY:
+        if child.label.startswith(RELAY):
             self._relays += 1
         elif not self._restartable:
             return False

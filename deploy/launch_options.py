@@ -33,6 +33,8 @@ class Launch:
     start_timeout: float = 30.0  # until the coordinator must be ready
     unknown: tuple[str, ...] = ()  # misspelt variables that the launcher has warned about already
     local: str = "auto"  # how the workers of this machine are summed first
+    relay_shards: int | None = 1  # processes of the relay; None: by the usable cores
+    port_range: str | None = None  # of servers and relay
     verbose: bool = False  # show the daemons' output, at log level INFO
     daemon: tuple[str, ...] = DAEMON
 
@@ -40,7 +42,8 @@ class Launch:
     def relayed(self) -> bool:
         """Whether the workers here push to a relay: on request, or if other machines take part."""
         several = self.layout.workers > 1 and (self.layout.launchers > 1 or self.join)
-        return self.local == "relay" or (self.local == "auto" and several and not self.servers)
+        wanted = self.relay_shards != 1 or (several and not self.servers)
+        return self.local == "relay" or (self.local == "auto" and wanted)
 
 
 def require_fitting(args: argparse.Namespace) -> None:

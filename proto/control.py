@@ -31,8 +31,8 @@ class Hello(NamedTuple):
     protocol: int
     role: str  # "worker" | "server" | "relay"
     job: str
-    rank: int | None  # worker: None lets the coordinator choose; server: None
-    world: int | None  # worker: the world size that it was told; refused if it differs
+    rank: int | None  # worker: None lets the coordinator choose; server: None; relay: its shard
+    world: int | None  # worker: the world size that it was told; relay: the number of shards
     host: str
     pid: int
     restart: int  # the launcher's restart count; 0 for a process that was a member before

@@ -5,9 +5,11 @@ They travel with those of ``control``, whose docstring explains "up" and "down".
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from gradsum.proto.limits import MAX_RANKS
+
+MAX_RELAY_SHARDS: Final = 16
 
 
 class ServerInfo(NamedTuple):
@@ -21,12 +23,17 @@ class ServerInfo(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """A machine whose workers push to a relay there, which speaks for them to the servers (L1)."""
+    """A machine whose workers push to a relay there, which speaks for them to the servers (L1).
+
+    A relay with several shards has one entry for each, all with the same ranks (L5).
+    """
 
     number: int  # of the relay and of its successors
     ranks: tuple[int, ...]  # at the last fence, ascending
     relays: tuple[ServerInfo, ...]  # of these places the last one is taken, the others were lost
     lost: tuple[tuple[int, int, int], ...] = ()  # relays lost since the fence, as in PlanMessage
+    shard: int = 0
+    shards: int = 1
 
     @property
     def peer(self) -> int:

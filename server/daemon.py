@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
 import time
 import uuid
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from gradsum import textfile
 from gradsum.errors import ConfigError
+from gradsum.parent_death import end_with_parent
 from gradsum.proto.address import Address, parse_address
+from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport import open_files
 from gradsum.proto.transport.allocator import keep_freed_memory
 from gradsum.proto.transport.service_notify import notify
@@ -27,27 +31,33 @@ _GRACE: Final = 5.0  # s for a child to exit before it is killed
 
 def run(
     settings: Settings,
-    shards: int,
+    shards: int | None,
     once: bool,
     port_file: Path | None = None,
     *,
     relay: bool = False,
     jobs: int = 0,
+    shard: int | None = None,
 ) -> int:
     """Serve until SIGTERM, or with ``once`` until one job has ended; returns the exit code.
 
     port_file: receives the data address once it is bound. It needs a single shard. jobs: take part
-    in so many jobs of a service at once, each with a process of its own.
+    in so many jobs of a service at once, each with a process of its own. shards: None chooses by
+    the usable cores. shard: run only this shard of a relay.
     """
-    if shards < 1:
-        raise ConfigError(f"--shards {shards}", hint="at least 1; one per core is a good choice")
-    if port_file is not None and shards > 1:
+    shards = count_shards(shards, relay=relay)
+    if shard is not None and not (relay and shard < shards):
+        raise ConfigError(
+            f"--shard {shard} needs --relay, and --shards of at least {shard + 1}",
+            hint="leave out --shard to start all shards",
+        )
+    processes = shards if shard is None else 1
+    require_ports(settings.port_range, processes * max(jobs, 1))
+    if port_file is not None and processes > 1:
         raise ConfigError(
             f"--port-file cannot be combined with --shards {shards}: each has its own address",
             hint="leave out --port-file, or start each shard with a command of its own",
         )
-    if relay and shards > 1:
-        raise ConfigError(f"--relay with --shards {shards}", hint="a machine has one relay")
     if jobs and (once or relay or port_file is not None):
         raise ConfigError(
             "--jobs cannot be combined with --once, --relay or --port-file",
@@ -60,8 +70,8 @@ def run(
         )
     if settings.coordinator is None:
         raise ConfigError("no coordinator", hint="--coordinator HOST:PORT")
-    if shards > 1:
-        return _supervise(shards, settings.http)
+    if processes > 1:
+        return _supervise(shards, settings.http, relay=relay)
     keep_freed_memory()
     open_files.take_all()
     if jobs:
@@ -71,7 +81,17 @@ def run(
             return _serve(Shard(one, once=True, tell=tell, link=link))
 
         return Agent(serve, jobs).run()
+    if shard is not None:
+        return _serve(_RelayShard(settings, once, shard, shards), port_file, relay=True)
     return _serve(Shard(settings, once, relay=relay), port_file, relay=relay)
+
+
+class _RelayShard(Shard):
+    """One of several processes of a relay. The plan tells it which slices it sums."""
+
+    def __init__(self, settings: Settings, once: bool, shard: int, shards: int) -> None:
+        super().__init__(settings, once, relay=True)
+        self._protocol.claim_shard(shard, shards)
 
 
 def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) -> int:
@@ -86,11 +106,15 @@ def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) 
     return shard.run()
 
 
-def _supervise(shards: int, http: str | None) -> int:
+def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
     """Run one process per shard, with the same arguments; the first failure ends all."""
-    command = [sys.executable, "-m", "gradsum", *_single(sys.argv[1:]), "--shards", "1"]
+    command = [sys.executable, "-m", "gradsum", *_single(sys.argv[1:])]
     places = [monitoring_address(http, shard) for shard in range(shards)]
-    children = [subprocess.Popen([*command, "--http", place]) for place in places]
+    follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
+    children = []
+    for shard, place in enumerate(places):
+        which = ("--shards", str(shards), "--shard", str(shard)) if relay else ("--shards", "1")
+        children.append(subprocess.Popen([*command, *which, "--http", place], preexec_fn=follow))
 
     def forward(number: int, frame: object) -> None:
         for child in children:

@@ -17,7 +17,7 @@ from gradsum.proto.address import parse_address
 from gradsum.proto.codec import unpack
 from gradsum.proto.control import CONTROL, Hello, Left, Refusal, StatusQuery, StopJob
 from gradsum.proto.limits import PROTOCOL
-from gradsum.proto.plans import Replan
+from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
 from gradsum.scheduler.members.member import RELAY, SERVER, TAKING_PART, WORKER, Member, State
 from gradsum.scheduler.members.membership import Membership
 
@@ -84,9 +84,15 @@ def place_for(members: Membership, hello: Hello) -> Place:
 
 
 def _relay(members: Membership, hello: Hello) -> Place:
-    """The number of the machine, unless that has a relay. Of several launchers on a machine each
+    """The number of a relay shard, unless it is taken. Of several launchers on a machine each
     starts one: the others wait, and take the place of the first when that has ended."""
-    number = members.relays.number(hello.machine or hello.host)
+    for other in members.relays.members.values():
+        there, same = other.hello, other.machine == (hello.machine or hello.host)
+        if same and other.closed is None and (there.world or 1) != (hello.world or 1):
+            text = f"{there.host} has a relay already, pid {there.pid}, with --shards "
+            hint = "give all relay processes of a machine the same number of shards"
+            return Doubt(Refusal(f"{text}{there.world or 1}", hint), bool(hello.launcher))
+    number = members.relays.number(hello)
     holder = members.relays.members.get(number)
     if holder is None:
         return number
@@ -105,6 +111,10 @@ def malformed(hello: Hello) -> Refusal | None:
         )
     if hello.role not in (SERVER, WORKER, RELAY):
         return Refusal(f"unknown role {hello.role[:40]!r}", "roles are worker, server and relay")
+    shard, shards = hello.rank or 0, hello.world or 1
+    if hello.role == RELAY and not 0 <= shard < shards <= MAX_RELAY_SHARDS:
+        hint = f"a relay has up to {MAX_RELAY_SHARDS} shards, numbered from 0"
+        return Refusal(f"relay shard {shard} of {shards}", hint)
     texts = (
         hello.job,
         hello.host,

@@ -308,10 +308,7 @@ class Membership:
         ranks = set(range(self.size)) - self.workers.keys()
         if ranks:
             parts.append(f"worker rank{'s' if len(ranks) > 1 else ''} {listing(ranks)}")
-        parts += [
-            f"the relay of {worker.hello.host} (gradsum server --relay)"
-            for worker in self.relays.lacking(self.workers.values())
-        ]
+        parts += self.relays.lacking(self.workers.values())
         parts += [f"{member.title} to reconnect" for member in self._closed()[:5]]
         return f"{' and for '.join(parts) or 'none'}; here: {self._here()}"
 

@@ -1,16 +1,17 @@
 """Relays: which machines have one, and what a plan says of them (L1, L4).
 
-A relay has the number of its machine, and so has its successor. In a plan each of them has a place
-of its own, since workers treat a lost relay as they treat a lost server.
+Each shard of a machine's relay has a number, which its successor inherits. In a plan each process
+has a place of its own, since workers treat a lost relay as they treat a lost server.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import count
+from itertools import chain, count
 
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
+from gradsum.ranges import listing
 from gradsum.scheduler.members.member import RELAY, TAKING_PART, Member
 from gradsum.scheduler.plan.levels import after_fence
 
@@ -19,52 +20,64 @@ RELAYED = "relay"
 
 
 class Relays:
-    """``members``: the present relays, by the number of their machine."""
+    """``members``: the present relay shards, by number."""
 
-    __slots__ = ("_numbers", "members")
+    __slots__ = ("_numbers", "_vacant", "members")
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
-        self._numbers: dict[str, int] = {}
+        self._numbers: dict[tuple[str, int], int] = {}  # by machine and shard
+        self._vacant: dict[int, str] = {}  # machines of shards that the journal has as lost
 
-    def number(self, machine: str) -> int:
-        """The number of a machine. It keeps it until the job ends."""
-        if machine not in self._numbers:
-            taken = set(self._numbers.values())
-            self._numbers[machine] = next(n for n in count() if n not in taken)
-        return self._numbers[machine]
+    def number(self, hello: Hello) -> int:
+        """Return the number of a relay shard. It keeps it until the job ends."""
+        machine, _ = seat = _seat(hello)
+        if seat not in self._numbers:
+            taken = {*self._numbers.values(), *self._vacant}
+            vacant = (number for number, where in self._vacant.items() if where == machine)
+            self._numbers[seat] = next(chain(vacant, (n for n in count() if n not in taken)))
+            self._vacant.pop(self._numbers[seat], None)
+        return self._numbers[seat]
 
     def restore(self, relay: Member) -> None:
         """Add a relay from the journal."""
         self.members[relay.rank] = relay
-        self._numbers[relay.machine] = relay.rank
+        self._numbers[_seat(relay.hello)] = relay.rank
 
     def resume(self, plan: PlanMessage, workers: Mapping[int, Member]) -> None:
-        """Continue a job of an earlier coordinator process: a machine whose relay was lost keeps
-        its number, too."""
+        """Continue a job of an earlier coordinator process: the numbers of lost shards are kept
+        for the next ones on their machines."""
         for machine in plan.machines:
             for rank in machine.ranks:
-                if rank in workers:
-                    self._numbers[workers[rank].machine] = machine.number
+                if rank in workers and machine.number not in self.members:
+                    self._vacant[machine.number] = workers[rank].machine
 
     def reset(self) -> None:
         """The job has ended: only the relays that stay keep their numbers."""
-        self._numbers = {relay.machine: number for number, relay in self.members.items()}
+        self._numbers = {_seat(relay.hello): number for number, relay in self.members.items()}
+        self._vacant.clear()
 
-    def lacking(self, workers: Iterable[Member]) -> Iterator[Member]:
-        """A worker of each machine whose workers wait for a relay that is not there."""
-        there = {relay.machine for relay in self.members.values() if relay.closed is None}
-        for worker in workers:
-            if worker.hello.local == RELAYED and worker.machine not in there:
-                there.add(worker.machine)
-                yield worker
+    def lacking(self, workers: Iterable[Member]) -> Iterator[str]:
+        """Describe each relay that workers wait for, because it or a shard of it is missing."""
+        there: dict[str, list[Hello]] = {}
+        for relay in self.members.values():
+            if relay.closed is None:
+                there.setdefault(relay.machine, []).append(relay.hello)
+        hosts = {w.machine: w.hello.host for w in workers if w.hello.local == RELAYED}
+        for machine, host in hosts.items():
+            hellos = there.get(machine, [])
+            shards = max((hello.world or 1 for hello in hellos), default=1)
+            missing = set(range(shards)) - {hello.rank or 0 for hello in hellos}
+            if missing:
+                which = f"shard {listing(missing)} of " if hellos else ""
+                yield f"{which}the relay of {host} (gradsum server --relay)"
 
     def replaced(self, hello: Hello) -> Member | None:
-        """The relay that a new process replaces: that of the same machine, if its connection has
-        closed. Its workers wait, so nobody waits for it to reconnect."""
+        """The relay that a new process replaces: the same shard of its machine, if its connection
+        has closed. Its workers wait, so nobody waits for it to reconnect."""
         if hello.role != RELAY or hello.token:
             return None
-        relay = self.members.get(self._numbers.get(hello.machine or hello.host, -1))
+        relay = self.members.get(self._numbers.get(_seat(hello), -1))
         if relay is None or relay.closed is None or not relay.peer:
             return None
         same = (relay.hello.pid, relay.hello.data) == (hello.pid, hello.data)
@@ -83,15 +96,31 @@ class Relays:
     def machines(
         self, workers: Iterable[Member], before: Iterable[Machine] = ()
     ) -> tuple[Machine, ...]:
-        """The machines of a plan after a fence. before: those of the plan until then."""
+        """The machines of a plan after a fence. before: those of the plan until then.
+
+        Only relays can push stripes, so each machine uses one shard if a worker has no relay.
+        """
         known = {machine.number: machine for machine in before}
         there = [worker for worker in workers if worker.state in TAKING_PART]
+        groups: dict[str, tuple[list[int], list[Member]]] = {}
+        for relay in sorted(self.members.values(), key=lambda relay: _seat(relay.hello)):
+            if relay.machine not in groups:
+                ranks = [worker.rank for worker in there if _serves(relay, worker)]
+                groups[relay.machine] = (ranks, [])
+            groups[relay.machine][1].append(relay)
+        all_relayed = sum(len(ranks) for ranks, _ in groups.values()) == len(there)
         found = []
-        for number, relay in sorted(self.members.items()):
-            ranks = [worker.rank for worker in there if _serves(relay, worker)]
-            if ranks:
-                found.append(after_fence(number, ranks, information(relay), known.get(number)))
-        return tuple(found)
+        for ranks, relays in groups.values():
+            used = relays if all_relayed else relays[:1]
+            for shard, relay in enumerate(used if ranks else ()):
+                entry = after_fence(relay.rank, ranks, information(relay), known.get(relay.rank))
+                found.append(entry._replace(shard=shard, shards=len(used)))
+        return tuple(sorted(found))
+
+
+def _seat(hello: Hello) -> tuple[str, int]:
+    """Return the machine and the shard that a relay process was started for."""
+    return hello.machine or hello.host, hello.rank or 0
 
 
 def _serves(relay: Member, worker: Member) -> bool:

@@ -3,14 +3,16 @@
 A machine with a relay has two levels. Inside, its workers push to the relay as to an only server.
 Between machines the relay is one peer of the servers and speaks for all of these workers. Both
 levels have the same slices, since slicing does not depend on the servers. Levels change at fences
-only (L4); a forced epoch may name another relay.
+only (L4); a forced epoch may name another relay. A relay may consist of several shards, each of
+which is a server inside and a peer between machines (L5, stripes.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from gradsum.proto.limits import MAX_RANKS
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 
 
@@ -21,14 +23,33 @@ class Peer(NamedTuple):
     ranks: tuple[int, ...]
 
 
-def inside(message: PlanMessage, machine: Machine) -> PlanMessage:
-    """The plan as the workers of a machine see it: their relay is the only server."""
-    return message._replace(servers=machine.relays, lost=machine.lost)
+def inside(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
+    """Return the plan as the workers of a machine see it: its relay's shards are the servers."""
+    if len(shards) == 1:
+        return message._replace(servers=shards[0].relays, lost=shards[0].lost)
+    taken = {place_of(s, life): info for s in shards for life, info in enumerate(s.relays)}
+    empty = ServerInfo(0, 0, "", "", 0.0)
+    servers = tuple(_placed(taken.get(place, empty), place, 1.0) for place in range(max(taken) + 1))
+    lost = ((place_of(s, life), known, len(servers)) for s in shards for life, known, _ in s.lost)
+    return message._replace(servers=servers, lost=tuple(lost))
 
 
-def machine_of(message: PlanMessage, rank: int) -> Machine | None:
-    """The machine whose relay speaks for a rank; None if the rank speaks for itself."""
-    return next((machine for machine in message.machines if rank in machine.ranks), None)
+def place_of(shard: Machine, life: int) -> int:
+    """Return the place of ``shard.relays[life]`` among the servers inside its machine. Places are
+    interleaved, so that replacing one shard moves no other."""
+    return life * shard.shards + shard.shard
+
+
+def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
+    """Return the shards of a rank's relay in order; none if the rank pushes to the servers."""
+    found = (machine for machine in message.machines if rank in machine.ranks)
+    return tuple(sorted(found, key=lambda machine: machine.shard))
+
+
+def absent_id(rank: int, shard: int) -> int:
+    """Return the number by which a shard reports that a rank has joined (E7). Each shard reports
+    for its own stripes, since another one may still have pushes of that rank to forward."""
+    return rank + shard * MAX_RANKS
 
 
 def speaks_for(message: PlanMessage, peer: int) -> tuple[int, ...]:

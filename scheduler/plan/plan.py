@@ -4,30 +4,41 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import Peer, between, inside, machine_of, workers
+from gradsum.scheduler.plan.levels import Peer, between, inside, shards_of, workers
 from gradsum.scheduler.plan.slicing import Layout
+from gradsum.scheduler.plan.stripes import InnerLayout, OuterLayout, StripePolicy, count_stripes
 from gradsum.scheduler.plan.table import Table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from gradsum.scheduler.plan.policy import Policy
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """A PlanMessage with look-up tables. ``versions``: key -> version at the fence (V3); ``peers``:
-    who is connected to ``servers``, and for which ranks each of them speaks."""
+    who is connected to ``servers``, and for which ranks each of them speaks; ``relays``: all relay
+    shards by peer; ``shards``: inside a machine, those of its relay."""
 
     message: PlanMessage
     members: Mapping[int, int]
     versions: Mapping[int, int]
     tokens: Mapping[int, bytes]
     peers: Mapping[int, Peer]
+    relays: Mapping[int, Machine]
+    shards: tuple[Machine, ...]
 
     @classmethod
-    def of(cls, message: PlanMessage, peers: Mapping[int, Peer] | None = None) -> Plan:
+    def of(
+        cls,
+        message: PlanMessage,
+        peers: Mapping[int, Peer] | None = None,
+        shards: tuple[Machine, ...] = (),
+    ) -> Plan:
         """The plan that a message describes, as the servers see it."""
         return cls(
             message,
@@ -35,18 +46,21 @@ class Plan:
             MappingProxyType(dict(message.versions)),
             MappingProxyType(dict(message.tokens)),
             MappingProxyType(between(message) if peers is None else dict(peers)),
+            MappingProxyType({machine.peer: machine for machine in message.machines}),
+            shards,
         )
 
     @classmethod
     def for_rank(cls, message: PlanMessage, rank: int) -> Plan:
         """The plan as a worker sees it: if its machine has a relay, that is the only server."""
-        machine = machine_of(message, rank)
-        return cls.of(message if machine is None else inside(message, machine), {})
+        shards = shards_of(message, rank)
+        return cls.of(inside(message, shards) if shards else message, {}, shards)
 
     @classmethod
     def for_relay(cls, message: PlanMessage, machine: Machine) -> Plan:
         """The plan as a relay sees it, to which only the workers of its machine push."""
-        return cls.of(inside(message, machine), workers(message, machine.ranks))
+        shards = shards_of(message, machine.ranks[0])
+        return cls.of(inside(message, shards), workers(message, machine.ranks), shards)
 
     @property
     def epoch(self) -> int:
@@ -66,7 +80,18 @@ class Plan:
     @property
     def relayed(self) -> bool:
         """Whether ``servers`` is the relay of a machine."""
-        return any(machine.relays is self.message.servers for machine in self.message.machines)
+        return bool(self.shards)
+
+    def carries(self, peer: int, policy: Policy) -> bool:
+        """Whether units of this policy go through a peer, and not through another shard (L5)."""
+        if not isinstance(policy, StripePolicy):
+            return True
+        relay = self.relays[peer]
+        return policy.stripe % relay.shards == relay.shard
+
+    def shard_of(self, peer: int) -> int:
+        """Return which shard of its relay a peer is; 0 for a worker."""
+        return self.relays[peer].shard if peer in self.relays else 0
 
     def incarnation(self, peer: int) -> int:
         """The incarnation of a process that is connected to the servers; 0 if there is none."""
@@ -95,20 +120,25 @@ class Plan:
 
     def base(self, key: int, table: Table) -> int:
         """The version at which all clocks of a key start; the next one is pushed first."""
-        return self.versions.get(key, table[key].first - 1)
+        return self.versions.get(table.tensor_key(key), table[key].first - 1)
 
     def layout(self, table: Table) -> Layout:
         """The units and slices of the table under this plan."""
         message = self.message
         width = len(self.servers)
         empty = ((i, 0, width) for i, info in enumerate(self.servers) if not info.incarnation)
-        return Layout(
-            table,
-            slice_bytes=message.slice_bytes,
-            weights=tuple(server.weight for server in message.servers),
-            pack_bytes=message.pack_bytes,
-            packing=message.packing,
-            packed=message.packed,
-            clocks=self.versions,
-            lost=(*empty, *message.lost),  # earlier losses first: they take over no slices
-        )
+        options: dict[str, Any] = {
+            "slice_bytes": message.slice_bytes,
+            "weights": tuple(server.weight for server in message.servers),
+            "pack_bytes": message.pack_bytes,
+            "packing": message.packing,
+            "packed": message.packed,
+            "clocks": self.versions,
+            "lost": (*empty, *message.lost),  # earlier losses first: they take over no slices
+        }
+        stripes = count_stripes(message.machines)
+        if stripes == 1:
+            return Layout(table, **options)
+        if self.shards:
+            return InnerLayout(table, stripes, self.shards, **options)
+        return OuterLayout(table, stripes, **options)

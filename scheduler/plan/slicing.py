@@ -164,9 +164,12 @@ class Layout:
             first.policy,
             self._cut(keys[0], offset, first.wire),
         )
+        self._store(unit)
+
+    def _store(self, unit: Unit) -> None:
         self.units[unit.key] = unit
-        for key in keys:
-            self.unit_of[key] = unit
+        for member in unit.members:
+            self.unit_of[member.key] = unit
 
     def _cut(self, key: int, nbytes: int, wire: str) -> tuple[Slice, ...]:
         """Slices of whole elements; a tensor without elements is one empty slice."""

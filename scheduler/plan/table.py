@@ -18,6 +18,9 @@ from gradsum.proto.dtypes import numbers_of, size_of
 from gradsum.proto.limits import MAX_DIMS, MAX_INT, MAX_NAME
 from gradsum.scheduler.plan.policy import STATE, Policy, require_built
 
+KEY_STRIDE: Final = 1 << 24
+"""Keys that differ by a multiple of this name stripes of the same tensor (L5)."""
+
 
 class TensorSpec(NamedTuple):
     """A tensor as a rank registers it.
@@ -80,7 +83,11 @@ class Table:
         return len(self._specs)
 
     def __getitem__(self, key: int) -> TensorSpec:
-        return self._specs[key]
+        return self._specs[key if key < KEY_STRIDE else self.tensor_key(key)]
+
+    def tensor_key(self, key: int) -> int:
+        """Return the key of the tensor that a stripe belongs to; other keys are unchanged."""
+        return key if key < len(self._specs) else key % KEY_STRIDE
 
     def get(self, key: int) -> TensorSpec | None:
         """The spec of a key, or None beyond the end."""
@@ -88,6 +95,7 @@ class Table:
 
     def name(self, key: int) -> str:
         """The name of a key, "" for an unknown one."""
+        key = self.tensor_key(key)
         return self._specs[key].name if 0 <= key < len(self._specs) else ""
 
     def key(self, name: str) -> int | None:

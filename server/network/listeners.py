@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final
 
+from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, Context, bind_router
+from gradsum.setting_values import port_numbers
 from gradsum.settings_table import Settings
 
 if TYPE_CHECKING:
@@ -24,17 +27,38 @@ class Listeners:
     def __init__(self, settings: Settings, context: Context, keys: Keys | None) -> None:
         self._authenticator = None if keys is None else _authenticator(context, keys)
         self._disconnects: list[Disconnects] = []  # with keys: they report refusals
-        self.data, data_at = self._bind(settings, context, DATA_LIMIT)
-        self.control, control_at = self._bind(settings, context, CONTROL_LIMIT)
+        self.data, data_at = self._listen(settings, context, DATA_LIMIT, 0)
+        self.control, control_at = self._listen(settings, context, CONTROL_LIMIT, 1)
         host = settings.advertise or data_at.host
         self.data_address = Address(host, data_at.port)
         self.control_address = Address(host, control_at.port)
 
-    def _bind(self, settings: Settings, context: Context, limit: int) -> tuple[Any, Address]:
+    def _listen(
+        self, settings: Settings, context: Context, limit: int, offset: int
+    ) -> tuple[Any, Address]:
+        """Bind a free port. In a range, data and control ports alternate, so that a peer of a lost
+        process never reconnects to a socket of the other kind."""
+        if settings.port_range is None:
+            return self._bind(settings, context, limit, 0)
+        ports = port_numbers(settings.port_range)[offset::2]
+        for port in (*ports, *ports):  # two processes that race for a port may both fail
+            try:
+                return self._bind(settings, context, limit, port)
+            except ConfigError as error:
+                if getattr(error.__context__, "errno", None) != errno.EADDRINUSE:
+                    raise
+        raise ConfigError(
+            f"port range {settings.port_range} is used up on {settings.bind}",
+            hint="widen --port-range: each server or relay process needs two adjacent ports",
+        )
+
+    def _bind(
+        self, settings: Settings, context: Context, limit: int, port: int
+    ) -> tuple[Any, Address]:
         router, address = bind_router(
             context,
             settings.bind,
-            0,
+            port,
             max_message=limit,
             insecure=settings.insecure,
             heartbeat=settings.suspect,

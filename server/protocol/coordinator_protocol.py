@@ -16,6 +16,7 @@ from typing import Any, Final
 from gradsum.errors import Refused, Unreachable
 from gradsum.proto import control, plans
 from gradsum.repeated_warning import Reminder
+from gradsum.scheduler.plan.levels import place_of
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
 from gradsum.server.protocol.events import Adopt, Event, Extend, Parted, Reset
@@ -25,6 +26,10 @@ FETCH_REPEAT: Final = 0.2  # s between two requests for plan and table
 IDLE: Final = (
     "no worker of job {!r} on this machine pushes to this relay yet; those with GRADSUM_LOCAL=off "
     "never will"
+)
+IDLE_SHARD: Final = (
+    "this relay shard is idle in job {!r}: several shards are used only while every worker of the "
+    "job pushes to a relay (GRADSUM_LOCAL=relay)"
 )
 WAITS: Final = "waits for a job"
 SERVES: Final = "serves a job"
@@ -81,6 +86,11 @@ class CoordinatorProtocol:
         self._reminder = Reminder()
         self._next_beat = now + HELLO_REPEAT
         self._fetch_due = now
+
+    def claim_shard(self, shard: int, shards: int) -> None:
+        """Introduce this process as one shard of a relay. Call it before anything is sent."""
+        self.hello = self.hello._replace(rank=shard, world=shards)
+        self.outbox[:] = [self.hello]
 
     def next_deadline(self) -> float:
         """When ``tick`` is due."""
@@ -231,7 +241,8 @@ class CoordinatorProtocol:
         if event is None:
             if self.hello.role == "relay":  # until a worker of its machine joins the job
                 self.events.append(Reset())
-                self._note(f"idle in {message.job}", IDLE.format(message.job))
+                text = IDLE_SHARD if self.hello.rank else IDLE
+                self._note(f"idle in {message.job}", text.format(message.job))
             return
         if event.above is None:  # the new number of a server may have been missed
             number = message.servers[event.index].number
@@ -246,7 +257,8 @@ def place_in(message: plans.PlanMessage, incarnation: int) -> Adopt | None:
         if info.incarnation == incarnation:
             return Adopt(Plan.of(message), place)
     for machine in message.machines:
-        for place, info in enumerate(machine.relays):
+        for life, info in enumerate(machine.relays):
             if info.incarnation == incarnation:
+                place = place_of(machine, life)
                 return Adopt(Plan.for_relay(message, machine), place, Plan.of(message))
     return None

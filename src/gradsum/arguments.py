@@ -34,7 +34,7 @@ from gradsum.inquiry_arguments import (
     add_tune,
 )
 from gradsum.paths import typed
-from gradsum.setting_values import count, seconds
+from gradsum.setting_values import automatic, count, seconds
 
 DEFAULT_PORT = 7700
 _ELSEWHERE = ("bench", "plan")
@@ -137,10 +137,16 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
 def _server_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--shards",
-        type=checked(count(1)),
+        type=checked(automatic(count(1))),
         default=1,
         metavar="S",
-        help="number of server processes (default 1; at most one per core)",
+        help="number of server or relay processes, or auto: by the usable cores (default 1)",
+    )
+    parser.add_argument(
+        "--shard",
+        type=checked(count(0)),
+        metavar="I",
+        help="with --relay: run only shard I of the S shards, from 0",
     )
     add_jobs(parser, "serve up to J jobs of a coordinator with --jobs, each in its own process")
     parser.add_argument(
@@ -156,7 +162,7 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="write the address to FILE as HOST:PORT; needs --shards 1",
     )
-    names = ("coordinator", "bind", "advertise", "trace", *DAEMON, *MONITORING)
+    names = ("coordinator", "bind", "advertise", "port_range", "trace", *DAEMON, *MONITORING)
     add_settings(parser, names)
 
 
@@ -178,6 +184,13 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         default=1,
         metavar="P",
         help="number of workers on this machine (default 1)",
+    )
+    add(
+        "--relay-shards",
+        type=checked(automatic(count(1))),
+        default=1,
+        metavar="S",
+        help="processes of this machine's relay, or auto: by the usable cores (default 1)",
     )
     add_elastic(parser)
     add(
@@ -203,7 +216,9 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")
-    add_settings(parser, ("coordinator", "job", "keys", *TUNING, *WORKER, *MONITORING))
+    add_settings(
+        parser, ("coordinator", "job", "keys", "port_range", *TUNING, *WORKER, *MONITORING)
+    )
 
 
 def _bench_options(parser: argparse.ArgumentParser) -> None:

@@ -112,7 +112,15 @@ def _server(args: argparse.Namespace) -> int:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from gradsum.server.daemon import run
 
-    return run(settings, args.shards, args.once, args.port_file, relay=args.relay, jobs=args.jobs)
+    return run(
+        settings,
+        args.shards,
+        args.once,
+        args.port_file,
+        relay=args.relay,
+        jobs=args.jobs,
+        shard=args.shard,
+    )
 
 
 def _launch(args: argparse.Namespace) -> int:
@@ -154,6 +162,8 @@ def _launch(args: argparse.Namespace) -> int:
             start_timeout=settings.connect_timeout,
             unknown=settings.unknown,
             local=settings.local,
+            relay_shards=args.relay_shards,
+            port_range=settings.port_range,
             verbose=args.verbose,
         )
     )

@@ -29,8 +29,8 @@ _OF_COMMANDS: Final[Mapping[str, str]] = {
         "tune": "file",
         "top": "interval",
         "launch": "standalone nproc_per_node max_restarts join nnodes node_rank master_addr "
-        "master_port module no_python grace verbose",
-        "server": "shards relay jobs",
+        "master_port module no_python grace verbose relay_shards",
+        "server": "shards shard relay jobs",
         "coordinator": "workers servers min_workers max_workers share journal once port_file",
     }.items()
     for option in names.split()

@@ -150,6 +150,20 @@ def _secret(raw: Any) -> str:
     return text
 
 
+def port_numbers(text: str) -> range:
+    """Return the ports of ``FIRST-LAST``, both included."""
+    first, _, last = text.partition("-")
+    if not 1 <= int(first) < int(last) <= 65_535:
+        raise ValueError(text)
+    return range(int(first), int(last) + 1)
+
+
+def _ports(raw: Any) -> str:
+    ports = port_numbers(_text(raw))
+    return f"{ports[0]}-{ports[-1]}"
+
+
+PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725", _ports)
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
 TEXT = Kind("TEXT", "printable text", _text)
 # config.load makes paths absolute, since it knows the folder that they refer to

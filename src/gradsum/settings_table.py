@@ -15,6 +15,7 @@ from gradsum.setting_values import (
     FLAG,
     FOLDER,
     LISTENING,
+    PORTS,
     SECRET,
     TEXT,
     Kind,
@@ -77,6 +78,9 @@ class Settings:
     bind: str = _option("127.0.0.1", TEXT, "address to listen on")
     advertise: str | None = _option(
         None, TEXT, "address that other hosts connect to; default: the one to listen on"
+    )
+    port_range: str | None = _option(
+        None, PORTS, "ports that servers and relays listen on, two for each process; default: any"
     )
     keys: str | None = _option(
         None, FOLDER, "folder of keys from gradsum keygen, which authenticate all connections"

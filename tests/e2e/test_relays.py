@@ -138,8 +138,8 @@ def test_mistakes_are_named_with_machine_and_remedy(tmp_path: Path) -> None:
         several = daemons.gradsum(
             "several", "server", "--relay", "--shards", "2", "--coordinator", daemons.address
         )
-        assert several.wait(START) == 2
-        assert "--relay with --shards 2" in several.err
+        assert several.wait(START) != 0
+        assert f"has a relay already, pid {relay.pid}, with --shards 1" in several.err
         with members([daemons.settings(rank, 2, local="off") for rank in (0, 1)]) as job:
             relay.says("no worker of job 'default' on this machine pushes to this relay yet", 5.0)
             require_sums(job, 1, 3)
@@ -184,8 +184,9 @@ def test_a_relay_that_nobody_replaces_ends_a_fixed_job_and_its_machine_in_an_ela
             outcomes(*(plain.close for plain in job))
 
 
+@pytest.mark.parametrize("shards", [1, 2])
 def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without_a_worker(
-    tmp_path: Path,
+    tmp_path: Path, shards: int
 ) -> None:
     """With keys: the relay has that of the workers. Every sum is checked by all ranks."""
     generate(tmp_path / "keys")
@@ -202,12 +203,13 @@ def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without
             "2",
             "--local",
             "relay",
+            f"--relay-shards={shards}",
             "--",
             sys.executable,
             script,
             str(steps),
             GRADSUM_KEYS=str(tmp_path / "keys"),
-            PYTHONPATH=str(ROOT),
+            PYTHONPATH=f"{ROOT / 'src'}:{ROOT}",
             **QUICK,
         )
 
@@ -225,7 +227,8 @@ def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without
             return until(all_go_on, START, f"steps of {workers} workers after {before}")
 
         require_progress(3)
-        (relay,) = processes.alive("--relay")
+        *others, relay = processes.alive("--once")
+        assert len(others) == shards - 1
         os.kill(relay, signal.SIGKILL)
         print(f"steps again after {require_progress(3):.2f} s")
         os.kill(next(iter(done())), signal.SIGKILL)

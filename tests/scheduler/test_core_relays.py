@@ -187,3 +187,42 @@ def test_l4_a_relay_that_comes_while_the_job_runs_speaks_from_the_next_fence_on(
     assert not cast.got(b"w0", Go), "the relay has it first"
     agree(cast, b"r0")
     assert [m.ranks for m in cast.last(b"w0", Go).plan.machines] == [(0, 1)]
+
+
+def sharded(*homes: str) -> Cast:
+    """Workers on these machines, and the first two of three relay shards on machine "one"."""
+    cast = Cast(workers=len(homes), servers=1, replacement=LIMIT, lease=100.0)
+    for shard in (1, 0):
+        cast.send(b"r%d" % shard, relay(shard, world=3)._replace(rank=shard))
+    cast.send(b"s0", hello("server", 0, machine="three"))
+    for rank, home in enumerate(homes):
+        cast.send(
+            b"w%d" % rank, hello("worker", rank, machine=home, local="relay" * (home == "one"))
+        )
+    return cast
+
+
+def test_l5_a_job_waits_for_all_shards_and_one_is_replaced_alone() -> None:
+    cast = sharded("one", "one")
+    assert "shard 2 of the relay of host" in cast.last(b"w1", Waiting).text
+    cast.send(b"r2", relay(2, world=3)._replace(rank=2))
+    agree(cast, b"r0", b"r1", b"r2")
+    cast.close(b"r1")
+    cast.send(b"r3", relay(3, world=3)._replace(rank=1))
+    agree(cast, b"r0", b"r3", b"r2")
+    found = sorted((m.shard, m.shards, len(m.lost)) for m in cast.last(b"w0", Go).plan.machines)
+    assert found == [(0, 3, 0), (1, 3, 1), (2, 3, 0)]
+
+
+def test_l5_one_shard_is_used_if_a_worker_has_no_relay() -> None:
+    cast = sharded("one", "two")
+    cast.send(b"r2", relay(2, world=3)._replace(rank=2))
+    agree(cast, b"r0")
+    assert [(m.ranks, m.shards) for m in cast.last(b"w0", PlanMessage).machines] == [((0,), 1)]
+
+
+@pytest.mark.parametrize(("shard", "shards"), [(3, 3), (-1, 3), (0, 17)])
+def test_l5_an_impossible_shard_is_refused(shard: int, shards: int) -> None:
+    cast = Cast()
+    cast.send(b"r", relay(1, world=shards)._replace(rank=shard))
+    assert cast.last(b"r", Refusal).message == f"relay shard {shard} of {shards}"

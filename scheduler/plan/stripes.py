@@ -1,0 +1,131 @@
+"""Stripes: how the shards of a relay divide the slices (L5).
+
+Every slice belongs to one stripe, and stripe ``s`` goes through shard ``s % shards`` of each
+machine. Stripes have equal numbers of bytes and do not depend on the servers, so the loss of a
+server moves no slice to another shard.
+
+Inside a machine the shards are the workers' servers. Between machines, the slices that a unit has
+in one stripe form a unit of their own. A shard therefore pushes whole units, and all slices of a
+unit have the same peers, just as without shards.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, cast
+
+from gradsum.errors import UsageError
+from gradsum.proto.dtypes import numbers_of
+from gradsum.proto.limits import MAX_RANKS
+from gradsum.proto.plans import Machine
+from gradsum.scheduler.plan.levels import place_of
+from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.slicing import Layout, Shares, Slice, Unit
+from gradsum.scheduler.plan.table import KEY_STRIDE, Table
+
+MAX_STRIPES: Final = 64
+
+SliceId = tuple[int, int]
+"""The key of a unit and the number of a slice in it."""
+
+
+def count_stripes(machines: Iterable[Machine]) -> int:
+    """Return the fewest stripes that the shards of every machine divide evenly, up to a limit."""
+    return min(math.lcm(*{machine.shards for machine in machines}), MAX_STRIPES)
+
+
+class StripePolicy(Policy):
+    """A tensor's policy with the number of a stripe appended; it is never sent.
+
+    Its domain is always explicit, because only some peers push it: like any tensor of a subgroup,
+    it does not count when the progress of peers is compared (F2).
+    """
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, policy: Policy, stripe: int) -> StripePolicy:
+        """Restrict a policy to one stripe."""
+        ranks = policy.ranks or cast("tuple[int, ...]", range(MAX_RANKS))
+        return tuple.__new__(cls, (*policy._replace(ranks=ranks), stripe))
+
+    @property
+    def stripe(self) -> int:
+        """The number of the stripe."""
+        return cast("int", self[-1])
+
+    def __repr__(self) -> str:
+        return f"StripePolicy{tuple(self)}"
+
+
+class _Striped(Layout):
+    """Assigns slices to stripes, in the same way on both levels."""
+
+    __slots__ = ("_stripes",)
+
+    def __init__(self, table: Table, stripes: int, **options: Any) -> None:
+        self._stripes = Shares((1.0,) * stripes)
+        super().__init__(table, **options)
+
+    def _assign_stripes(self, unit: Unit) -> list[tuple[Slice, int]]:
+        coded = self._stripes.anew() if numbers_of(unit.wire) > 1 else None
+        return [(slice_, self._stripes.deal(slice_.length, coded)) for slice_ in unit.slices]
+
+
+class InnerLayout(_Striped):
+    """The layout inside a machine: each slice goes to the current process of its shard."""
+
+    __slots__ = ("_shards",)
+
+    def __init__(
+        self, table: Table, stripes: int, shards: Sequence[Machine], **options: Any
+    ) -> None:
+        self._shards = shards
+        super().__init__(table, stripes, **options | {"weights": (1.0,), "lost": ()})
+
+    def _store(self, unit: Unit) -> None:
+        slices = []
+        for slice_, stripe in self._assign_stripes(unit):
+            shard = self._shards[stripe % len(self._shards)]
+            moved = any(unit.key < known for _, known, _ in shard.lost)
+            place = place_of(shard, len(shard.relays) - 1)
+            slices.append(slice_._replace(server=place, moved=moved))
+        super()._store(unit._replace(slices=tuple(slices)))
+
+
+class OuterLayout(_Striped):
+    """The layout between machines, with one unit for each stripe of a tensor or packed buffer.
+
+    The first of them keeps the key; the others add multiples of KEY_STRIDE. ``outer`` maps the id
+    of a slice inside a machine to its id here, and ``inner`` maps it back.
+    """
+
+    __slots__ = ("inner", "outer")
+
+    def __init__(self, table: Table, stripes: int, **options: Any) -> None:
+        self.inner: dict[SliceId, SliceId] = {}
+        self.outer: dict[SliceId, SliceId] = {}
+        super().__init__(table, stripes, **options)
+
+    def _store(self, unit: Unit) -> None:
+        if unit.key >= KEY_STRIDE:
+            text = f"relays with shards support at most {KEY_STRIDE} tensor names"
+            raise UsageError(text, hint="reuse names, or start relays with one shard")
+        groups: dict[int, list[Slice]] = {}
+        for slice_, stripe in self._assign_stripes(unit):
+            groups.setdefault(stripe, []).append(slice_)
+        for position, (stripe, slices) in enumerate(groups.items()):
+            key = unit.key + position * KEY_STRIDE
+            for number, slice_ in enumerate(slices):
+                self.outer[unit.key, slice_.number] = (key, number)
+                self.inner[key, number] = (unit.key, slice_.number)
+            part = unit._replace(
+                key=key,
+                policy=StripePolicy.of(unit.policy, stripe),
+                slices=tuple(each._replace(number=n) for n, each in enumerate(slices)),
+            )
+            if position:
+                self.units[key] = self.unit_of[key] = part
+            else:
+                super()._store(part)
