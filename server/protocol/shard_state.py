@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.data import Header
+from gradsum.proto.limits import MAX_RANKS
+from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout, Unit
@@ -88,7 +90,8 @@ class ShardState:
             for peer, (life, _) in before.items()
             if peer not in plan.peers or plan.peers[peer].incarnation != life
         }
-        self.joined -= {rank for rank, life in members.items() if plan.members.get(rank) != life}
+        ended = {rank for rank, life in members.items() if plan.members.get(rank) != life}
+        self.joined = {absent for absent in self.joined if absent % MAX_RANKS not in ended}
         self.plan = plan
         self._forget()
         return gone
@@ -148,7 +151,7 @@ class ShardState:
         if self.plan is None or policy.kind != SUM:
             return 1
         members = sum(contributed.values())
-        if len(contributed) < len(self.plan.peers) or contributed.keys() != self.plan.peers.keys():
+        if self.joined or len(contributed) < len(self.writers(policy)):
             silent = self.plan.peers.keys() - contributed
             members += sum(len(self.domain(policy, peer)) for peer in silent)
         return members
@@ -156,7 +159,7 @@ class ShardState:
     def domain(self, policy: Policy, peer: int) -> list[int]:
         """The members of a tensor's domain that a peer speaks for."""
         plan = self.plan
-        if plan is None or peer not in plan.peers:
+        if plan is None or peer not in plan.peers or not plan.carries(peer, policy):
             return []
         return [r for r in plan.peers[peer].ranks if policy.concerns(r) and r in plan.members]
 
@@ -166,7 +169,9 @@ class ShardState:
         if found is None:
             peers = {} if self.plan is None else self.plan.peers
             found = self._may_push[policy] = frozenset(
-                peer for peer, (_, ranks) in peers.items() if any(map(policy.writes, ranks))
+                peer
+                for peer, (_, ranks) in peers.items()
+                if any(map(policy.writes, ranks)) and self.plan and self.plan.carries(peer, policy)
             )
         return peer in found
 
@@ -187,7 +192,11 @@ class ShardState:
     def lacking(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
         """Slices of open rounds by key, version, and the ranks that have not contributed."""
         found = Counter(
-            (slot.key, slot.base + 1, slot.missing(self.writers(self.policy(slot))))
+            (
+                self.table.tensor_key(slot.key),
+                slot.base + 1,
+                slot.missing(self.writers(self.policy(slot))),
+            )
             for slot in self.slots.values()
             if slot.open is not None
         )
@@ -213,7 +222,10 @@ class ShardState:
             self._writers[policy] = tuple(
                 peer
                 for peer in self.plan.peers
-                if any(policy.writes(r) and r not in self.joined for r in self.domain(policy, peer))
+                if any(
+                    policy.writes(r) and absent_id(r, self.plan.shard_of(peer)) not in self.joined
+                    for r in self.domain(policy, peer)
+                )
             )
         return self._writers.get(policy, ())
 

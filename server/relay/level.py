@@ -16,8 +16,10 @@ from gradsum.proto import data
 from gradsum.proto.data import Header
 from gradsum.proto.dtypes import code_of
 from gradsum.proto.limits import PROTOCOL
+from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
+from gradsum.scheduler.plan.stripes import OuterLayout
 from gradsum.server.protocol.events import FromAbove
 from gradsum.server.protocol.level import Level, Settle
 from gradsum.server.protocol.shard_state import ShardState
@@ -119,13 +121,7 @@ class RelayLevel(Level):
     def _begins_here(self, policy: Policy) -> bool:
         """Whether rounds begin on this machine: not those of a broadcast from another one."""
         plan = self.state.plan
-        return policy.kind == SUM or (
-            plan is not None
-            and any(
-                policy.root in machine.ranks and machine.relays == plan.servers
-                for machine in plan.message.machines
-            )
-        )
+        return policy.kind == SUM or (plan is not None and policy.root in plan.shards[0].ranks)
 
     def all_used(self, slot: Slot, done: Done) -> bool:
         self.actions.append(Used(slot.key, slot.index, done.version))
@@ -142,7 +138,8 @@ class RelayLevel(Level):
     def joined(self) -> None:
         plan = self.state.plan
         here = self.state.joined & (plan.peers.keys() if plan is not None else set())
-        self.actions.append(Joined(tuple(sorted(here))))
+        shard = 0 if plan is None else self.state.index % len(plan.shards)
+        self.actions.append(Joined(tuple(absent_id(rank, shard) for rank in sorted(here))))
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
         """Other machines may lack the sum, and the relay that had it is lost."""
@@ -220,7 +217,7 @@ class RelayLevel(Level):
 
 class Unsure:
     """The slices that this relay has not taken over yet from a lost one: how far its ranks are is
-    not known."""
+    not known. Those of other shards count as such, too, so that they are never reported."""
 
     __slots__ = ("_core", "_engine")
 
@@ -233,5 +230,9 @@ class Unsure:
         state, plan = self._engine.state, self._core.plan
         if plan is None or state.epoch < plan.epoch:
             return True
+        if isinstance(layout := self._core.operations.layout, OuterLayout):
+            key, index = layout.inner.get((key, index), (NONE, NONE))
         unit = state.unit(key)
-        return unit is None or (unit.slices[index].moved and place not in self._core.resumed)
+        if unit is None or unit.slices[index].server != state.index:
+            return True
+        return unit.slices[index].moved and place not in self._core.resumed

@@ -6,8 +6,11 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
+from gradsum.scheduler.plan.stripes import OuterLayout, SliceId
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt, Event, Extend, FromAbove, ToAbove
 from gradsum.server.relay.core import RelayCore
@@ -42,12 +45,28 @@ class Relay:
     def _settle(self, actions: list[Any], now: float) -> list[Any]:
         """Pass on what is for the other half, until nothing is left; returns the other actions."""
         waiting, found = deque(actions), []
+        layout = self.core.operations.layout
+        striped = layout if isinstance(layout, OuterLayout) else None
         while waiting:
             action = waiting.popleft()
             if isinstance(action, ToAbove):
+                action = _renumber(action, striped.outer) if striped else action
                 waiting.extend(self.core.step(action, now))
             elif isinstance(action, FromAbove):
+                action = _renumber(action, striped.inner) if striped else action
                 waiting.extend(self.engine.step(action, now))
             else:
                 found.append(action)
         return found
+
+
+def _renumber(event: Any, ids: Mapping[SliceId, SliceId]) -> Any:
+    """Return an event with the key and number that its slice has on the other level (L5)."""
+    if not hasattr(event, "slice"):
+        return event
+    key, number = ids[event.key, event.slice]
+    if getattr(event, "header", None) is None:
+        return replace(event, key=key, slice=number)
+    return replace(
+        event, key=key, slice=number, header=event.header._replace(key=key, slice=number)
+    )

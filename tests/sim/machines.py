@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import after_fence, between, succeeded
+from gradsum.scheduler.plan.levels import after_fence, between, place_of, succeeded
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.server.protocol import engine as serving
@@ -126,7 +126,8 @@ class AbovePort(WorkerPort):
 
 
 class Machines:
-    """The relays of a simulated cluster, by the number of their machine."""
+    """The relays of a simulated cluster, by number. Entries of ``job.machines`` with the same
+    ranks are the shards of one relay."""
 
     def __init__(self, job: Job, servers: list[ServerPort], common: dict[str, Any]) -> None:
         self.job = job
@@ -134,24 +135,23 @@ class Machines:
         self._common = common
         self.processes = [[self._start(number, 0)] for number in range(len(job.machines))]
         self._known: dict[int, Machine] = {}  # of the last plan
+        self.ports = {ranks: [self.processes[n][0].inside] for n, ranks in enumerate(job.machines)}
 
     def _start(self, number: int, life: int) -> RelayProcess:
         return RelayProcess(self.job, number, life, self._servers, **self._common)
 
     def inside(self, rank: int) -> list[ServerPort] | None:
         """The relays that a rank pushes to, one after the other; None: it pushes to the servers."""
-        for number, ranks in enumerate(self.job.machines):
-            if rank in ranks:
-                return self.ports[number]
-        return None
+        return next((ports for ranks, ports in self.ports.items() if rank in ranks), None)
 
-    @property
-    def ports(self) -> list[list[ServerPort]]:
-        if not hasattr(self, "_ports"):
-            self._ports: list[list[ServerPort]] = [
-                [process.inside for process in each] for each in self.processes
-            ]
-        return self._ports
+    def _remember(self, machines) -> None:
+        """Put the current process of each shard at its place; empty places are never used."""
+        self._known = {machine.number: machine for machine in machines}
+        for machine in machines:
+            ports = self.ports[self.job.machines[machine.number]]
+            place = place_of(machine, len(machine.relays) - 1)
+            ports += [ports[0]] * (place + 1 - len(ports))
+            ports[place] = self.processes[machine.number][-1].inside
 
     def mute(self) -> None:
         """From now on no rank gets a sum from the relays that run: all of them will be replaced."""
@@ -170,20 +170,19 @@ class Machines:
         found = []
         for number, each in enumerate(self.processes):
             here = [rank for rank in self.job.machines[number] if rank in ranks]
-            if here and number not in self._known:  # places are counted from this plan on
-                self.ports[number][:] = [each[-1].inside]
             if here:
-                found.append(after_fence(number, here, _info(each[-1]), self._known.get(number)))
-        self._known = {machine.number: machine for machine in found}
+                entry = after_fence(number, here, _info(each[-1]), self._known.get(number))
+                all_, own = self.job.machines, self.job.machines[number]
+                found.append(entry._replace(shard=all_[:number].count(own), shards=all_.count(own)))
+        self._remember(found)
         return tuple(found)
 
     def replace(self, plan: PlanMessage, number: int, tensors: int) -> PlanMessage:
         """A relay was lost; the launcher has started another one in its place."""
         each = self.processes[number]
         each.append(self._start(number, len(each)))
-        self.ports[number].append(each[-1].inside)
         plan = succeeded(plan, number, _info(each[-1]), tensors)
-        self._known = {machine.number: machine for machine in plan.machines}
+        self._remember(plan.machines)
         return plan
 
     def tokens(self) -> tuple[tuple[int, bytes], ...]:
@@ -193,6 +192,19 @@ class Machines:
 
 def _info(process: RelayProcess) -> ServerInfo:
     return ServerInfo(0, process.incarnation, "", "", 0.0)
+
+
+def shard(job: Job, seed: int) -> Job:
+    """Give every rank of a settled job a relay of 1 to 3 shards, and lose some more of these."""
+    rng = random.Random(seed ^ 0x5AAD)
+    alone = set(range(job.workers)).difference(*job.machines)
+    job.machines += tuple((rank,) for rank in sorted(alone))
+    job.machines += tuple(ranks for ranks in job.machines for _ in range(rng.choice((0, 1, 1, 2))))
+    job.relay_losses += tuple(
+        (rng.choice((0.6, 2.0, 2 * job.chaos)) * rng.random(), rng.randrange(len(job.machines)))
+        for _ in range(rng.randint(0, 3))
+    )
+    return job
 
 
 def settle(job: Job, seed: int) -> Job:

@@ -16,7 +16,7 @@ from gradsum.server.protocol.events import Adopt, Attached, Extend, Frame, Recor
 from gradsum.server.reduce.adder import Adder
 from tests.sim.build import array, plan, spec, values
 from tests.sim.cluster import Cluster, run
-from tests.sim.machines import settle
+from tests.sim.machines import settle, shard
 from tests.sim.workload import draw
 
 QUICK = range(40)
@@ -40,6 +40,15 @@ def test_l1_sums_are_exact_through_relays_and_their_losses(start: int) -> None:
 def test_l1_more_than_a_hundred_thousand_faults(start: int) -> None:
     faults = sum(play(seed).network.faults for seed in range(start, start + 500))
     assert faults * len(LONG[::500]) > 100_000
+
+
+@pytest.mark.parametrize(
+    "start", [0, 10, *(pytest.param(n, marks=pytest.mark.long) for n in range(20, 1_000, 10))]
+)
+def test_l5_sums_are_exact_through_relay_shards_and_their_losses(start: int) -> None:
+    seeds = range(start, start + 10)
+    jobs = [shard(settle(draw(seed, losses=True), seed), seed) for seed in seeds]
+    assert sum(run(job).oracle.checked for job in jobs) > 50
 
 
 def test_a_server_has_one_connection_for_each_machine() -> None:
