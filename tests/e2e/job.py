@@ -45,7 +45,7 @@ class Service(NamedTuple):
     servers: int = 2
     settings: Mapping[str, Any] = MappingProxyType({})
     both: Mapping[str, Any] = MappingProxyType({})  # for daemons and workers
-    relay: bool = False  # the workers push to a relay
+    relay: int = 0  # shards of the relay that the workers push to
 
 
 SERVICES: Mapping[str, Service] = MappingProxyType(
@@ -53,7 +53,8 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
         "alone": Service(servers=0),  # no processes at all: local mode
         "plain": Service(),
         "one server": Service(servers=1),
-        "relay": Service(both={"local": "relay"}, relay=True),
+        "relay": Service(both={"local": "relay"}, relay=1),
+        "relay shards": Service(settings={"slice_bytes": 4096}, both={"local": "relay"}, relay=2),
         "three servers": Service(servers=3),
         "ordered": Service(settings={"deterministic": 1}),
         "unpacked": Service(settings={"pack_bytes": 0}),
@@ -158,7 +159,9 @@ class Daemons:
             for index in range(service.servers)
         ]
         if service.relay:
-            self._run(f"relay {name} {ranks}", [*words, "--relay"], settings)
+            self._run(
+                f"relay {name} {ranks}", [*words, "--relay", f"--shards={service.relay}"], settings
+            )
         return Place(address, tuple(servers), dict(service.both))
 
     def complaints(self) -> list[str]:

@@ -72,6 +72,26 @@ def test_sums_stay_exact_when_a_shard_a_server_and_the_coordinator_die(tmp_path,
             require_sums(job, 5, 7)
 
 
+def test_a_late_shard_gets_its_slices_at_a_fence(tmp_path):
+    """The first shard is a successor, so its place among the workers' servers changes, too."""
+    with serving(tmp_path, 2, GRADSUM_SLICE_BYTES="32768") as daemons:
+        first = add_relay(daemons, "--shards=2", "--shard=0")
+        with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
+
+            def both_sum():
+                require_sums(job, 1, 3)
+                outcomes(*(plain.session.mark_step for plain in job))
+                relays = ask(daemons.address, 5.0)["relays"]
+                return sum(bool(relay["info"].get("pushes")) for relay in relays) == 2
+
+            assert not both_sum()
+            kill(first)
+            add_relay(daemons, "--shards=2", "--shard=0")
+            assert not both_sum()
+            add_relay(daemons, "--shards=2", "--shard=1")
+            until(both_sum, START, "both shards have counted pushes")
+
+
 @pytest.mark.parametrize(
     ("mode", "group", "count"), [("--relay", "relays", 2), ("--jobs=1", "servers", 4)]
 )

@@ -55,13 +55,13 @@ def _train(stage: Stage) -> dict[str, Any]:
     }
 
 
-@scenario(ranks=(3,), services=("relay",))
+@scenario(ranks=(3,), services=("relay", "relay shards"))
 def weights_are_those_of_a_job_without_relays_and_of_one_process(stage: Stage) -> None:
     found = []
     for settings in ({"local": "relay"}, {"local": "off"}, {"share_gradients": True}):
         stage.again(**settings)
         found.append(_train(stage))
-        servers = 2 if settings.get("local") == "off" else 1
+        servers = 2 if settings.get("local") == "off" or "shards" in stage.name else 1
         equal(len(stage.session.member.io_thread.core.plan.alive), servers, "servers")
     alone = Whole()
     plain = torch.optim.SGD(alone.parameters(), lr=0.5)
