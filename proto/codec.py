@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgpack
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
+from gradsum.proto.limits import MAX_CONTROL, PROTOCOL, UPGRADE
 
 Reader = Callable[[Any], Any]
 
@@ -56,7 +56,7 @@ def unpack(data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
 def other_protocol(what: str, version: Any) -> ProtocolError:
     """The error for a message of another protocol version, with both versions if it has one."""
     named = f"protocol {version}" if type(version) is int else "no protocol version"
-    return ProtocolError(f"{what} of {named}, this is {PROTOCOL}")
+    return ProtocolError(f"{what} of {named}, this is {PROTOCOL}", hint=UPGRADE)
 
 
 def reader_of(annotation: Any) -> Reader:

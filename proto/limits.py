@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL: Final = 1
+PROTOCOL: Final = 2
 """Version of the wire protocol. A message of another version is refused, with both versions
 named."""
+
+UPGRADE: Final = (
+    "install the same release of gradsum on the coordinator, all servers and all workers, and "
+    "restart them together"
+)
 
 MAX_HEADER: Final = 1024  # bytes of a data header
 MAX_CONTROL: Final = 1 << 20  # bytes of a control message
@@ -19,3 +24,5 @@ MAX_PACKED: Final = 4096  # tensors in one packed buffer: their mask must fit a 
 MAX_INT: Final = (1 << 63) - 1  # any number on the wire
 MAX_RANKS: Final = 65_536  # workers or servers of a job; integer sums have room for this many
 MAX_GATHER: Final = 64 << 10  # bytes of a rank's value in a gather
+MAX_IN_FLIGHT: Final = 1024  # unacknowledged data frames from one process to another
+MAX_CONNECTIONS: Final = 16  # data connections between a worker and a server

@@ -1,8 +1,7 @@
 """Records on the control connections between workers and servers (F4).
 
-A control message is an envelope with many records, so that a batch of receipts, grants and stable
-notes costs one frame. "Up" is towards the server, "down" towards the worker. A slice is named (key,
-slice, version), with the key of its unit.
+A control message is an envelope with many records. "Up" is towards the server, "down" towards the
+worker. A slice is named (key, slice, version), with the key of its unit.
 """
 
 from __future__ import annotations
@@ -10,103 +9,76 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.codec import Codec, other_protocol, pack, reader_of, unpack
+from gradsum.proto.codec import Codec, other_protocol, pack, unpack
+from gradsum.proto.data import RELEASE
 from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
 
 
 class Attach(NamedTuple):
-    """Up, first: binds this connection to the envelope's rank. Repeated until Attached.
+    """Up, first: binds this connection to a member of the plan (I2).
 
-    home: identifies the processes it can share memory with, "" for none; probe: a Place in its own
-    memory, to test that.
+    connections: number of data connections. home: identifies the processes that it can share memory
+    with, "" for none; probe: a Place in its own memory, to test that.
     """
 
+    job: str
+    rank: int
+    incarnation: int
     token: bytes
+    server_incarnation: int
+    generation: int
+    connections: int
+    encrypt: bool
+    checksum: bool
     home: str
     probe: bytes
 
 
-class Attached(NamedTuple):
-    """Down: both connections of ``generation`` are bound; local: placed pushes can be read."""
+class Ticket(NamedTuple):
+    """Part of Accept: admits one data connection, and holds the secrets of its two directions."""
 
-    generation: int
+    ticket: bytes
+    up: bytes
+    down: bytes
+
+
+class Accept(NamedTuple):
+    """Down: the answer to Attach. local: payloads may stay in shared memory."""
+
+    tickets: tuple[Ticket, ...]
+    encrypt: bool
+    checksum: bool
     local: bool
 
 
-class Unpacks(NamedTuple):
-    """Down, before Attached: pushes may be PACKED_PUSH. Only for workers that read PACKED_SUM."""
+class Reset(NamedTuple):
+    """Down: this generation has ended (F6). unmapped: reconnect without shared memory."""
 
-
-class Unmapped(NamedTuple):
-    """Down: a placed push could not be read; reconnect without shared memory."""
-
-
-class Stranger(NamedTuple):
-    """Down: this connection is not bound to a rank; attach again with a new generation."""
+    reason: str
+    unmapped: bool
 
 
 class Ping(NamedTuple):
-    """Both ways, once per heartbeat interval."""
+    """Up, once per heartbeat interval; down, the answer."""
 
 
 class Credit(NamedTuple):
-    """Both ways: a grant for the receiver's connection ``generation`` (F1, F2)."""
+    """Both ways: a grant that no data frame has carried (F1, F2)."""
 
-    generation: int
     seen: int
     hold: int
     limit: int
 
 
+class Release(NamedTuple):
+    """Both ways: RELEASE entries that no data frame has carried. Up: these sums have been used.
+    Down: they are stable (S4)."""
+
+    entries: bytes
+
+
 class Pull(NamedTuple):
-    """Up: a question for a sum that has not arrived (S5). Of a running value, a version that is not
-    positive asks for a copy to keep for others, if it has more pushes than ``-version`` (R3)."""
-
-    key: int
-    slice: int
-    version: int
-
-
-class Ack(NamedTuple):
-    """Up: the sum is consumed (S4). Repeated until Stable."""
-
-    key: int
-    slice: int
-    version: int
-
-
-class Standing(NamedTuple):
-    """Up: this rank is ABSENT for all tensors from now on (E7). Repeated until StandingSeen."""
-
-
-class StandingSeen(NamedTuple):
-    """Down: the answer to Standing."""
-
-
-class AbsentFrom(NamedTuple):
-    """Up, from a relay: these of its ranks are ABSENT for all tensors from now on (E7). Repeated
-    until AbsentFromSeen."""
-
-    ranks: tuple[int, ...]
-
-
-class AbsentFromSeen(NamedTuple):
-    """Down: the answer to AbsentFrom, with its ranks."""
-
-    ranks: tuple[int, ...]
-
-
-class Receipt(NamedTuple):
-    """Down: a push has arrived and counts. It stops the push's timer."""
-
-    key: int
-    slice: int
-    version: int
-    seq: int
-
-
-class Stable(NamedTuple):
-    """Down: all readers have this sum, so it can be dropped (S4). Valid from any server (I5)."""
+    """Up: asks which ranks a round is waiting for (S5)."""
 
     key: int
     slice: int
@@ -114,7 +86,7 @@ class Stable(NamedTuple):
 
 
 class Open(NamedTuple):
-    """Down: the sum is not complete. missing: ranks, () if the slot is not open yet (S5)."""
+    """Down: the answer to Pull while the round is incomplete."""
 
     key: int
     slice: int
@@ -122,36 +94,41 @@ class Open(NamedTuple):
     missing: tuple[int, ...]
 
 
+class Spare(NamedTuple):
+    """Up: requests a running value to keep for others, if it has more than ``known`` pushes
+    (R3)."""
+
+    key: int
+    slice: int
+    known: int
+
+
+class Standing(NamedTuple):
+    """Up: these ranks are ABSENT for all tensors from now on (E7). Down: the confirmation."""
+
+    ranks: tuple[int, ...]
+
+
+class Stored(NamedTuple):
+    """Down, to the root of a broadcast, which receives no sum: its push has been counted."""
+
+    key: int
+    slice: int
+    version: int
+
+
 class Nack(NamedTuple):
-    """Down: a push is refused. Reasons: "epoch": adopt the plan of ``epoch``; "gap": a version was
-    skipped; "gone": the only rank that could push it is no longer a member."""
+    """Down: a round has failed. Reasons: "gap": a version was skipped; "gone": the only rank that
+    could push it has left; otherwise what is wrong with the frame."""
 
     key: int
     slice: int
     version: int
     reason: str
-    epoch: int
-
-
-class Queued(NamedTuple):
-    """Down: the sum is queued or in flight (S5)."""
-
-    key: int
-    slice: int
-    version: int
-
-
-class Later(NamedTuple):
-    """Down: no room to keep this push (S6); keep it until Resend or until its timer expires."""
-
-    key: int
-    slice: int
-    version: int
-    seq: int
 
 
 class Resend(NamedTuple):
-    """Down: push this version again: it is its turn (S6), or the slot has a new owner (E4)."""
+    """Down: a push could not be taken when it arrived, and can be now (C4)."""
 
     key: int
     slice: int
@@ -159,17 +136,9 @@ class Resend(NamedTuple):
 
 
 class Report(NamedTuple):
-    """Up, to the new owner of a slice: the last version that this rank has consumed (E4), or the
-    number of pushes in the newest running value that it has had; repeated until Reported."""
-
-    key: int
-    slice: int
-    version: int
-
-
-class RelayReport(NamedTuple):
-    """Up, from a relay, in the place of Report: ``version`` is the last one that any of its ranks
-    may have consumed, ``used`` the last one that all of them have (L2)."""
+    """Up, to the new owner of a slice (E4). version: the last one that any rank of this peer may
+    have used; used: the last one that all of them have (L2). Of a running value, both are the
+    number of pushes in the newest answer."""
 
     key: int
     slice: int
@@ -185,16 +154,15 @@ class Reported(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Down: send the sum of this version, which other ranks lack (E4). Answered by a GIVEN frame,
-    and repeated until that arrives."""
+    """Down: requests a sum that other ranks lack (E4). Answered by a GIVEN frame, or by Dropped."""
 
     key: int
     slice: int
     version: int
 
 
-class Released(NamedTuple):
-    """Up: the answer to Fetch if all readers have this sum, so that it is not kept any more."""
+class Dropped(NamedTuple):
+    """Up: the answer to Fetch if the sum is stable, and therefore not kept."""
 
     key: int
     slice: int
@@ -204,63 +172,55 @@ class Released(NamedTuple):
 PEER = Codec(
     (
         Attach,
-        Attached,
-        Unmapped,
-        Stranger,
+        Accept,
+        Reset,
         Ping,
         Credit,
+        Release,
         Pull,
-        Ack,
-        Standing,
-        StandingSeen,
-        Receipt,
-        Stable,
         Open,
+        Spare,
+        Standing,
+        Stored,
         Nack,
-        Queued,
-        Later,
         Resend,
         Report,
         Reported,
         Fetch,
-        AbsentFrom,
-        AbsentFromSeen,
-        RelayReport,
-        Released,
-        Unpacks,
+        Dropped,
     )
 )
 
 
 class Envelope(NamedTuple):
-    """A control message: its sender, epoch, and the worker's connection generation."""
+    """A control message. seq counts those of a generation from 1; Attach, Accept and Reset are sent
+    alone, with seq 0. epoch: of the sender's plan."""
 
     protocol: int
-    job: str
+    seq: int
     epoch: int
-    rank: int
-    incarnation: int
-    server_incarnation: int
-    generation: int
     records: tuple[Any, ...]
 
 
-_READ = reader_of(Envelope)
-
-
 def encode_envelope(envelope: Envelope) -> bytes:
-    """The bytes of an envelope with its records."""
-    records = tuple((type(record).__name__, *record) for record in envelope.records)
-    return pack(envelope._replace(records=records))
+    """Return the bytes of an envelope with its records."""
+    return pack((*envelope[:3], [(type(each).__name__, *each) for each in envelope.records]))
+
+
+def encode_handshake(record: Attach | Accept | Reset) -> bytes:
+    """Return the bytes of a message that begins or ends a generation."""
+    return encode_envelope(Envelope(PROTOCOL, 0, 0, (record,)))
 
 
 def decode_envelope(data: bytes | memoryview) -> Envelope:
-    """A checked envelope with checked records; ProtocolError if it is invalid."""
+    """Return a validated envelope, or raise ProtocolError."""
     raw = unpack(data, MAX_CONTROL)
     if isinstance(raw, tuple) and raw and raw[0] != PROTOCOL:
         raise other_protocol("control message", raw[0])
-    try:
-        envelope: Envelope = _READ(raw)
-    except TypeError as error:
-        raise ProtocolError(f"not a control message: {error}") from None
-    return envelope._replace(records=tuple(map(PEER.build, envelope.records)))
+    if not isinstance(raw, tuple) or tuple(map(type, raw)) != (int, int, int, tuple) or not raw[3]:
+        raise ProtocolError("not a control message")
+    records = tuple(map(PEER.build, raw[3]))
+    for record in records:
+        if type(record) is Release and len(record.entries) % RELEASE.size:
+            raise ProtocolError(f"Release.entries: {len(record.entries)} bytes")
+    return Envelope(PROTOCOL, raw[1], raw[2], records)

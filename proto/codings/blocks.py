@@ -15,17 +15,26 @@ from gradsum.errors import ProtocolError
 
 BLOCK: Final = 256  # bytes: a row of an embedding with 64 numbers
 LEAST: Final = 4096  # bytes of the smallest payload that is looked at
-PROBES: Final = 32  # words of eight bytes that are looked at first
+PROBES: Final = 32  # blocks in the sample
 MOST: Final = 0.98  # part of a payload's bytes that a packed one may have
+COST: Final = 1.2e-9  # s of processor time to pack and unpack one byte
+SPARSE: Final = 0.9  # fraction of zeros from which packing costs less than a socket does
+_ZEROS: Final = bytes(BLOCK)
 
 
-def pack(payload: Any) -> bytes | None:
-    """The packed payload; None if that would gain nothing."""
+def pack(payload: Any, rate: float = 0.0) -> bytes | None:
+    """Return the packed payload, or None if packing would cost more time than it saves on a link of
+    ``rate`` bytes per second (0: unknown). A sample decides whether the payload is scanned."""
     view = memoryview(payload).cast("B")
     if view.nbytes < LEAST:
         return None
-    words = view[: view.nbytes // 8 * 8].cast("Q")
-    if 0 not in words[:: len(words) // PROBES]:  # for most payloads this is all that is done
+    end = view.nbytes // BLOCK * BLOCK
+    stride = (end // BLOCK // PROBES | 1) * BLOCK  # odd, so as not to follow the rows of a matrix
+    words = view[:end].cast("Q")[:: stride // 8].tolist()
+    needed = max(1.0, min(rate * COST, SPARSE) * len(words))
+    if words.count(0) < needed:  # for most payloads this is all that is done
+        return None
+    if sum([view[at : at + BLOCK].tobytes() == _ZEROS for at in range(0, end, stride)]) < needed:
         return None
     given = np.frombuffer(view, np.uint8)
     whole = given.size // BLOCK

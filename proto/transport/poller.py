@@ -15,28 +15,32 @@ import zmq
 
 from gradsum.proto.transport.sockets import NOW
 
-LATEST: Final = 1_000
-"""Milliseconds after which ``poll`` returns, and all sockets are asked at the next one."""
+LATEST: Final = 1_000  # ms after which ``poll`` returns
+IDLE: Final = 10  # ms without any event after which the next ``poll`` asks all sockets
 
 _EVENTS: Final = int(zmq.EVENTS)
 _IN: Final = int(zmq.POLLIN)
+_OUT: Final = int(zmq.POLLOUT)
 
 
 class Poller:
     """The sockets and descriptors that one thread reads. used: sockets to ask at the next ``poll``;
     who sends on one adds it."""
 
-    __slots__ = ("_epoll", "_waits", "used")
+    __slots__ = ("_epoll", "_hangups", "_waits", "used")
 
     def __init__(self, *watched: Any) -> None:
         self._epoll = select.epoll()
         self._waits: dict[int, Any] = {}
+        self._hangups: set[Any] = set()
         self.used: set[Any] = set()
         for waits in watched:
             self.register(waits)
 
-    def register(self, waits: Any) -> None:
-        """Watch a ZeroMQ socket, or a descriptor."""
+    def register(self, waits: Any, *, hangup: bool = False) -> None:
+        """Watch a ZeroMQ socket, or a descriptor. hangup: also report it if not writable."""
+        if hangup:
+            self._hangups.add(waits)
         if isinstance(waits, int):
             number = waits
         else:
@@ -51,6 +55,7 @@ class Poller:
         if self._waits.pop(number, None) is not None:
             self._epoll.unregister(number)
         self.used.discard(socket)
+        self._hangups.discard(socket)
 
     def __len__(self) -> int:
         return len(self._waits)
@@ -69,24 +74,31 @@ class Poller:
         return frames
 
     def poll(self, timeout: int) -> set[Any]:
-        """Those that can be read, after at most ``timeout`` milliseconds. It may return early with
-        none."""
-        ready = _readable(self.used)
-        news = {
-            self._waits[number]
-            for number, _ in self._epoll.poll(0 if ready else min(timeout, LATEST) / 1000)
-        }
-        descriptors = {waits for waits in news if isinstance(waits, int)}
-        ready |= _readable(news - descriptors - ready)
-        self.used = set(ready)
-        if not news and not ready and timeout:  # a sender may not have added its socket to ``used``
+        """Return the readable ones after at most ``timeout`` milliseconds. It may return early
+        with none."""
+        asked, self.used = self.used, set()
+        for socket in asked:
+            self._check(socket)
+        news = self._epoll.poll(
+            0 if self.used else min(timeout, LATEST) / 1000, len(self._waits) + 1
+        )
+        ready = set()
+        for number, _ in news:
+            waits = self._waits[number]
+            if type(waits) is int:
+                ready.add(waits)
+            elif waits not in self.used:
+                self._check(waits)
+        ready |= self.used
+        if not news and not ready and timeout >= IDLE:  # a sender may not have updated ``used``
             self.used = {waits for waits in self._waits.values() if not isinstance(waits, int)}
-        return ready | descriptors
+        return ready
+
+    def _check(self, socket: Any) -> None:
+        events = socket.get(_EVENTS)
+        if events & _IN or (not events & _OUT and socket in self._hangups):
+            self.used.add(socket)
 
     def close(self) -> None:
         """Free the descriptor; sockets stay open."""
         self._epoll.close()
-
-
-def _readable(sockets: set[Any]) -> set[Any]:
-    return {socket for socket in sockets if socket.getsockopt(_EVENTS) & _IN}

@@ -1,7 +1,8 @@
 """ZeroMQ sockets: the only functions that create them, with every limit set.
 
 - Only loopback addresses are bound, unless there are keys or ``insecure`` was chosen. With keys
-  every connection uses CURVE, and both sides know each other's key.
+  control connections use CURVE, and both sides know each other's key. Data connections are
+  admitted by tickets (pipes.py).
 - Every socket has MAXMSGSIZE. A handshake has 5 s.
 - A ROUTER reports messages that it cannot deliver (MANDATORY) and generates routing ids.
 - Linger is 0 unless the caller closes with another value (F6).
@@ -23,7 +24,8 @@ import zmq.utils.garbage  # early, so that its atexit handler runs last: zero-co
 
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Address, is_loopback, require_fit
-from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_SLICE
+from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE
+from gradsum.proto.machine_limits import cores
 from gradsum.proto.transport.keys import Keys
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ Context = zmq.Context[Socket]
 
 CONTROL_LIMIT: Final = MAX_CONTROL  # bytes of a message on control connections
 DATA_LIMIT: Final = MAX_SLICE + MAX_HEADER  # bytes of a message on data connections
-_HWM: Final = 100_000  # messages queued per data connection
+_HWM: Final = 2 * MAX_IN_FLIGHT + 2  # ZeroMQ learns of free room in steps of half this mark
 _CONTROL_HWM: Final = 10_000  # messages queued per control connection
 _SEND_BUFFER: Final = 256 << 10
 """Bytes of the kernel's send buffer on loopback. Larger ones do not fit the CPU caches and take
@@ -55,10 +57,10 @@ MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 FIRST_MS: Final = 1_000  # ms for the first of several addresses to accept the connection
 
 
-def new_context() -> Context:
-    """A context for the calling process, with one I/O thread and the largest number of sockets: a
-    worker needs two for each server."""
-    context: Context = zmq.Context()
+def new_context(io_threads: int | None = 1) -> Context:
+    """Create a context with the largest number of sockets. io_threads None: one for every four
+    cores, at most four."""
+    context: Context = zmq.Context(io_threads or min(max(int(cores()) // 4, 1), 4))
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
     return context
 
@@ -119,12 +121,13 @@ def bind_router(
     insecure: bool = False,
     heartbeat: float = 0.5,
     authenticator: Authenticator | None = None,
+    tickets: bool = False,
 ) -> tuple[Socket, Address]:
     """A ROUTER bound to host:port (port 0: any free one), and its real address.
 
     authenticator: the one of this context, which accepts connections by their key. ConfigError if
     the port is taken, if the host is a wildcard, or if it is not loopback and there is neither an
-    authenticator nor ``insecure``.
+    authenticator nor ``insecure``. tickets: the TicketGate of this context admits connections.
     """
     try:
         literal = "0.0.0.0" if host == "*" else resolve(host)
@@ -138,7 +141,11 @@ def bind_router(
         _set_limits(socket, max_message)
         _fit_buffer(socket, literal)
         _probe(socket, heartbeat)
-        if authenticator is not None:
+        if tickets:
+            socket.setsockopt(zmq.PLAIN_SERVER, 1)
+            socket.setsockopt(zmq.ZAP_DOMAIN, b"data")
+            socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+        elif authenticator is not None:
             socket.setsockopt(zmq.CURVE_SERVER, 1)
             socket.setsockopt(zmq.CURVE_SECRETKEY, authenticator.keys.secret)
             socket.setsockopt(zmq.ZAP_DOMAIN, authenticator.keys.role.encode())

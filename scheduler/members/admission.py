@@ -16,7 +16,7 @@ from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto.address import parse_address
 from gradsum.proto.codec import unpack
 from gradsum.proto.control import CONTROL, Hello, Left, Refusal, StatusQuery, StopJob
-from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
 from gradsum.scheduler.members.member import RELAY, SERVER, TAKING_PART, WORKER, Member, State
 from gradsum.scheduler.members.membership import Membership
@@ -107,7 +107,7 @@ def malformed(hello: Hello) -> Refusal | None:
     if hello.protocol != PROTOCOL:
         return Refusal(
             f"this process speaks protocol version {hello.protocol}, the coordinator {PROTOCOL}",
-            "install the same release of gradsum everywhere",
+            UPGRADE,
         )
     if hello.role not in (SERVER, WORKER, RELAY):
         return Refusal(f"unknown role {hello.role[:40]!r}", "roles are worker, server and relay")

@@ -14,7 +14,6 @@ from gradsum.scheduler.simulator.frame_work import Hands
 from gradsum.scheduler.simulator.job import Job, Piece
 from gradsum.scheduler.simulator.network import Machine, Network
 from gradsum.scheduler.simulator.outlet import Outlet, Receiver
-from gradsum.scheduler.transfer.credit import Inflow
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
@@ -48,9 +47,8 @@ class Client:
         self._job = job
         self._received = received
         self._shards: Sequence[Server] = ()
-        queue = TransferQueue[Piece](lambda *_: True, urgent=job.schedule.urgent_pushes)
+        queue = TransferQueue[Piece](urgent=job.schedule.urgent_pushes)
         self.outlet = Outlet(rank, clock, network, machine, job, hands, queue)
-        self._inflows: list[Inflow] = []
 
     def connect(self, shards: Sequence[Server]) -> None:
         """Know the servers, or the machine's relay alone; the first windows are free."""
@@ -58,23 +56,18 @@ class Client:
         for shard in shards:
             copies = self.workers * self.machine.count / shard.machine.count
             self.outlet.open(shard.number, shard, out=self.workers, into=copies, frames=1)
-            self._inflows.append(Inflow(1, self._job.window))
 
     def push(self, piece: Piece) -> None:
         """Queue a slice for its server."""
         lane = piece.slice.server if len(self._shards) > 1 else 0  # a relay takes every slice
         self.outlet.push(lane, piece, self._job.priority(piece.unit))
 
-    def arrive(self, shard: int, piece: Piece, offset: int, seq: int) -> None:
+    def arrive(self, shard: int, piece: Piece, offset: int) -> None:
         """A sum has arrived over the link."""
         self.outlet.take(shard, piece, lambda: self._receive(shard, piece, offset))
 
     def _receive(self, shard: int, piece: Piece, offset: int) -> None:
-        inflow = self._inflows[shard]
-        inflow.arrived(offset, self._clock.now)
-        grant = inflow.offer(self._clock.now)
-        if grant is not None:
-            target = self._shards[shard].outlet
-            self._network.tell(lambda: target.heard(self.rank, grant))
+        target, limit = self._shards[shard].outlet, offset + self._job.window
+        self._network.tell(lambda: target.heard(self.rank, (offset, limit, limit)))
         self._received(piece)
         self.outlet.hands.pump()

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from gradsum.proto.data import Grant
 from gradsum.scheduler.simulator.clock import Clock
 from gradsum.scheduler.simulator.frame_work import Hands
 from gradsum.scheduler.simulator.job import Job, Piece
 from gradsum.scheduler.simulator.network import Machine, Network
 from gradsum.scheduler.transfer.bandwidth import Uplink
-from gradsum.scheduler.transfer.credit import FRAME_COST, Grant
+from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
@@ -23,7 +24,7 @@ class Receiver(Protocol):
 
     machine: Machine
 
-    def arrive(self, sender: int, piece: Piece, offset: int, seq: int) -> None:
+    def arrive(self, sender: int, piece: Piece, offset: int) -> None:
         """A slice has arrived over the link."""
 
 
@@ -78,11 +79,11 @@ class Outlet:
         slice load this machine's link, and the receiver's; frames: how many copies of it the thread
         handles."""
         self._lanes[lane] = _Lane(receiver, out, into, frames)
-        self._queue.open(lane, 1, self._job.window)
+        self._queue.open(lane, self._job.window)
 
     def push(self, lane: int, piece: Piece, priority: int) -> None:
         """Queue a slice."""
-        self._queue.push(lane, priority, piece.slice.length + FRAME_COST, piece)
+        self._queue.push(lane, priority, piece)
 
     def take(self, lane: int, piece: Piece, event: Callable[[], None], added: float = 0.0) -> None:
         """A slice has arrived from a lane's member: handle it when the thread is free. added: how
@@ -90,31 +91,29 @@ class Outlet:
         frames = self._job.frames(piece, self._lanes[lane].frames)
         self.hands.take(frames, event, added * piece.slice.length)
 
-    def heard(self, lane: int, grant: Grant | None, seq: int = 0) -> None:
-        """A receiver grants credit; seq: the latest frame that it has, 0 if it does not say."""
+    def heard(self, lane: int, grant: Grant) -> None:
+        """Apply a receiver's grant."""
         before = self._queue.arrived
-        if seq:
-            self._queue.received(lane, seq)
-        if grant is not None:
-            self._queue.grant(lane, *grant)
-        self._uplink.arrived(self._queue.arrived - before, self._queue.under_way, self._clock.now)
+        self._queue.grant(self._queue.lanes[lane], *grant)
+        self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
         self._queue.bound = self._job.schedule.bound(self._uplink.bound, self._job.slice_bytes)
         self.hands.pump()
 
     def _depart(self) -> float:
-        departures = self._queue.leave(1)
-        if not departures:
+        departure = next(self._queue.departures(), None)
+        if departure is None:
             return 0
-        departure = departures[0]
+        lane, priority, piece = departure
         self._uplink.departed(self._clock.now)
-        receiver, out, into, frames = self._lanes[departure.lane]
-        piece, offset, seq = departure.item, departure.offset, departure.seq
+        receiver, out, into, frames = self._lanes[lane.number]
         nbytes = piece.slice.length + FRAME_COST
+        self._queue.charge(lane, priority, nbytes)
+        offset = lane.sent
         self._network.send(
             self._machine,
             receiver.machine,
             nbytes * out,
             nbytes * into,
-            lambda: receiver.arrive(self._number, piece, offset, seq),
+            lambda: receiver.arrive(self._number, piece, offset),
         )
         return self._job.frames(piece, frames)

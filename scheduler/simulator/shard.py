@@ -11,7 +11,7 @@ from gradsum.scheduler.simulator.frame_work import Hands
 from gradsum.scheduler.simulator.job import Job, Piece
 from gradsum.scheduler.simulator.network import Machine, Network
 from gradsum.scheduler.simulator.outlet import Outlet
-from gradsum.scheduler.transfer.credit import ACTIVE, NEWS, Grant, Inflow, Skew
+from gradsum.scheduler.transfer.credit import ACTIVE, Inflow, Skew
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
@@ -34,10 +34,10 @@ class Shard:
         self._network = network
         self._job = job
         self._clients = clients
-        queue = TransferQueue[Piece](lambda *_: True, NEWS, urgent=job.schedule.urgent_replies)
+        queue = TransferQueue[Piece](urgent=job.schedule.urgent_replies)
         self.outlet = Outlet(number, clock, network, machine, job, hands, queue)
         self._skew = Skew(job.slack)
-        self._inflows = [Inflow(1, job.window) for _ in clients]
+        self._inflows = [Inflow() for _ in clients]
         self._copies: Counter[Piece] = Counter()
         self._look = False
         self._added: list[float] = []
@@ -47,18 +47,14 @@ class Shard:
             self.outlet.open(client.rank, client, out=copies, into=client.workers, frames=copies)
             self._added.append(copies - machines)
 
-    def arrive(self, rank: int, piece: Piece, offset: int, seq: int) -> None:
+    def arrive(self, rank: int, piece: Piece, offset: int) -> None:
         """A push has arrived over the link."""
-        self.outlet.take(
-            rank, piece, lambda: self._receive(rank, piece, offset, seq), self._added[rank]
-        )
+        self.outlet.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
 
-    def _receive(self, rank: int, piece: Piece, offset: int, seq: int) -> None:
+    def _receive(self, rank: int, piece: Piece, offset: int) -> None:
         inflow = self._inflows[rank]
-        inflow.arrived(offset, self._clock.now)
+        inflow.seen, inflow.last = offset, self._clock.now
         inflow.progress += piece.slice.length
-        target, grant = self._clients[rank].outlet, self._offer(rank)
-        self._network.tell(lambda: target.heard(self.number, grant, seq))
         self._grants()
         self._copies[piece] += 1
         if self._copies[piece] == len(self._clients):
@@ -76,25 +72,23 @@ class Shard:
         for reader in self._clients:
             self.outlet.push(reader.rank, piece, priority)
 
-    def _offer(self, rank: int) -> Grant | None:
-        inflow = self._inflows[rank]
-        now = self._clock.now
-        return inflow.offer(now, self._skew.ahead(inflow, self._inflows, now))
-
     def _grants(self) -> None:
-        """Send the grants that are worth a message; check again while a sender is held back."""
+        """Send the grants that have changed; check again while a sender is held back."""
+        self._skew.update(self._inflows, self._clock.now)
         for client in self._clients:
             self._tell(client)
         told = [inflow.told for inflow in self._inflows]
-        held = any(t is not None and t.hold < t.limit for t in told)
+        held = any(hold < limit for _, hold, limit in told)
         quiet = self._clock.now - max(inflow.last for inflow in self._inflows)
         if held and not self._look and quiet < 2 * ACTIVE:  # after that, time alone changes nothing
             self._look = True
             self._clock.at(self._clock.now + ACTIVE, self._looked)
 
     def _tell(self, client: Client) -> None:
-        grant = self._offer(client.rank)
-        if grant is not None:
+        inflow = self._inflows[client.rank]
+        grant = inflow.grant(self._job.window, self._skew)
+        if grant > inflow.told:
+            inflow.told = grant
             self._network.tell(lambda: client.outlet.heard(self.number, grant))
 
     def _looked(self) -> None:

@@ -13,18 +13,14 @@ from typing import Final
 from gradsum.scheduler.transfer.slice_work import SliceWork
 
 SLOW: Final = 250e3  # bytes per second of the slowest link, or share of one, until it is measured
-GIVEN_UP: Final = 60.0  # s after which a frame is lost although others go on arriving elsewhere
-LONGEST: Final = 16.0  # s for which frames are trusted to be in flight, however slow the link is
+MIN_TIMEOUT: Final = 3.0  # s without progress that TCP may need to recover from lost packets
+MAX_TIMEOUT: Final = 60.0
+TIMEOUT_FACTOR: Final = 4  # times the expected transfer time of the bytes in flight
 
 UNDER_WAY: Final = 0.003
 """Seconds of the link's rate that may be in flight in addition to its round trip. An urgent slice
 waits for this long, and lanes to different receivers may drift apart by it."""
 
-PROMPT: Final = 0.02  # s that a receiver may be busy before a frame counts as lost
-MANIFOLD: Final = 4  # times the expected time, in addition, before a frame counts as lost
-
-LOSSES: Final = 4  # lost frames among LOSSY that show a lossy link, not an accident
-LOSSY: Final = 100  # frames
 
 SPAN: Final = 0.020  # s: least duration of a sample
 ENOUGH: Final = 512 << 10  # bytes: least size of a sample
@@ -33,7 +29,7 @@ TRUSTED: Final = 3  # samples needed for a rate
 
 LATE: Final = 4  # the slowest 1/LATE of the round trips are outliers
 
-LUMPS: Final = 8
+MIN_ARRIVALS_PER_SAMPLE: Final = 8
 """A sample of the capacity is at least this many times its largest arrival. Otherwise it would
 depend on the moments at which frames happen to be complete."""
 LONG: Final = 64  # latest samples that are kept for the capacity
@@ -76,44 +72,25 @@ class Uplink:
     shortest round trip in seconds of a frame that had nothing queued ahead of it.
     """
 
-    __slots__ = (
-        "_alone",
-        "_best",
-        "_bound",
-        "_empty",
-        "_frames",
-        "_losses",
-        "_moved",
-        "_nbytes",
-        "_rates",
-        "_since",
-        "_trips",
-        "_work",
-        "rate",
-        "trip",
-    )
-
     def __init__(self) -> None:
         self._since: float | None = None
         self._alone = False
-        self._moved = 0.0  # when bytes have arrived last
         self._empty = True  # nothing is in flight, as far as is known
         self._rates = _Meter(SAMPLES, 1)
-        self._best = _Meter(LONG, LUMPS)
+        self._best = _Meter(LONG, MIN_ARRIVALS_PER_SAMPLE)
         self._frames = 0
         self._nbytes = 0
         self._work = SliceWork()
-        self._losses: deque[int] = deque(maxlen=LOSSES)
         self._trips: deque[float] = deque(maxlen=SAMPLES)
-        self._bound: int | None = None
+        self.bound: int | None = None  # bytes that may be in flight over all receivers
         self.rate = 0.0
         self.trip = 0.0
 
-    def departed(self, now: float, *, packed: bool = False) -> None:
-        """A frame was sent. While some are packed, links wait for the processor that looks for
-        zeros, so that their speed cannot be measured."""
-        self._frames += 1
-        if packed:
+    def departed(self, now: float, frames: int = 1, *, sparse: bool = False) -> None:
+        """Count sent frames. sparse: they were mostly zeros, so the link has waited for the scan
+        and its speed cannot be measured."""
+        self._frames += frames
+        if sparse:
             self._since, self._empty = None, False
         elif self._since is None:
             self._since, self._alone = now, self._empty
@@ -122,8 +99,6 @@ class Uplink:
 
     def arrived(self, nbytes: int, left: int, now: float) -> None:
         """Receivers report ``nbytes`` more; ``left`` bytes are still in flight."""
-        if nbytes > 0:
-            self._moved = now
         if self._since is None or nbytes <= 0:
             return
         self._nbytes += nbytes
@@ -137,10 +112,9 @@ class Uplink:
         if not left:
             self._since = None
 
-    def lost(self) -> None:
-        """A frame was lost: the time until that was known does not measure the link."""
-        self._losses.append(self._frames)
-        self._since, self._empty = None, False
+    def interrupt(self, left: int) -> None:
+        """Abandon the current sample, as a connection has ended; ``left`` bytes are in flight."""
+        self._since, self._empty = None, not left
 
     def _reckon(self) -> None:
         """There is a new sample.
@@ -153,29 +127,12 @@ class Uplink:
         if len(rates) >= TRUSTED:
             self.rate = median(rates)
             trip = trips[-1 - len(trips) // LATE] if trips else 0.0
-            self._bound = int(rates[-1 - len(rates) // SAMPLES] * (UNDER_WAY + trip))
+            self.bound = int(rates[-1 - len(rates) // SAMPLES] * (UNDER_WAY + trip))
 
-    @property
-    def bound(self) -> int | None:
-        """Bytes that may be in flight over all receivers. None if that is unknown, or if frames get
-        lost: a lane with few bytes in flight would often wait for a lost frame."""
-        if len(self._losses) == LOSSES and self._frames - self._losses[0] < LOSSY:
-            return None
-        return self._bound
-
-    def patience(self, nbytes: int) -> float:
-        """Seconds until a frame of ``nbytes`` is reported as arrived; 1 if unknown."""
-        if not self.rate:
-            return 1.0
-        return PROMPT + MANIFOLD * (self.trip + nbytes / self.rate)
-
-    def due(self, sent: float, left: int) -> float:
-        """When a frame that left at ``sent`` counts as lost, with ``left`` bytes in flight."""
-        return min(max(sent, self._moved) + self.transit(left), sent + GIVEN_UP)
-
-    def transit(self, nbytes: int) -> float:
-        """Seconds for which ``nbytes`` may be in flight on this link."""
-        return min(nbytes / min(self._rates.samples, default=SLOW), LONGEST)
+    def timeout(self, in_flight: int) -> float:
+        """Return the seconds without progress after which a connection counts as dead (C2)."""
+        expected = in_flight / min(self._rates.samples, default=SLOW)
+        return min(MIN_TIMEOUT + TIMEOUT_FACTOR * expected, MAX_TIMEOUT)
 
     @property
     def capacity(self) -> float:

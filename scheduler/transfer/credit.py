@@ -6,24 +6,19 @@ that was active in the last 30 ms. This hint expires by itself and never blocks 
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
+
+from gradsum.proto.data import Grant
 
 ACTIVE: Final = 0.030  # s after its last push in which a sender holds the others back
 
 FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frames use credit too
 
-SHORT: Final = 64 << 10  # bytes of a sum that is as fast as the push's receipt, and replaces it
 
 IN_WINDOW: Final = 8  # slices that one sender may have in flight, unless settings say otherwise
 AHEAD: Final = 4  # slices by which a sender may lead the slowest one, unless settings say otherwise
-
-NEWS: Final = 8  # a grant is sent when 1/NEWS of the window is free again: one slice by default
-
-LOSSY: Final = 1.0  # s after a missing frame in which grants are repeated: they may be lost, too
-AGAIN: Final = 0.03  # s without a frame before a grant is repeated
 
 
 class Bounds(NamedTuple):
@@ -45,104 +40,44 @@ class Bounds(NamedTuple):
         return usual if self.skew is None else self.skew
 
 
-class Grant(NamedTuple):
-    """Absolute offsets in the sender's connection ``generation``."""
-
-    generation: int
-    seen: int
-    hold: int
-    limit: int
-
-
 class Inflow:
-    """Bytes that arrived on one connection, and the last grant sent for it."""
+    """The bytes that have arrived on one connection, and the credit granted for it."""
 
-    __slots__ = ("again", "gap", "generation", "last", "mark", "progress", "seen", "told", "window")
-
-    def __init__(self, generation: int, window: int) -> None:
-        self.generation = generation
-        self.window = window
+    def __init__(self) -> None:
         self.seen = 0
-        self.progress = 0
-        self.last = float("-inf")
-        self.told: Grant | None = None
-        self.gap = -math.inf  # when a frame was last missing
-        self.again = math.inf  # when the grant is to be repeated
-        self.mark = 0.0  # bytes seen before which no grant is news
+        self.last = -math.inf  # time of the last arrival
+        self.progress = 0  # bytes that were added to rounds of all ranks
+        self.granted = 0  # the highest limit so far
+        self.told: Grant = (0, 0, 0)  # the last grant that was sent
 
-    def arrived(self, offset: int, now: float, start: int = 0) -> None:
-        """A frame that ends at ``offset`` has arrived: its credit returns, whatever its content
-        (F1).
-
-        start: offset of its first byte; a gap to the previous frame means that frames are missing.
-        """
-        if start > self.seen:
-            self.gap = now
-        if offset > self.seen:
-            self.seen = offset
-        self.last = now
-        self._remind(now)
-
-    def resize(self, window: int) -> None:
-        """The next grant is for another window."""
-        self.window, self.mark = window, 0.0
-
-    def quiet(self, now: float) -> bool:
-        """Whether there is no need to look at the current grant: it is no news."""
-        return self.seen < self.mark and now < self.again
-
-    def _remind(self, now: float) -> None:
-        self.again = now + AGAIN if now - self.gap < LOSSY else math.inf
-
-    def grant(self, ahead: int | None = None) -> Grant:
-        """The current grant; ``ahead``: bytes allowed beyond those seen, None for the window."""
-        limit = self.seen + self.window
-        hold = limit if ahead is None else min(limit, self.seen + max(ahead, 0))
-        return Grant(self.generation, self.seen, hold, limit)
-
-    def news(self, grant: Grant) -> bool:
-        """Whether the grant is worth a message: at least 1/NEWS of the window is free again."""
-        told = self.told
-        if told is None or told.generation != grant.generation:
-            return True
-        step = max(self.window // NEWS, 1)
-        return (
-            grant.limit - told.limit >= step
-            or grant.hold - told.hold >= step
-            or (grant.hold > told.hold and told.hold <= grant.seen)
-        )
-
-    def tell(self, grant: Grant, now: float) -> Grant:
-        """Note that this grant is sent."""
-        self.told = grant
-        held = grant.hold < grant.limit  # its end is news, however little has arrived
-        self.mark = 0.0 if held else grant.limit - self.window + max(self.window // NEWS, 1)
-        self._remind(now)
-        return grant
-
-    def offer(self, now: float, ahead: int | None = None) -> Grant | None:
-        """The grant to send now, which is noted as sent; None if it is not worth a message."""
-        grant = self.grant(ahead)
-        return self.tell(grant, now) if now >= self.again or self.news(grant) else None
+    def grant(self, window: int, skew: Skew) -> Grant:
+        """Return the current grant."""
+        seen = self.seen
+        hold = limit = seen + window
+        if limit > self.granted:
+            self.granted = limit
+        other = skew.second if skew.slowest is self else skew.slowest
+        if other is not None:
+            hold = min(limit, seen + max(other.progress + skew.slack - self.progress, 0))
+        return seen, hold, limit
 
 
 class Skew:
-    """Decides how far a sender may run ahead of the slowest active one (F2)."""
-
-    __slots__ = ("slack",)
+    """Tracks the two slowest active senders, which others may lead by ``slack`` bytes (F2)."""
 
     def __init__(self, slack: int) -> None:
         self.slack = slack
+        self.slowest: Inflow | None = None
+        self.second: Inflow | None = None
 
-    @staticmethod
-    def slowest(inflows: Iterable[Inflow], now: float) -> list[Inflow]:
-        """The two senders of whom one or the other holds back all: ``others`` for ``ahead``."""
-        active = [inflow for inflow in inflows if now - inflow.last < ACTIVE]
-        return heapq.nsmallest(2, active, key=lambda inflow: inflow.progress)
-
-    def ahead(self, inflow: Inflow, others: list[Inflow], now: float) -> int | None:
-        """Bytes that ``inflow`` may send beyond those seen; None: no bound."""
-        active = [o.progress for o in others if o is not inflow and now - o.last < ACTIVE]
-        if not active:
-            return None
-        return min(active) + self.slack - inflow.progress
+    def update(self, inflows: Iterable[Inflow], now: float) -> None:
+        """Find the slowest senders."""
+        slowest = second = None
+        for inflow in inflows:
+            if now - inflow.last >= ACTIVE:
+                continue
+            if slowest is None or inflow.progress < slowest.progress:
+                slowest, second = inflow, slowest
+            elif second is None or inflow.progress < second.progress:
+                second = inflow
+        self.slowest, self.second = slowest, second

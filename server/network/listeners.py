@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING, Any, Final
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.transport.keys import Keys
+from gradsum.proto.transport.pipes import TicketGate
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, Context, bind_router
+from gradsum.proto.transport.sockets import (
+    CONTROL_LIMIT,
+    DATA_LIMIT,
+    Context,
+    bind_router,
+    new_context,
+)
 from gradsum.setting_values import port_numbers
 from gradsum.settings_table import Settings
 
@@ -27,7 +34,9 @@ class Listeners:
     def __init__(self, settings: Settings, context: Context, keys: Keys | None) -> None:
         self._authenticator = None if keys is None else _authenticator(context, keys)
         self._disconnects: list[Disconnects] = []  # with keys: they report refusals
-        self.data, data_at = self._listen(settings, context, DATA_LIMIT, 0)
+        self.data_context = new_context(settings.io_threads)  # a context has one authenticator
+        self.gate = TicketGate(self.data_context)
+        self.data, data_at = self._listen(settings, self.data_context, DATA_LIMIT, 0)
         self.control, control_at = self._listen(settings, context, CONTROL_LIMIT, 1)
         host = settings.advertise or data_at.host
         self.data_address = Address(host, data_at.port)
@@ -63,16 +72,17 @@ class Listeners:
             insecure=settings.insecure,
             heartbeat=settings.suspect,
             authenticator=self._authenticator,
+            tickets=limit == DATA_LIMIT,
         )
-        if self._authenticator is not None:
+        if self._authenticator is not None and limit == CONTROL_LIMIT:
             from gradsum.proto.transport.disconnects import Disconnects
 
             self._disconnects.append(Disconnects(router, self._authenticator))
         return router, address
 
     def register(self, poller: Poller) -> None:
-        """Have these sockets polled."""
-        for socket in (self.data, self.control, *(each.monitor for each in self._disconnects)):
+        """Poll the sockets that admit connections."""
+        for socket in (self.gate.socket, *(each.monitor for each in self._disconnects)):
             poller.register(socket)
 
     def take_refusals(self, events: Collection[Any]) -> None:
@@ -87,6 +97,8 @@ class Listeners:
             disconnects.close()
         self.data.close(LINGER)
         self.control.close(LINGER)
+        self.gate.socket.close(0)
+        self.data_context.term()
         if self._authenticator is not None:
             self._authenticator.close()
 

@@ -7,24 +7,17 @@ a frame was counted, and whether it completed a sum.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from time import monotonic
 from typing import Any, Final
 
 from gradsum.flight import Round
 from gradsum.proto import data
+from gradsum.proto.data import Frame
 from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.plan.levels import speaks_for
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import (
-    Action,
-    Adopt,
-    Attached,
-    Event,
-    Frame,
-    Records,
-    Reset,
-    SendSum,
-)
+from gradsum.server.protocol.events import Adopt, Attached, Detached, Event, Records, Reset
 
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}  # names in the record
 
@@ -47,32 +40,33 @@ class Recorder(FlightRecorder):
         self._pushes = 0
         self._sums = 0
 
-    def saw(self, event: Event, actions: Sequence[Action]) -> None:
-        """Record an event that the engine has taken, and its actions."""
+    def saw(self, event: Event) -> None:
+        """Record an event that the engine has taken."""
         counters = self._engine.counters
         pushes, sums = counters["pushes"], counters["sums"]
         if type(event) is Frame:
-            header = event.header
-            name = PUSHES[header.kind]
-            if pushes == self._pushes:
-                name += " not counted"
-            self.note(name, header.key, header.slice, header.version, event.rank)
+            kind, _, key, index, version = event.header[:5]
+            name = PUSHES[kind] if pushes > self._pushes else f"{PUSHES[kind]} not counted"
+            self._events.append((monotonic(), name, key, index, version, event.peer, ""))
             if sums > self._sums:
-                self.note("complete", header.key, header.slice, header.version)
+                self._events.append((monotonic(), "complete", key, index, version, None, ""))
         elif type(event) is not Records:
             self._seldom(event)
         self._pushes, self._sums = pushes, sums
-        for action in actions:
-            if type(action) is SendSum:
-                header = action.header
-                self.note("sum", header.key, header.slice, header.version, action.rank)
+
+    def record_frames(self, frames: Sequence[Frame]) -> None:
+        """Record sums that were sent."""
+        for frame in frames:
+            self._events.append((monotonic(), "sum", *frame.header[2:5], frame.peer, ""))
 
     def _seldom(self, event: Event) -> None:
         match event:
             case Adopt(plan):
                 self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")
             case Attached():
-                self.note("connect", peer=event.rank, text=f"generation {event.generation}")
+                self.note("connect", peer=event.rank)
+            case Detached():
+                self.note("disconnect", peer=event.rank)
             case Reset():
                 self.note("reset")
 

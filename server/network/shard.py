@@ -2,29 +2,33 @@
 
 This thread owns the data and control ROUTERs, the connection to the coordinator and the slots, so
 there are no locks. libzmq's I/O thread receives while this one adds. It blocks in poll and never
-spins. Workers maps connections to ranks, CoordinatorProtocol handles the coordinator's messages. A
-message that is invalid, or triggers a bug before it reaches the engine, is counted and dropped.
+spins. Workers maps connections to ranks, CoordinatorProtocol handles the coordinator's messages.
+An exception in the engine ends the process: a counted push might be missing from a sum, so other
+servers take over (E4).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import socket
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
+from typing import Any
 
-from gradsum.errors import GradsumError, ProtocolError
-from gradsum.log import RateLimited
+from gradsum.errors import ProtocolError
 from gradsum.proto import control, machine_limits
 from gradsum.proto.address import parse_addresses
+from gradsum.proto.data import Frame
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.liveness import new_name
+from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.service_notify import notify
 from gradsum.proto.transport.sockets import new_context
@@ -38,7 +42,7 @@ from gradsum.server.network.timeline import Timeline
 from gradsum.server.network.workers import Workers
 from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Adopt, FetchPlan, Frame, Reset, SendSum, Tick
+from gradsum.server.protocol.events import Adopt, Disconnect, FetchPlan, Reset
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.server.reduce.adder import Adder
@@ -46,11 +50,6 @@ from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.servers_io import ServersIO
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
-
-BATCH: Final = 32  # messages taken from one socket before the others have their turn
-TURN: Final = 0.05  # s after which the others have their turn in any case
-
-COLLECT: Final = 0.002  # s that receipts wait for others: each envelope wakes up its reader
 
 log = logging.getLogger("gradsum.server")
 
@@ -82,7 +81,6 @@ class Shard:
         self._engine = Engine(
             bounds=Bounds(settings.credit_bytes, settings.skew_bytes),
             park_bytes=settings.park_bytes,
-            heartbeat=settings.heartbeat,
             adder=Adder(self._memory.take),
             schedule=SCHEDULES[settings.schedule],
             level=RelayLevel if relay else Level,
@@ -94,25 +92,23 @@ class Shard:
         self._monitoring = Monitoring(settings, role)
         self._tell, self._told, self._link = tell, "", link
         self._exit: int | None = None
-        self._drain_by = float("inf")
-        self._stepped = False  # whether the current message has reached the engine
-        self._limited = RateLimited(log, 5.0)
         self._open_sockets(role)
         self._workers = Workers(
-            self._listeners.data,
-            self._listeners.control,
-            self._poller,
+            Pipe(self._listeners.data, self._poller),
+            Pipe(self._listeners.control, self._poller),
             self._memory,
             self._engine,
-            self._protocol,
             self._step,
+            keys=keys is not None,
+            encrypt=settings.encrypt,
+            note=lambda text: self._recorder.note("refused", text=text),
         )
         self._servers = (
             None
             if not relay
             else ServersIO(
                 settings,
-                self._context,
+                self._listeners.data_context,
                 self._poller,
                 self._memory,
                 keys,
@@ -201,105 +197,83 @@ class Shard:
             self._write_trace()
 
     def _turn(self) -> None:
+        now, listeners = time.monotonic(), self._listeners
+        beat = self._protocol.next_deadline()
+        events = self._poller.poll(math.ceil(max(min(self._flush(now), beat) - now, 0) * 1000))
         now = time.monotonic()
-        self._drain(now)
-        events = self._poller.poll(self._patience(now))
-        now = time.monotonic()
+        if self._coordinator.socket in events:
+            self._hear_coordinator(now)
+        if listeners.control in events:
+            events.remove(listeners.control)
+            self._workers.receive_control(now)
+        if listeners.data in events:
+            events.remove(listeners.data)
+            self._workers.receive_data(now)
+        if self._servers is not None:
+            self._servers.turn(events, now)
         if self._wake in events:
             os.eventfd_read(self._wake)
             self._coordinator.follow(now)
+            self._coordinator.flush()
             if reason := self._recorder.asked():
                 self._dump(reason)
-        if self._coordinator.socket in events:
-            self._hear_coordinator(now)
-        self._listeners.take_refusals(events)
-        if self._listeners.control in events:
-            self._take(self._listeners.control, self._workers.hear, now)
-        if self._listeners.data in events:
-            self._take(self._listeners.data, self._workers.receive, now)
-        if self._servers is not None:
-            self._servers.turn(events, now)
-        self._tick(now)
+        if listeners.gate.socket in events:
+            listeners.gate.answer(self._workers.redeem_ticket)
+        if events:
+            listeners.take_refusals(events)
+        if now >= beat:
+            self._send_heartbeat(now)
+        elif self._protocol.outbox:
+            self._coordinator.flush()
 
-    def _patience(self, now: float) -> int:
-        due = min(self._engine.next_deadline(now), self._protocol.next_deadline(), self._drain_by)
-        if self._servers is not None:
-            due = min(due, self._servers.next_deadline(now))
-        return max(0, min(int((due - now) * 1000) + 1, 1_000))
-
-    def _take(self, source: Any, handle: Any, now: float) -> None:
-        """Handle a batch of messages from one socket, each with its own errors."""
-        for _ in range(BATCH):
-            frames = self._poller.take(source)
-            if frames is None:
-                return
-            self._stepped = False
-            try:
-                handle(frames, now)
-            except GradsumError as error:
-                self._engine.counters["rejected"] += 1
-                if self._limited.log(logging.WARNING, type(error).__name__, "%s", error.message):
-                    self._recorder.note("refused", text=error.message)
-            except Exception as error:
-                if self._stepped:  # a counted push may be missing in a sum: others take over (E4)
-                    raise
-                self._engine.counters["rejected"] += 1
-                if self._limited.bug("a message", error):
-                    self._dump(f"a bug: {type(error).__name__}, and the message was skipped")
-            if time.monotonic() - now > TURN:
-                return
+    def _flush(self, now: float) -> float:
+        """Send the engine's frames and records. Returns when this is due again."""
+        due = math.inf if self._servers is None else self._servers.flush(now)
+        engine, workers = self._engine, self._workers
+        if frames := engine.transmit(now):
+            for frame in frames:
+                if self._timeline is None:
+                    workers.send_frame(frame, now)
+                else:
+                    self._timeline.sends(frame, partial(workers.send_frame, now=now))
+            self._recorder.record_frames(frames)
+        for rank, records in engine.drain(now).items():
+            workers.send_records(rank, records, now)
+        return min(due, engine.next_deadline())
 
     def _carry_out(self, actions: list[Any], now: float) -> None:
         for action in actions:
-            if isinstance(action, SendSum):
-                if self._timeline is None:
-                    self._workers.send(action)
-                else:
-                    self._timeline.sends(action, self._workers.send)
+            if isinstance(action, Disconnect):
+                self._workers.send_records(action.rank, action.records, now)
+                self._workers.disconnect(action.rank, now, action.error)
             elif isinstance(action, FetchPlan):
                 self._protocol.fetch(action.start, now)
 
     def _step(self, event: Any, now: float) -> None:
-        self._stepped = True
         if self._timeline is not None and isinstance(event, Frame):
             actions = self._timeline.step(event, now, self._servers or self._engine)
         elif self._servers is not None:
             actions = self._servers.step(event, now)
         else:
             actions = self._engine.step(event, now)
-        self._recorder.saw(event, actions)
-        self._carry_out(actions, now)
+        self._recorder.saw(event)
+        if actions:
+            self._carry_out(actions, now)
 
     def _dump(self, reason: str) -> None:
         welcome = self._protocol.welcome
         if welcome is not None:
             self._recorder.dump(reason, welcome.coordinator, welcome.rank)
 
-    def _drain(self, now: float) -> None:
-        """Send control records: at once if a worker waits for one, else a few at a time."""
-        if not self._engine.pressing(now):
-            if not self._engine.waiting:
-                self._drain_by = float("inf")
-                return
-            self._drain_by = min(self._drain_by, now + COLLECT)
-            if now < self._drain_by:
-                return
-        self._drain_by = float("inf")
-        for rank, records in self._engine.drain(now).items():
-            self._workers.tell(rank, *records)
-
     # -- the coordinator ----------------------------------------------------------------------
 
-    def _tick(self, now: float) -> None:
-        engine = self._engine
-        if now >= engine.next_deadline(now):
-            self._step(Tick(), now)
-        if now >= self._protocol.next_deadline():
-            above = self._servers
-            info = above.describe(now) if above else engine.info(time.thread_time())
-            info = self._monitoring.report(self._protocol.welcome, engine, info)
-            self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info)
-            self._coordinator.follow(now)
+    def _send_heartbeat(self, now: float) -> None:
+        engine, above = self._engine, self._servers
+        info = above.describe(now) if above else engine.info(time.thread_time())
+        info = self._monitoring.report(self._protocol.welcome, engine, info)
+        self._protocol.serves(self._workers.heard)
+        self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info)
+        self._coordinator.follow(now)
         self._take_news(now)
 
     def _hear_coordinator(self, now: float) -> None:
@@ -315,10 +289,9 @@ class Shard:
             protocol.dump = ""
         for event in protocol.events:
             if isinstance(event, Reset):
-                self._workers.clear()
+                self._workers.disconnect_all(now)
             self._step(event, now)
             if isinstance(event, Adopt):
-                self._workers.keep(event.plan.peers)
                 if lack := open_files.lacking(len(event.plan.peers)):
                     log.warning("%s", lack)
             if self._timeline is not None:

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from gradsum.proto.control import Welcome
-from gradsum.proto.data import Header
+from gradsum.proto.data import Frame, Header
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Action, Adopt, Event, Frame, Reset, SendSum
+from gradsum.server.protocol.events import Action, Adopt, Event, Reset
 from gradsum.trace import Flow, SliceArgs, Span, Trace, arrow
 
 
@@ -55,7 +55,7 @@ class Timeline:
         self._engine = engine
         self._clock = clock
         self._rounds: dict[tuple[int, int, int], _Round] = {}
-        self._early: list[tuple[Header, float]] = []  # frames before their plan, with arrival times
+        self._early: list[tuple[Header, int, float]] = []  # frames before their plan
 
     def step(self, frame: Frame, now: float, stepper: Stepper | None = None) -> list[Action]:
         """Give a data frame to the engine, or to what a relay has around it, and record the
@@ -65,23 +65,23 @@ class Timeline:
         after, end = self._engine.counters, self._clock()
         self._settle(end)
         if after["pushes"] > before["pushes"] or after["parked"] > before["parked"]:
-            self._added(frame.header, arrived, end)
+            self._added(frame.header, frame.peer, arrived, end)
         if after["sums"] > before["sums"]:
             self._completed(frame.header, end)
         return actions
 
-    def _added(self, header: Header, arrived: float, end: float) -> None:
+    def _added(self, header: Header, rank: int, arrived: float, end: float) -> None:
         round_ = self._round(header, arrived)
         plan = self._engine.plan
         early = plan is None or header.epoch > plan.epoch
         if early or header.key >= len(self._engine.table):
-            self._early.append((header, arrived))
+            self._early.append((header, rank, arrived))
             return
-        if header.rank in round_.writers:  # it came before its plan, and was repeated afterwards
+        if rank in round_.writers:  # it came before its plan, and was repeated afterwards
             return
-        round_.writers.add(header.rank)
-        args = self._args(header, header.rank)
-        flow = Flow("f", arrived, "push", self._arrow(header, args, "push"))
+        round_.writers.add(rank)
+        args = self._args(header, rank)
+        flow = Flow("f", arrived, "push", self._arrow(rank, args, "push"))
         self.trace.add(Span("add", self._name(header), arrived, end, args, flow))
 
     def _completed(self, header: Header, end: float) -> None:
@@ -92,12 +92,12 @@ class Timeline:
                 Span("gather", self._name(header), round_.first, end, self._args(header, None))
             )
 
-    def sends(self, action: SendSum, send: Callable[[SendSum], None]) -> None:
+    def sends(self, frame: Frame, send: Callable[[Frame], None]) -> None:
         """Send a sum. A repeated one is a reply of its own, without an arrow."""
-        header, rank = action.header, action.rank
+        header, rank = frame.header, frame.peer
         start = self._clock()
         self._settle(start)
-        send(action)
+        send(frame)
         end = self._clock()
         self._completed(header, start)  # if no frame completed it, but a plan or a joining rank
         round_ = self._round(header, start)
@@ -105,7 +105,7 @@ class Timeline:
         if rank not in round_.readers:
             round_.readers.add(rank)
             self.trace.add(Span("queue", name, round_.complete or start, start, args))
-            flow = Flow("s", start, "sum", self._arrow(header, args, "sum"))
+            flow = Flow("s", start, "sum", self._arrow(rank, args, "sum"))
         self.trace.add(Span("reply", name, start, end, args, flow))
 
     def follow(self, event: Event, welcome: Welcome | None) -> None:
@@ -119,8 +119,8 @@ class Timeline:
     def _settle(self, end: float) -> None:
         """Record frames whose plan has arrived; the others are tried again next time."""
         early, self._early = self._early, []
-        for header, arrived in early:
-            self._added(header, arrived, end)
+        for header, rank, arrived in early:
+            self._added(header, rank, arrived, end)
 
     def _round(self, header: Header, now: float) -> _Round:
         key, index, version = header.key, header.slice, header.version
@@ -145,7 +145,7 @@ class Timeline:
             header.epoch,
         )
 
-    def _arrow(self, header: Header, args: SliceArgs, direction: str) -> str:
+    def _arrow(self, rank: int, args: SliceArgs, direction: str) -> str:
         plan = self._engine.plan
         run = "" if plan is None else plan.message.coordinator
-        return arrow(run, header.incarnation, args, header.rank, direction)
+        return arrow(run, 0 if plan is None else plan.incarnation(rank), args, rank, direction)

@@ -1,215 +1,245 @@
-"""Workers: the connections of one shard to the workers of its plan, and the memory they share.
+"""Workers: a shard's end of the connections of its workers.
 
-Received messages are bound to a rank and given to the engine as events; sums and records are sent.
-
-- A connection is bound to a rank once it has sent that rank's token (I2).
-- An unknown connection is told so. If it belongs to a worker, the worker reconnects.
-- An invalid frame raises ProtocolError and has no other effect.
-- A worker that does not receive is not waited for.
+It opens generations (I2, C3), passes their messages to the engine, and sends what the engine
+returns. Any fault ends the generation in which it occurs, and nothing else (F6). A ROUTER cannot
+close one connection, so the worker is sent Reset, and further messages on it are dropped.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+import logging
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
-import zmq
-
 from gradsum.errors import ProtocolError
-from gradsum.proto import data, peer
-from gradsum.proto.codings.blocks import unpack
-from gradsum.proto.data import decode_header, encode_header, intact, seal
-from gradsum.proto.limits import PROTOCOL
+from gradsum.log import RateLimited
+from gradsum.proto import peer
+from gradsum.proto.channel import Channel, UnreadableMemory
+from gradsum.proto.data import Frame
+from gradsum.proto.limits import MAX_CONNECTIONS
+from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.sockets import MORE, Socket
-from gradsum.server.network.shared_peers import SharedPeers
-from gradsum.server.protocol.bindings import Bindings, Bound
-from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.proto.transport.pipes import Pipe
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Attached, Event, Frame, Records, SendSum
+from gradsum.server.protocol.events import Attached, Detached, Event, Records
+
+log = logging.getLogger("gradsum.server")
+
+
+@dataclass(eq=False)
+class _Generation:
+    """The connections of one worker. attached: the handshake is complete."""
+
+    rank: int
+    number: int
+    channel: Channel
+    tickets: list[bytes]
+    control_route: bytes
+    data_routes: dict[int, bytes] = field(default_factory=dict)
+    attached: bool = False
 
 
 class Workers:
-    """Sends and receives for the shard's thread, which polls both sockets."""
+    """Used by the shard's thread only. heard: when a worker last sent a control message."""
 
     def __init__(
         self,
-        data_socket: Socket,
-        control_socket: Socket,
-        poller: Poller,
+        data: Pipe,
+        control: Pipe,
         memory: SharedMemory,
         engine: Engine,
-        protocol: CoordinatorProtocol,
         step: Callable[[Event, float], None],
+        *,
+        keys: bool,
+        encrypt: bool,
+        note: Callable[[str], object] = id,
     ) -> None:
-        """step: gives an event to the engine and carries out its actions."""
-        self._data = data_socket
-        self._control = control_socket
-        self._poller = poller
+        """step: gives an event to the engine and carries out its actions. keys: control connections
+        use CURVE. encrypt: the setting. note: records a fault that was logged."""
+        self.data = data
+        self.control = control
+        self.heard = float("-inf")
+        self._memory = memory
         self._engine = engine
-        self._protocol = protocol
         self._step = step
-        self._bindings = Bindings()
-        self._shared_peers = SharedPeers(memory)
-
-    def keep(self, ranks: Container[int]) -> None:
-        """Keep only the members' connections."""
-        self._bindings.keep(ranks)
-        self._shared_peers.keep(ranks)
-
-    def clear(self) -> None:
-        """Forget all connections: the job is over."""
-        self._bindings.clear()
-        self._shared_peers.keep(())
+        self._keys, self._encrypt = keys, encrypt
+        self._note = note
+        self._limited = RateLimited(log, 5.0)
+        self._by_rank: dict[int, _Generation] = {}
+        self._by_control: dict[bytes, _Generation] = {}
+        self._by_data: dict[bytes, tuple[_Generation, int]] = {}
+        self._issued: dict[bytes, tuple[_Generation, int]] = {}  # by ticket
+        self._redeemed: dict[bytes, tuple[_Generation, int]] = {}  # until the proof arrives
 
     # -- receiving -----------------------------------------------------------------------------
 
-    def receive(self, frames: list[Any], now: float) -> None:
-        """Take a message from a data connection."""
-        if not 2 <= len(frames) <= 3:
-            raise ProtocolError(f"{len(frames)} frames in a data message")
-        sender = frames[0].bytes
-        bound = self._bindings.data(sender)
-        sealed = intact(*(frame.buffer for frame in frames[1:]))
-        if bound is not None and bound.sealed and not sealed:
-            self._engine.counters["corrupt"] += 1
-            return
-        header = decode_header(frames[1].buffer)
-        if header.kind == data.ATTACH:
-            if header.checksum and not sealed:
-                return  # it will be repeated
-            if self._engine.owns(header.rank, header.incarnation, header.mask):
-                both = self._bindings.bind_data(
-                    sender, header.rank, header.generation, sealed, header.present > 1
-                )
-                self._attached(both, header.rank, header.generation, now)
-            return
-        if bound is None:
-            raw = encode_header(data.stranger(header))
-            self._send(self._data, sender, seal(raw) if sealed else raw)
-            return
-        if bound.rank != header.rank:
-            raise ProtocolError(f"rank {bound.rank} sent {header}", peer=f"worker {bound.rank}")
-        payload, zeros = frames[2] if len(frames) == 3 else None, 0
-        if header.kind == data.PLACED_PUSH:
-            header = header._replace(kind=data.PUSH)
-            payload = self._read(bound, payload, header.length)
-        elif header.kind == data.PACKED_PUSH:
-            header = header._replace(kind=data.PUSH)
-            packed = b"" if payload is None else payload.buffer
-            payload, zeros = unpack(packed, header.length), header.length - len(packed)
-        self._step(Frame(bound.rank, header, payload, zeros), now)
+    def receive_data(self, now: float) -> None:
+        """Process a batch of messages from the data port."""
+        for route, head, body in self.data.receive():
+            generation, index = self._by_data.get(route, (None, 0))
+            if generation is None:
+                self._bind_data(route, head, now)
+                continue
+            try:
+                if not generation.attached:
+                    raise ProtocolError("a data frame before the end of the handshake")
+                frames = generation.channel.decode(index, head, body)
+            except Exception as error:  # nothing has been counted, so the worker can repeat it
+                self.disconnect(generation.rank, now, error)
+                continue
+            for frame in frames:
+                self._step(frame, now)
 
-    def _read(self, bound: Bound, place: Any, length: int) -> memoryview:
-        """A payload in a worker's shared memory; a worker whose memory cannot be read is told."""
-        try:
-            where = b"" if place is None else place.buffer
-            return self._shared_peers.read(bound.rank, where, length)
-        except ProtocolError:
-            self._engine.counters["unmapped"] += 1
-            self.tell(bound.rank, peer.Unmapped())
-            raise
-
-    def hear(self, frames: list[Any], now: float) -> None:
-        """Take a message from a control connection."""
-        if len(frames) != 2:
-            raise ProtocolError(f"{len(frames)} frames in a control message")
-        sender = frames[0].bytes
-        envelope = peer.decode_envelope(frames[1].buffer)
-        first = envelope.records[0] if envelope.records else None
-        if isinstance(first, peer.Attach):
-            if not self._engine.owns(envelope.rank, envelope.incarnation, first.token):
-                return
-            both = self._bindings.bind_control(sender, envelope.rank, envelope.generation)
-            self._shared_peers.greet(envelope.rank, first)
-            self._attached(both, envelope.rank, envelope.generation, now)
-        bound = self._bindings.control(sender)
-        if bound is None:
-            self._send_control(sender, envelope.rank, envelope.generation, (peer.Stranger(),))
-            return
-        if bound.rank != envelope.rank or bound.generation != envelope.generation:
-            raise ProtocolError(f"rank {bound.rank} sent an envelope of rank {envelope.rank}")
-        plan = self._engine.plan
-        if plan is None or (envelope.job, envelope.incarnation) != (
-            plan.job,
-            plan.incarnation(bound.rank),
-        ):
-            raise ProtocolError(f"rank {bound.rank} sent an envelope of another incarnation or job")
-        self._protocol.serves(now)
-        records = tuple(r for r in envelope.records if not isinstance(r, peer.Attach))
-        self._step(Records(bound.rank, envelope.epoch, records), now)
-
-    def _attached(self, both: bool, rank: int, generation: int, now: float) -> None:
-        if both:
-            data_peer = self._bindings.data_peer(rank)
-            bound = None if data_peer is None else self._bindings.data(data_peer)
-            local = rank in self._shared_peers
-            unpacks = not local and bound is not None and bound.unpacks
-            self._step(Attached(rank, generation, local, unpacks), now)
+    def receive_control(self, now: float) -> None:
+        """Process a batch of messages from the control port."""
+        for route, head, body in self.control.receive():
+            generation = self._by_control.get(route)
+            try:
+                envelope = peer.decode_envelope(head if body is None else b"")
+                if generation is None:
+                    self._accept(route, envelope.records[0], now)
+                    continue
+                generation.channel.check_sequence(envelope)
+                if generation.channel.unproven:
+                    raise ProtocolError("a control message before the end of the handshake")
+            except Exception as error:
+                if generation is None:
+                    self._send_reset(route, self._report("an unknown process", error))
+                else:
+                    self.disconnect(generation.rank, now, error)
+                continue
+            self.heard = now
+            if not generation.attached:
+                generation.attached = True
+                self._step(Attached(generation.rank, generation.channel.local), now)
+            self._step(Records(generation.rank, envelope.epoch, envelope.records), now)
 
     # -- sending -------------------------------------------------------------------------------
 
-    def tell(self, rank: int, *records: Any) -> None:
-        """Send records to a worker, in one envelope."""
-        target = self._bindings.control_peer(rank)
-        bound = None if target is None else self._bindings.control(target)
-        if target is not None and bound is not None:
-            self._send_control(target, rank, bound.generation, records)
+    def send_frame(self, frame: Frame, now: float) -> None:
+        """Send a sum."""
+        generation = self._by_rank.get(frame.peer)
+        if generation is not None:
+            channel = generation.channel
+            place = self._memory.lay(frame.payload) if channel.local and frame.payload else None
+            index, head, body = channel.encode(frame, place)
+            if not self.data.send(head, body, generation.data_routes[index]):
+                self.disconnect(frame.peer, now)
 
-    def send(self, action: SendSum) -> None:
-        """Send a sum to a worker."""
-        target = self._bindings.data_peer(action.rank)
-        if target is None:
-            self.tell(action.rank, peer.Stranger())
+    def send_records(self, rank: int, records: Sequence[Any], now: float) -> None:
+        """Send records in one envelope."""
+        generation = self._by_rank.get(rank)
+        if generation is not None and records:
+            message = generation.channel.encode_records(self._engine.state.epoch, records)
+            if not self.control.send(message, None, generation.control_route):
+                self.disconnect(rank, now)
+
+    # -- the handshake -------------------------------------------------------------------------
+
+    def _accept(self, route: bytes, attach: Any, now: float) -> None:
+        """Answer a message on an unbound control connection."""
+        if not isinstance(attach, peer.Attach) or not self._engine.admits(attach):
+            self._send_reset(route, "")
             return
-        header, payload = action.header, action.payload
-        place = None if payload is None else self._shared_peers.lay(action.rank, payload)
-        if place is not None:
-            header, payload = header._replace(kind=data.PLACED_SUM), place
-        elif action.packed is not None:
-            header, payload = header._replace(kind=data.PACKED_SUM), action.packed
-        bound = self._bindings.data(target)
-        raw = encode_header(header)
-        if bound is not None and bound.sealed:
-            raw = seal(raw, b"" if payload is None else payload)
-        if not self._send(self._data, target, raw, payload):  # the worker makes a new connection
-            self._bindings.drop_data(action.rank)
-            self.tell(action.rank, peer.Stranger())
-
-    def _send_control(
-        self, target: bytes, rank: int, generation: int, records: tuple[Any, ...]
-    ) -> None:
-        plan, welcome = self._engine.plan, self._protocol.welcome
-        envelope = peer.Envelope(
-            PROTOCOL,
-            plan.job if plan else "",
-            plan.epoch if plan else 0,
-            rank,
-            plan.incarnation(rank) if plan else 0,
-            welcome.incarnation if welcome else 0,
-            generation,
-            records,
+        rank, known = attach.rank, self._by_rank.get(attach.rank)
+        if known is not None and known.number >= attach.generation:
+            self._send_reset(route, "")  # a late message of a connection that has been replaced
+            return
+        if not 1 <= attach.connections <= MAX_CONNECTIONS:
+            raise ProtocolError(f"{attach.connections} data connections, limit {MAX_CONNECTIONS}")
+        self.disconnect(rank, now)
+        pid = self._memory.accept(rank, attach.home, attach.probe)
+        sizes = (TICKET_BYTES, SECRET_BYTES, SECRET_BYTES)
+        accept = peer.Accept(
+            tickets=tuple(
+                peer.Ticket(*map(secrets.token_bytes, sizes))
+                for _ in range(attach.connections if pid is None else 1)
+            ),
+            encrypt=self._keys and (self._encrypt or attach.encrypt),
+            checksum=attach.checksum,
+            local=pid is not None,
         )
-        if not self._send(self._control, target, peer.encode_envelope(envelope)):
-            self._bindings.drop_control(rank)
+        channel = Channel(rank, accept, partial(self._memory.read, rank, pid=pid), server=True)
+        tickets = [each.ticket for each in accept.tickets]
+        generation = _Generation(rank, attach.generation, channel, tickets, route)
+        self._by_rank[rank] = self._by_control[route] = generation
+        self._issued |= {ticket: (generation, index) for index, ticket in enumerate(tickets)}
+        self._memory.active |= accept.local
+        if not self.control.send(peer.encode_handshake(accept), None, route):
+            self.disconnect(rank, now)
 
-    def _send(self, socket: Socket, target: bytes, first: bytes, second: Any = None) -> bool:
-        """Send one or two frames, the second without a copy. False if the connection is closed.
-
-        A message to a peer whose queue is full is dropped: everything is repeated, and a shard may
-        not wait for one worker.
-        """
-        self._poller.used.add(socket)
-        try:
-            socket.send(target, MORE)
-        except zmq.Again:
-            return True
-        except zmq.ZMQError:
+    def redeem_ticket(self, ticket: bytes, host: str) -> bool:
+        """Return whether a ticket admits a data connection. It does so once."""
+        if ticket not in self._issued:
+            self._report(host, ProtocolError("a data connection without a valid ticket"))
             return False
-        if second is None:
-            socket.send(first)
-        else:
-            socket.send(first, MORE)
-            socket.send(second, copy=False)
+        self._redeemed[ticket] = self._issued.pop(ticket)
         return True
+
+    def _bind_data(self, route: bytes, proof: bytes, now: float) -> None:
+        """Handle a message on an unbound data connection."""
+        generation, index = self._redeemed.get(proof[:TICKET_BYTES], (None, 0))
+        if generation is None:
+            self._engine.counters["stale"] += 1
+            return
+        try:
+            generation.channel.verify_proof(index, proof)
+        except ProtocolError as error:
+            self._report("an unknown process", error)  # tickets are sent in clear
+            return
+        self._by_data[route] = self._redeemed.pop(proof[:TICKET_BYTES])
+        generation.data_routes[index] = route
+        if not self.data.send(generation.channel.proofs[index], None, route):
+            self.disconnect(generation.rank, now)
+
+    # -- the end of a generation ---------------------------------------------------------------
+
+    def disconnect(self, rank: int, now: float, error: Exception | None = None) -> None:
+        """End a worker's generation, if it has one. error: the fault to report."""
+        reason = "" if error is None else self._report(f"worker {rank}", error)
+        generation = self._by_rank.pop(rank, None)
+        if generation is None:
+            return
+        del self._by_control[generation.control_route]
+        for route in generation.data_routes.values():
+            del self._by_data[route]
+        for ticket in generation.tickets:
+            self._issued.pop(ticket, None)
+            self._redeemed.pop(ticket, None)
+        self._memory.forget(rank)
+        self._memory.active = any(each.channel.local for each in self._by_rank.values())
+        self._send_reset(generation.control_route, reason, isinstance(error, UnreadableMemory))
+        self._step(Detached(rank), now)
+
+    def disconnect_all(self, now: float) -> None:
+        """End all generations."""
+        for rank in list(self._by_rank):
+            self.disconnect(rank, now)
+
+    def _send_reset(self, route: bytes, reason: str, unmapped: bool = False) -> None:
+        self.control.send(peer.encode_handshake(peer.Reset(reason, unmapped)), None, route)
+
+    def _report(self, sender: str, error: Exception) -> str:
+        """Count and log a fault, and return its description."""
+        counters = self._engine.counters
+        counters["rejected"] += 1
+        counters["corrupt"] += isinstance(error, CorruptFrame)
+        counters["unmapped"] += isinstance(error, UnreadableMemory)
+        if isinstance(error, ProtocolError):
+            reason = str(error)
+            logged = self._limited.log(
+                logging.WARNING,
+                type(error).__name__,
+                "the connection of %s is reset: %s",
+                sender,
+                reason,
+            )
+        else:
+            reason = f"a bug in the server: {type(error).__name__}"
+            logged = self._limited.bug("a message", error)
+        if logged:
+            self._note(f"{sender}: {reason}")
+        return reason

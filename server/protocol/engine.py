@@ -1,70 +1,67 @@
-"""Engine: the protocol of one shard, without sockets, clock or threads (S1-S7, F1-F6, E7).
+"""Engine: the protocol of one shard, without sockets, clock or threads.
 
-``step(event, now) -> actions``. Data frames and control records come in as events, which the shard
-has bound to a rank. Sums, and requests for the plan, go out as actions. Control records are
-collected; ``drain`` returns them at the end of a batch, for one envelope per worker.
-
-Nothing is served before a plan names this server's incarnation (I4). The engine itself handles what
-concerns all parts: plans, connections, and the epoch of records. Its parts are:
+``step(event, now) -> actions`` takes the frames and records of attached workers, and the
+coordinator's news. After a batch of events, ``transmit`` returns the sums to send and ``drain`` the
+control records. The engine itself handles plans, connections and the epoch of records. Its parts:
 
 - ShardState: plan, tensor table and slots;
 - Rounds: takes pushes until a sum is complete;
 - Egress: keeps a sum until all readers have it;
 - Takeover: opens slices of lost servers;
-- Flow: decides how much workers may send; Outbox collects the records to them.
+- Backlog: keeps messages that arrive before their plan;
+- Links: flow control.
 """
 
 from __future__ import annotations
 
+import hmac
+import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
+from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
+from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.events import (
     Action,
     Adopt,
     Attached,
+    Detached,
+    Disconnect,
     Event,
     Extend,
     FetchPlan,
-    Frame,
     FromAbove,
     Parted,
     Records,
     Reset,
-    SendSum,
-    Tick,
 )
-from gradsum.server.protocol.flow import Flow
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.link_share import LinkShare
-from gradsum.server.protocol.outbox import Outbox
+from gradsum.server.protocol.link_share import RETRY, LinkShare
 from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slot import Parking
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 
-__all__ = [
-    "Action",
-    "Adopt",
-    "Attached",
-    "Engine",
-    "Event",
-    "Extend",
-    "FetchPlan",
-    "Frame",
-    "Records",
-    "Reset",
-    "SendSum",
-    "Tick",
-]
+COUNTERS: Final = (
+    "pushes",
+    "duplicates",
+    "sums",
+    "bytes_in",
+    "bytes_out",
+    "parked",
+    "stale",
+    "rejected",
+    "unmapped",
+    "corrupt",
+)
 
 
 class Engine:
@@ -75,258 +72,263 @@ class Engine:
         *,
         bounds: Bounds,
         park_bytes: int,
-        heartbeat: float,
         adder: Adder,
         schedule: Schedule = OURS,
         level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
     ) -> None:
-        """park_bytes: memory for frames that cannot be added yet; heartbeat: seconds between
-        repeated grants; level: what complete rounds mean."""
+        """park_bytes: memory for frames that cannot be added yet; level: what complete rounds
+        mean; link: is shared with the servers of other jobs."""
         self._make_level, self._schedule, self._link = level, schedule, link
-        self._bounds, self._park_bytes = bounds, park_bytes
-        self._heartbeat, self._adder = heartbeat, adder
-        self.counters = {
-            "pushes": 0,
-            "duplicates": 0,
-            "sums": 0,
-            "bytes_in": 0,
-            "bytes_out": 0,
-            "parked": 0,
-            "stale": 0,
-            "rejected": 0,
-            "unmapped": 0,
-            "corrupt": 0,
-        }
+        self._bounds, self._park_bytes, self._adder = bounds, park_bytes, adder
+        self.counters = dict.fromkeys(COUNTERS, 0)
         self._reset()
 
     def _reset(self) -> None:
-        self._state = ShardState()
-        self._flow = Flow(self._bounds, self._heartbeat, self._link)
-        self._outbox = Outbox(self._flow)
-        self._level = level = self._make_level(self._state)
-        self._egress = Egress(
-            self._state,
-            level,
-            self._outbox.tell,
-            self._schedule,
-            self.counters["bytes_out"],
-            self._link,
-        )
-        self._takeover = Takeover(self._state, level, self._outbox.tell)
+        self.state = state = ShardState()
+        self._level = level = self._make_level(state)
+        self._actions = level.actions
+        self._parking = Parking(self._park_bytes)
+        self._backlog = Backlog(self._parking, self._fetch)
+        self._egress = Egress(state, level, self._backlog, self._bounds, self._schedule)
+        self.links = self._egress.links
+        self.links.bytes_sent = self.counters["bytes_out"]
+        self._takeover = Takeover(state, level, self._egress)
         self._rounds = Rounds(
-            self._state,
+            state,
             level,
-            self._flow,
             self._egress,
             self._takeover,
-            tell=self._outbox.tell,
-            fetch=self._fetch,
+            self._backlog,
             adder=self._adder,
-            parking=Parking(self._park_bytes),
+            parking=self._parking,
             counters=self.counters,
         )
-        self._coming: Adopt | None = None
-        self._actions: list[Action] = []
+        self._coming: Adopt | None = None  # a plan that waits for the table
+        self._link_due = math.inf  # when it may be this server's turn on a shared link
 
     # -- interface ---------------------------------------------------------------------------
 
     @property
     def plan(self) -> Plan | None:
         """The plan in force."""
-        return self._state.plan
+        return self.state.plan
 
     @property
     def epoch(self) -> int:
         """Epoch of the plan in force, 0 before the first."""
-        return self._state.epoch
-
-    @property
-    def state(self) -> ShardState:
-        """Plan, table and slots."""
-        return self._state
+        return self.state.epoch
 
     @property
     def table(self) -> Table:
         """The known part of the tensor table."""
-        return self._state.table
+        return self.state.table
 
     def info(self, worked: float = 0.0) -> dict[str, Any]:
         """Counters and measurements, for the status and for plans; worked: see ``Uplink``."""
-        return self.counters | self._egress.describe(worked)
+        return self.counters | self.links.describe(worked)
+
+    def admits(self, attach: peer.Attach) -> bool:
+        """Return whether the plan has this server, and this member with its token (I2, I4)."""
+        plan = self.plan
+        return (
+            plan is not None
+            and attach.job == plan.job
+            and attach.server_incarnation == plan.servers[self.state.index].incarnation
+            and attach.rank in plan.peers
+            and attach.rank in plan.tokens
+            and attach.incarnation == plan.incarnation(attach.rank)
+            and hmac.compare_digest(attach.token, plan.tokens[attach.rank])
+        )
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take one event; the actions are to be carried out in order.
-
-        Raises ProtocolError for a frame that breaks the protocol; the engine is unchanged then.
-        """
+        """Take one event; the actions are to be carried out in order."""
         match event:
             case Frame():
-                self._rounds.arrived(event, now)
+                self._receive_frame(event, now)
             case Records():
-                self._records(event, now)
+                self._receive_records(event, now)
+            case FromAbove():
+                self._level.take(event, self._rounds.conclude, self._egress.announce_stable)
             case Attached():
-                self._attached(event, now)
+                self._attach(event)
+            case Detached():
+                self._detach(event.rank)
             case Adopt():
                 self._adopt(event, now)
             case Extend():
                 self._extend(event, now)
+            case Parted():
+                self._rounds.part(event.ranks)
             case Reset():
                 self._reset()
-            case Tick():
-                self._takeover.repeat(now)
-            case FromAbove():
-                self._level.take(event, self._rounds.conclude, self._egress.settle)
-            case Parted():
-                self._rounds.part(event.ranks, now)
-        self._actions += self._outbox.answer(self._egress.leave(now, isinstance(event, Tick)))
-        self.counters["bytes_out"] = self._egress.nbytes
-        actions, self._actions = [*self._actions, *self._level.actions], []
-        self._level.actions.clear()
+        actions = self._actions[:]
+        self._actions.clear()
         return actions
 
+    def transmit(self, now: float) -> list[Frame]:
+        """Return the sums to send now."""
+        links, shared = self.links, self._link
+        if shared is None:
+            frames = links.transmit(now)
+        else:
+            frames = links.transmit(now, paused := not shared.may_send(links.uplink.rate, now))
+            waiting = paused and any(lane.heap for lane in links.queue.lanes.values())
+            self._link_due = now + RETRY if waiting else math.inf
+            for frame in frames:
+                shared.moved(frame.peer, len(frame.packed or frame.payload or b""), now)
+        self.counters["bytes_out"] = links.bytes_sent
+        return frames
+
     def drain(self, now: float) -> dict[int, list[Any]]:
-        """The control records to send now by rank, grants and heartbeats included."""
-        return self._outbox.drain(now)
+        """Return the control records to send now, by rank. Call it after ``transmit``."""
+        return self.links.drain(now)
 
-    def pressing(self, now: float) -> bool:
-        """Whether a worker waits for a record. Receipts and stable notes do not count: they may be
-        collected for a while."""
-        return self._outbox.pressing(now)
-
-    @property
-    def waiting(self) -> bool:
-        """Whether ``drain`` has records to return."""
-        return self._outbox.waiting
-
-    def next_deadline(self, now: float) -> float:
-        """When Tick and drain are due."""
-        return min(
-            self._outbox.next_deadline(now),
-            self._takeover.next_deadline(),
-            self._egress.next_deadline(),
-        )
-
-    def owns(self, rank: int, incarnation: int, token: bytes) -> bool:
-        """Whether the plan has this member with this token (I2)."""
-        plan = self.plan
-        return (
-            plan is not None
-            and rank in plan.peers
-            and plan.incarnation(rank) == incarnation
-            and plan.tokens.get(rank) == token
-        )
+    def next_deadline(self) -> float:
+        """Return when ``transmit`` and ``drain`` are due without an event."""
+        return min(self.links.due, self._link_due)
 
     # -- connections -------------------------------------------------------------------------
 
-    def _attached(self, event: Attached, now: float) -> None:
-        if self._flow.attach(event.rank, event.generation):
-            self._egress.open(event)
-        if event.unpacks:
-            self._outbox.tell(event.rank, peer.Unpacks())
-        self._outbox.tell(event.rank, peer.Attached(event.generation, event.local))
-        self._outbox.tell(event.rank, self._flow.grant(event.rank, now))
+    def _attach(self, event: Attached) -> None:
+        self._detach(event.rank)
+        self.links.restart(event.rank, connected=True, local=event.local)
+        if self._link is not None:
+            self._link.open(event.rank, here=event.local)
+        self._recover(event.rank)
+
+    def _recover(self, rank: int) -> None:
+        """Repeat what a peer is owed, on a new connection or in a forced epoch (C5)."""
+        self._egress.recover(rank)
+        self._takeover.recover(rank)
+
+    def _detach(self, rank: int) -> None:
+        self.links.remove(rank)
+        self._backlog.pop(rank)
+
+    def _disconnect(self, rank: int, error: ProtocolError | None = None) -> None:
+        link = self.links.by_peer.get(rank)
+        nacks = [] if link is None else [r for r in link.records if isinstance(r, peer.Nack)]
+        self._actions.append(Disconnect(rank, error, tuple(nacks)))
+        self._detach(rank)
 
     # -- plan and table ----------------------------------------------------------------------
 
     def _adopt(self, event: Adopt, now: float) -> None:
-        if self.plan is not None and event.plan.epoch <= self.plan.epoch:
+        plan, state = event.plan, self.state
+        if plan.epoch <= state.epoch:
             return
-        if event.plan.message.packed > len(self.table):  # its packing names unknown keys (E8)
+        if plan.message.packed > len(self.table):  # its packing names unknown keys (E8)
             self._coming = event
             self._fetch()
             return
-        if event.plan.follows(self.plan):
-            self._succeed(event, now)
-            return
-        self._let_go(self._state.adopt(event.plan, event.index))
-        self._flow.resize(event.plan.message.slice_bytes, event.plan.message.window)
-        self._egress.clear()
-        self._takeover.clear()
-        self._level.renew()
-        self._rounds.renew()
-        self._rounds.replay(now)
-
-    def _succeed(self, event: Adopt, now: float) -> None:
-        """A forced epoch: ranks are gone, and rounds continue without them (E2, E3). What a lost
-        relay has pushed and is owed stays with its place, for its successor."""
-        gone = self._state.succeed(event.plan)
-        self._let_go(gone)
-        for peer_ in gone & event.plan.peers.keys():
-            self._egress.expect(peer_)
-        self._rounds.dismiss(now)
-        self._rounds.replay(now)
-
-    def _let_go(self, gone: set[int]) -> None:
-        """Forget lost processes: the next process with their rank starts without credit and
-        progress (F1, F2)."""
-        for rank in gone:
-            self._flow.detach(rank)
-            self._egress.close(rank)
-            self._outbox.close(rank)
+        forced = plan.follows(self.plan)
+        self.links.clear()
+        for rank in state.succeed(plan) if forced else state.adopt(plan, event.index):
+            self._disconnect(rank)
+        parked = self._pop_backlog()
+        if forced:  # rounds continue without the lost ranks (E2, E3)
+            for rank in self.links.by_peer:
+                self._recover(rank)
+            self._rounds.dismiss()
+        else:  # the slots are gone, with the frames that were parked in them (E1)
+            self.links.resize(plan.message.slice_bytes, plan.message.window)
+            self._level.renew()
+            self._parking.used = 0
+        self._replay(parked, now)
 
     def _extend(self, event: Extend, now: float) -> None:
-        if event.start > len(self.table):
+        known = len(self.table)
+        if event.start > known:
             self._fetch()
             return
-        self._state.extend(event.start, event.specs)
+        self.state.extend(event.start, event.specs)
         coming, self._coming = self._coming, None
         if coming is not None:
             self._adopt(coming, now)
-        self._rounds.replay(now)
+        if len(self.table) > known:
+            self._replay(self._pop_backlog(), now)
 
     def _fetch(self) -> None:
         """Request a plan or table that this shard does not have yet."""
         self._actions.append(FetchPlan(len(self.table)))
 
-    # -- records -----------------------------------------------------------------------------
+    def _pop_backlog(self) -> list[Frame | Records]:
+        return [each for rank in list(self._backlog.messages) for each in self._backlog.pop(rank)]
 
-    def _records(self, event: Records, now: float) -> None:
+    def _replay(self, messages: list[Frame | Records], now: float) -> None:
+        for message in messages:
+            if isinstance(message, Records):
+                self._receive_records(message, now)
+            elif message.peer in self.links.by_peer:
+                try:
+                    self._rounds.receive(message)
+                except ProtocolError as error:
+                    self._disconnect(message.peer, error)
+
+    # -- messages ----------------------------------------------------------------------------
+
+    def _receive_frame(self, frame: Frame, now: float) -> None:
+        rank, epoch = frame.peer, frame.header.epoch
+        if rank not in self.links.by_peer:
+            return
+        try:
+            self.links.receive(frame, now)
+            if self._link is not None:
+                self._link.moved(rank, len(frame.packed or frame.payload or b""), now)
+            if frame.releases and epoch == self.state.epoch:
+                self._egress.acknowledge(rank, frame.releases)
+            elif frame.releases:
+                self._receive_record(rank, epoch, peer.Release(frame.releases))
+            self._rounds.receive(frame)
+        except ProtocolError as error:
+            self._disconnect(rank, error)
+
+    def _receive_records(self, event: Records, now: float) -> None:
         rank = event.rank
-        for record in event.records:
-            match record:
-                case peer.Credit():
-                    self._egress.grant(rank, record, now)
-                case peer.Pull() | peer.Ack():
-                    self._asked(event, record, now)
-                case peer.Report() | peer.RelayReport():
-                    self._reported(event, record, now)
-                case peer.Released():
-                    slot = self._state.slots.get((record.key, record.slice))
-                    if slot is not None:
-                        self._takeover.released(slot, record.version)
-                case peer.Standing():
-                    self._outbox.tell(rank, peer.StandingSeen())
-                    self._standing(rank, {rank}, now)
-                case peer.AbsentFrom():
-                    self._outbox.tell(rank, peer.AbsentFromSeen(record.ranks))
-                    self._standing(rank, set(record.ranks), now)
-                case peer.Ping():
-                    pass
-                case _:
-                    raise ProtocolError(f"worker {rank} sent {type(record).__name__}")
+        if rank not in self.links.by_peer:
+            return
+        try:
+            for record in event.records:
+                if type(record) is peer.Credit:
+                    self.links.apply_grant(rank, record)
+                elif type(record) is peer.Ping:
+                    self.links.tell(rank, record)
+                    self.links.check_progress(rank, now)
+                    self._backlog.check_deadline(rank, now)
+                else:
+                    self._receive_record(rank, event.epoch, record)
+        except ProtocolError as error:
+            self._disconnect(rank, error)
 
-    def _asked(self, event: Records, record: peer.Pull | peer.Ack, now: float) -> None:
-        plan = self.plan
-        if plan is None or event.epoch > plan.epoch:
-            self._fetch()
-        elif event.epoch < plan.epoch:
-            name = (record.key, record.slice, record.version)
-            self._outbox.tell(event.rank, peer.Nack(*name, "epoch", plan.epoch))
+    def _receive_record(self, rank: int, epoch: int, record: Any) -> None:
+        """Handle a record that belongs to an epoch. Its sender repeats an outdated one (C5)."""
+        if epoch < self.state.epoch:
+            return
+        if epoch > self.state.epoch:
+            self._backlog.park(rank, Records(rank, epoch, (record,)))
+        elif isinstance(record, peer.Release):
+            self._egress.acknowledge(rank, record.entries)
+        elif isinstance(record, peer.Standing):
+            self._mark_absent(rank, record)
+        elif not isinstance(record, peer.Pull | peer.Spare | peer.Report | peer.Dropped):
+            raise ProtocolError(f"an unexpected {type(record).__name__} record")
+        elif (slot := self.state.slot(record.key, record.slice)) is None:
+            self._backlog.park(rank, Records(rank, epoch, (record,)))
+        elif isinstance(record, peer.Pull):
+            self._egress.answer_pull(slot, rank, record.version)
+        elif isinstance(record, peer.Spare):
+            self._egress.send_spare(slot, rank, record)
+        elif isinstance(record, peer.Report):
+            self._takeover.record_report(slot, rank, record)
         else:
-            self._egress.asked(event.rank, record, now)
+            self._takeover.open_stable(slot, record.version)
 
-    def _reported(self, event: Records, record: peer.Report | peer.RelayReport, now: float) -> None:
-        """A rank reports its progress on a slice of a lost server, again under each new plan."""
-        plan = self.plan
-        if plan is None or event.epoch > plan.epoch:
-            self._fetch()
-        if plan is not None and event.epoch == plan.epoch:
-            self._takeover.reported(event.rank, record, now)
-
-    def _standing(self, sender: int, ranks: set[int], now: float) -> None:
-        """Ranks have joined (E7): open rounds continue without them, and they read no more sums."""
-        if not ranks <= self._state.joined:
-            self._state.join(ranks)
+    def _mark_absent(self, sender: int, record: peer.Standing) -> None:
+        """Continue open rounds without ranks that have called ``join()`` (E7)."""
+        self.links.tell(sender, record)
+        ranks = set(record.ranks) if self.plan and sender in self.plan.relays else {sender}
+        if not ranks <= self.state.joined:
+            self.state.join(ranks)
             self._level.joined()
-            self._rounds.standing(sender, now)
+            self._rounds.standing(sender)

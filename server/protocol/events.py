@@ -5,23 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from gradsum.proto.data import Header
+from gradsum.errors import ProtocolError
+from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """Event: a data frame of an attached worker. zeros: bytes of its payload that did not
-    travel."""
-
-    rank: int
-    header: Header
-    payload: Any
-    zeros: int = 0
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Records:
     """Event: control records of an attached worker, of the envelope's epoch."""
 
@@ -32,14 +22,17 @@ class Records:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """Event: both connections of a worker are bound at this generation."""
+    """Event: a new generation of a worker's connections is open. local: it shares memory."""
 
     rank: int
-    generation: int
-    local: bool
-    """Whether its shared memory can be read here."""
-    unpacks: bool = False
-    """Whether it gets sums by TCP, and reads those without their zeros."""
+    local: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Detached:
+    """Event: the current generation of a worker's connections has ended."""
+
+    rank: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +65,6 @@ class Reset:
     """Event: the job is over."""
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
-    """Event: a deadline may have passed."""
-
-
 class FromAbove:
     """Event of a relay: news of the servers, see ``relay/events.py``."""
 
@@ -89,18 +77,17 @@ class ToAbove:
     __slots__ = ()
 
 
-Event = Frame | Records | Attached | Adopt | Extend | Parted | Reset | Tick | FromAbove
+Event = Frame | Records | Attached | Adopt | Extend | Parted | Reset | Detached | FromAbove
 
 
 @dataclass(frozen=True, slots=True)
-class SendSum:
-    """Action: send a sum on a worker's data connection; payload None means header only. packed: the
-    payload without its zeros, if that is to be sent."""
+class Disconnect:
+    """Action: send ``records`` to a worker, then end its generation (F6). error: its fault; None if
+    it has left the plan."""
 
     rank: int
-    header: Header
-    payload: Any
-    packed: bytes | None = None
+    error: ProtocolError | None = None
+    records: tuple[Any, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,4 +97,4 @@ class FetchPlan:
     start: int
 
 
-Action = SendSum | FetchPlan | ToAbove
+Action = Disconnect | FetchPlan | ToAbove

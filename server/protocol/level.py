@@ -19,6 +19,9 @@ from gradsum.server.protocol.slot import Slot
 Settle = Callable[[Slot, Done], None]
 """What happens to a sum that has come from the level above."""
 
+Announce = Callable[[Slot, int], None]
+"""Tells the workers that a version is stable."""
+
 
 class Level:
     """The level of the servers: no other is above it."""
@@ -27,7 +30,7 @@ class Level:
         self.state = state
         self.actions: list[Action] = []
 
-    def take(self, event: FromAbove, complete: Settle, stable: Settle) -> None:
+    def take(self, event: FromAbove, complete: Settle, stable: Announce) -> None:
         """News of the level above. complete, stable: what to do with such a sum."""
         raise ProtocolError(f"{type(event).__name__} for a server that is no relay")
 
@@ -40,14 +43,11 @@ class Level:
     def complete(self, slot: Slot, policy: Policy) -> Done | None:
         """All writers have contributed to the open round. Returns the sum, if that is known now."""
         contributed = {} if slot.open is None else slot.open.contributed
-        return slot.complete(self.state.members(policy, contributed), self.state.readers(policy))
+        return slot.complete(self.state.members(policy, contributed), slot.roster.readers)
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
         """The ranks that the open round waits for; None if they are not known."""
         return slot.missing(self.state.writers(policy))
-
-    def untouched(self, unit: Unit, index: int, version: int) -> None:
-        """A rank waits for a slice that no peer has pushed."""
 
     def orphaned(self, policy: Policy, place: tuple[int, int]) -> bool:
         """Whether the only rank that can write this slice is lost, and its round never complete."""

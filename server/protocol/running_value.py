@@ -13,15 +13,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
+from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.slice_rounds import Done, Push, Round
-from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slot import Parking, Roster, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
 
 
 class RunningValue(Slot):
     """seeded: the root's first push is in it, so that it can be read. answers: the last one of each
-    rank; spares: of those that ranks keep for others. early: by rank, the version that came before
-    the slice was open."""
+    rank."""
 
     __slots__ = (
         "_adopted",
@@ -32,18 +32,14 @@ class RunningValue(Slot):
         "_waiting",
         "answers",
         "count",
-        "early",
         "seeded",
-        "spares",
     )
 
-    def __init__(self, key: int, index: int, wire: str, base: int, moved: bool = False) -> None:
-        super().__init__(key, index, wire, base, moved)
+    def __init__(self, unit: Unit, index: int, base: int, roster: Roster) -> None:
+        super().__init__(unit, index, base, roster)
         self.count = 0
         self.seeded = False
         self.answers: dict[int, Done] = {}
-        self.spares: dict[int, Done] = {}
-        self.early: dict[int, int] = {}
         self._value: Any = None
         self._clocks: dict[int, int] = {}  # by rank: its last push that is in the value
         self._odd = 0  # bit r: the clock of rank r is odd
@@ -120,7 +116,6 @@ class RunningValue(Slot):
         or if this rank has it: that with ``known`` pushes."""
         fresh = self.seeded and self.count != known
         done = Done(Round(0, None), self._value if fresh else None, 0, 1)
-        self.spares[rank] = done
         done.payload, done.owed = None, {rank}
         return done
 
@@ -143,19 +138,21 @@ class RunningValue(Slot):
             for version in [version for version in kept if version < at - 1]:
                 del kept[version]
             kept[at] = (self._value, kept.get(at))
-        return self._value, self._odd.to_bytes((self._odd.bit_length() + 7) // 8, "little")
+        return memoryview(self._value), self._odd.to_bytes(
+            (self._odd.bit_length() + 7) // 8, "little"
+        )
 
     @property
     def peers(self) -> set[int]:
         """Those who have pushed to this slice."""
-        return {*self._clocks, *self.early, *self.spares}
+        return {*self._clocks, *self._kept}
 
     def dismiss(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: Parking
     ) -> Done | None:
         """Ranks have left the plan. What they have pushed stays (E3)."""
         for rank in gone:
-            for about in (self.answers, self.spares, self.early, self._waiting, self._kept):
+            for about in (self.answers, self._waiting, self._kept):
                 about.pop(rank, None)
         return None
 

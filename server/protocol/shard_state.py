@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.data import Header
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.plan import Plan
@@ -15,7 +14,7 @@ from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.server.protocol.running_value import RunningValue
-from gradsum.server.protocol.slot import Slot
+from gradsum.server.protocol.slot import Roster, Slot
 
 SAMPLE: Final = 100  # open rounds that are asked for whom they wait
 LATE: Final = 8  # peers that are named
@@ -24,55 +23,27 @@ LATE: Final = 8  # peers that are named
 class ShardState:
     """Look-ups by key and slice. A slot is created by the first push to it."""
 
-    __slots__ = (
-        "_layout",
-        "_may_push",
-        "_readers",
-        "_writers",
-        "index",
-        "joined",
-        "left",
-        "plan",
-        "slots",
-        "table",
-    )
-
     def __init__(self) -> None:
         self.plan: Plan | None = None
+        self.epoch = 0  # of the plan in force
+        self.relays: frozenset[int] = frozenset()  # peers that represent several ranks
         self.index = -1
         self.table = Table()
         self.joined: set[int] = set()
         self.left: frozenset[int] = frozenset()  # members of the plan that have left all the same
         self.slots: dict[tuple[int, int], Slot] = {}
         self._layout: Layout | None = None
-        self._may_push: dict[Policy, frozenset[int]] = {}
+        self._rosters: dict[Policy, Roster] = {}
         self._writers: dict[Policy, tuple[int, ...]] = {}
         self._readers: dict[Policy, tuple[int, ...]] = {}
-
-    @property
-    def epoch(self) -> int:
-        """Epoch of the plan in force, 0 before the first."""
-        return self.plan.epoch if self.plan else 0
-
-    def means_us(self, header: Header) -> bool:
-        """Whether a header names this job and the plan's incarnations of worker and server."""
-        plan = self.plan
-        sender = None if plan is None else plan.peers.get(header.rank)
-        return (
-            plan is not None
-            and sender is not None
-            and header.incarnation == sender.incarnation
-            and header.server_incarnation == plan.message.servers[self.index].incarnation
-            and header.job == plan.message.job
-        )
 
     def adopt(self, plan: Plan, index: int) -> set[int]:
         """Put a plan in force after a fence; all slots are dropped (E1). Returns the peers whose
         process is gone."""
+        self.slots.clear()
         gone = self._follow(plan)
         self.index = index
         self._layout = plan.layout(self.table)
-        self.slots.clear()
         return gone
 
     def succeed(self, plan: Plan) -> set[int]:
@@ -92,8 +63,9 @@ class ShardState:
         }
         ended = {rank for rank, life in members.items() if plan.members.get(rank) != life}
         self.joined = {absent for absent in self.joined if absent % MAX_RANKS not in ended}
-        self.plan = plan
-        self._forget()
+        self.plan, self.epoch = plan, plan.epoch
+        self.relays = frozenset(peer for peer, each in plan.peers.items() if len(each.ranks) > 1)
+        self._update_rosters()
         return gone
 
     def extend(self, start: int, specs: tuple[TensorSpec, ...]) -> None:
@@ -105,32 +77,60 @@ class ShardState:
     def join(self, ranks: set[int]) -> None:
         """Ranks have joined and count as ABSENT (E7)."""
         self.joined |= ranks
-        self._forget()
+        self._update_rosters()
 
-    def _forget(self) -> None:
-        self._may_push.clear()
+    def _update_rosters(self) -> None:
+        self._rosters.clear()
         self._writers.clear()
         self._readers.clear()
+        for slot in self.slots.values():
+            slot.roster = self._roster(slot.unit.policy)
+
+    def _roster(self, policy: Policy) -> Roster:
+        plan = self.plan
+        if plan is not None and policy not in self._rosters:
+            writers = self.writers(policy)
+            self._rosters[policy] = Roster(
+                # A relay's push may include ranks that have been lost since.
+                may_push=frozenset(
+                    peer
+                    for peer, (_, ranks) in plan.peers.items()
+                    if any(map(policy.writes, ranks)) and plan.carries(peer, policy)
+                ),
+                required=frozenset(writers),
+                # Two addends give the same sum in either order.
+                order=writers if plan.message.deterministic and len(writers) > 2 else None,
+                readers=self.readers(policy),
+                audience=tuple(peer for peer in plan.peers if self.domain(policy, peer)),
+                paced=policy.kind == SUM and not policy.ranks and policy.op != STATE,
+            )
+        return self._rosters[policy]
 
     def unit(self, key: int) -> Unit | None:
         """The unit of a key; None if the plan or the table does not have it yet."""
         return self._layout.units.get(key) if self._layout else None
 
-    def policy(self, slot: Slot) -> Policy:
-        """The policy of a slot's tensors."""
-        unit = self.unit(slot.key)
-        return unit.policy if unit else Policy()
-
-    def slot(self, unit: Unit, number: int) -> Slot | None:
-        """The slot of a slice; None if another server has it."""
-        if not 0 <= number < len(unit.slices) or unit.slices[number].server != self.index:
+    def slot(self, key: int, index: int) -> Slot | None:
+        """Return the slot of a slice, or None if the table does not have the key yet. Raises
+        ProtocolError if the plan does not give that slice to this server."""
+        slot = self.slots.get((key, index))
+        if slot is not None:
+            return slot
+        unit = self.unit(key)
+        if unit is None and self.table.tensor_key(key) >= len(self.table):
             return None
-        slot = self.slots.get((unit.key, number))
-        if slot is None:
-            moved = unit.slices[number].moved
-            kind = RunningValue if unit.policy.op == STATE else Slot
-            slot = kind(unit.key, number, unit.wire, self.base(unit), moved)
-            self.slots[unit.key, number] = slot
+        if (
+            unit is None
+            or not 0 <= index < len(unit.slices)
+            or unit.slices[index].server != self.index
+        ):
+            raise ProtocolError(
+                f"slice {key}.{index} is not held here", tensor=self.table.name(key)
+            )
+        kind = RunningValue if unit.policy.op == STATE else Slot
+        slot = self.slots[key, index] = kind(
+            unit, index, self.base(unit), self._roster(unit.policy)
+        )
         return slot
 
     def base(self, unit: Unit) -> int:
@@ -138,12 +138,6 @@ class ShardState:
         if self.plan is None:
             raise ProtocolError("no plan yet")
         return self.plan.base(unit.key, self.table)
-
-    def ordered(self, policy: Policy) -> bool:
-        """Whether contributions are added in rank order. For two ranks any order gives the same
-        sum (S6)."""
-        plan = self.plan
-        return plan is not None and plan.message.deterministic and len(self.writers(policy)) > 2
 
     def members(self, policy: Policy, contributed: Mapping[int, int]) -> int:
         """The divisor of a round. contributed: for how many ranks each peer's push spoke, which
@@ -163,26 +157,10 @@ class ShardState:
             return []
         return [r for r in plan.peers[peer].ranks if policy.concerns(r) and r in plan.members]
 
-    def writes(self, policy: Policy, peer: int) -> bool:
-        """Whether a peer may push: ranks of its machine that are lost may be in what it sends."""
-        found = self._may_push.get(policy)
-        if found is None:
-            peers = {} if self.plan is None else self.plan.peers
-            found = self._may_push[policy] = frozenset(
-                peer
-                for peer, (_, ranks) in peers.items()
-                if any(map(policy.writes, ranks)) and self.plan and self.plan.carries(peer, policy)
-            )
-        return peer in found
-
     def reads(self, policy: Policy, peer: int) -> bool:
         """Whether a peer gets sums: the machine of a broadcast's root has what it has sent."""
         ranks = () if self.plan is None else self.plan.peers[peer].ranks
         return any(map(policy.concerns, ranks)) and (policy.kind == SUM or policy.root not in ranks)
-
-    def speaks_for_others(self, peer: int) -> bool:
-        """Whether a peer is a relay."""
-        return self.plan is not None and len(self.plan.peers[peer].ranks) > 1
 
     def reporters(self, policy: Policy) -> set[int]:
         """Peers that must report their progress before a slice of a lost server opens (E4)."""
@@ -195,13 +173,13 @@ class ShardState:
             (
                 self.table.tensor_key(slot.key),
                 slot.base + 1,
-                slot.missing(self.writers(self.policy(slot))),
+                slot.missing(self.writers(slot.unit.policy)),
             )
             for slot in self.slots.values()
             if slot.open is not None
         )
         found.update(
-            (slot.key, slot.base + 1, (self.policy(slot).root,))
+            (slot.key, slot.base + 1, (slot.unit.policy.root,))
             for slot in self.slots.values()
             if isinstance(slot, RunningValue) and slot.unread
         )
@@ -213,7 +191,7 @@ class ShardState:
         rounds = [slot for slot in self.slots.values() if slot.open is not None]
         lacking: Counter[int] = Counter()
         for slot in rounds[:SAMPLE]:
-            lacking.update(slot.missing(self.writers(self.policy(slot))))
+            lacking.update(slot.missing(self.writers(slot.unit.policy)))
         return {"rounds": len(rounds), "awaited": {str(r): n for r, n in lacking.most_common(LATE)}}
 
     def writers(self, policy: Policy) -> tuple[int, ...]:

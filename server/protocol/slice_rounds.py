@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from gradsum.proto.data import Header
 from gradsum.server.reduce.adder import Accumulator
@@ -17,9 +17,6 @@ class Push(NamedTuple):
     ranks: int = 1
     present: int = 1
     wide: bool = False
-
-
-ABSENT: Final = Push(None)
 
 
 class Round:
@@ -62,7 +59,6 @@ class Done:
     """A complete version: immutable (S3), kept until no rank can ask for it (S4)."""
 
     __slots__ = (
-        "acked",
         "exponent",
         "mask",
         "members",
@@ -71,8 +67,7 @@ class Done:
         "payload",
         "present",
         "priority",
-        "queued",
-        "sent",
+        "header",
         "version",
     )
 
@@ -81,14 +76,12 @@ class Done:
         self.priority = round_.priority
         self.present = round_.present
         self.mask = round_.mask
-        self.payload = payload
-        self.nbytes = 0 if payload is None else memoryview(payload).nbytes
+        self.payload = None if payload is None else memoryview(payload)
+        self.nbytes = 0 if self.payload is None else self.payload.nbytes
+        self.header: Header | None = None  # as it was last sent
         self.exponent = exponent
         self.members = members
         self.owed: set[int] = set()
-        self.acked: set[int] = set()
-        self.queued: set[int] = set()
-        self.sent: dict[int, tuple[int, int, float, int]] = {}  # generation, offset, time, copies
 
     @classmethod
     def given(cls, version: int, payload: Any, header: Header, owed: set[int]) -> Done:

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection
+from typing import Any, NamedTuple
 
+from gradsum.proto.dtypes import code_of
+from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.slice_rounds import Done, Push, Round
 from gradsum.server.reduce.adder import Adder
-from gradsum.server.reduce.buffers import Part, Total
+from gradsum.server.reduce.buffers import Part
 
 
 class Verdict(enum.Enum):
@@ -24,6 +27,21 @@ class Verdict(enum.Enum):
     DUPLICATE = "duplicate"
     HELD = "held"  # a reader still needs the previous round of a broadcast
     GAP = "gap"
+
+
+class Roster(NamedTuple):
+    """The peers that take part in the rounds of one policy, under the current plan.
+
+    order: of additions, if it is fixed (S6). audience: peers that are told when a sum is stable.
+    paced: pushes count as the progress by which peers are compared (F2).
+    """
+
+    may_push: frozenset[int]
+    required: frozenset[int]
+    order: tuple[int, ...] | None
+    readers: tuple[int, ...]
+    audience: tuple[int, ...]
+    paced: bool
 
 
 class Parking:
@@ -51,30 +69,52 @@ class Gathering:
     """Takeover of a lost server's slice: each peer's progress, and the sum that some lack (E4).
     used: what all ranks have consumed that a peer speaks for."""
 
-    __slots__ = ("fetching", "lagging", "reports", "used")
-
     def __init__(self) -> None:
         self.reports: dict[int, int] = {}
         self.used: dict[int, int] = {}
         self.fetching: tuple[int, int] | None = None  # (rank, version)
         self.lagging: set[int] = set()
+        self.postponed: list[tuple[int, Any]] = []  # rank and record, for when the slice is open
 
 
 class Slot:
     """The rounds of one slice; ``wire`` is the dtype that is added. While ``gathering`` is set the
     clocks are unknown, and nothing is counted."""
 
-    __slots__ = ("base", "done", "gathering", "index", "key", "open", "plain", "wire")
+    __slots__ = (
+        "base",
+        "deferred",
+        "done",
+        "encoding",
+        "gathering",
+        "index",
+        "key",
+        "length",
+        "mask_bytes",
+        "open",
+        "plain",
+        "roster",
+        "start",
+        "unit",
+        "wire",
+    )
 
-    def __init__(self, key: int, index: int, wire: str, base: int, moved: bool = False) -> None:
-        self.key = key
+    def __init__(self, unit: Unit, index: int, base: int, roster: Roster) -> None:
+        self.unit = unit
+        self.key = unit.key
         self.index = index
-        self.wire = wire
+        self.wire = unit.wire
+        self.encoding = code_of(unit.wire)
+        self.length = unit.slices[index].length
+        self.mask_bytes = (len(unit.members) + 7) // 8 if unit.packed else 0
+        self.roster = roster
+        self.deferred: dict[int, int] = {}  # by rank: the version of a push to request again (C4)
         self.base = base
+        self.start = base  # the version at the last fence
         self.open: Round | None = None
         self.done: Done | None = None
         self.plain = False  # whether a rank wants the sum of the open round, not its mean
-        self.gathering = Gathering() if moved else None
+        self.gathering = Gathering() if unit.slices[index].moved else None
 
     @property
     def peers(self) -> set[int]:
@@ -107,7 +147,7 @@ class Slot:
         if self.open is None:
             self.open = Round(self.base + 1, order)
         round_ = self.open
-        if push.payload is not None and not round_.turn(rank):
+        if push.payload is not None and round_.order and not round_.turn(rank):
             nbytes = memoryview(push.payload).nbytes
             if not parking.take(nbytes):
                 round_.later.add(rank)
@@ -115,7 +155,8 @@ class Slot:
             round_.parked[rank] = (push, nbytes)
             return Verdict.PARKED
         self._count(round_, rank, push, adder)
-        self._take_parked(round_, adder, parking)
+        if round_.parked:
+            self._take_parked(round_, adder, parking)
         return Verdict.COUNTED
 
     def _count(self, round_: Round, rank: int, push: Push, adder: Adder) -> None:
@@ -170,7 +211,7 @@ class Slot:
         return done
 
     def due(self) -> set[int]:
-        """Ranks that were told LATER and whose turn has come: ask them once to resend (S6)."""
+        """Return, once, the ranks whose push was not kept and whose turn has come (S6)."""
         if self.open is None or not self.open.later:
             return set()
         due = {rank for rank in self.open.later if self.open.turn(rank)}
@@ -181,7 +222,7 @@ class Slot:
         """Required ranks that have not contributed to version base + 1."""
         if self.open is None:
             return required
-        here = self.open.contributed.keys() | self.open.parked.keys()
+        here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
         return tuple(rank for rank in required if rank not in here)
 
     def complete(self, members: int, readers: tuple[int, ...]) -> Done:
@@ -189,10 +230,10 @@ class Slot:
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
-        total = Total(None, 0, members)
-        if round_.sum is not None:
-            total = round_.sum.finish(members, not self.plain)
-        done = Done(round_, *total)
+        if round_.sum is None:
+            done = Done(round_, None, 0, members)
+        else:
+            done = Done(round_, *round_.sum.finish(members, not self.plain))
         done.owed = set(readers)
         self.base, self.open, self.done, self.plain = round_.version, None, done, False
         return done
@@ -211,14 +252,12 @@ class Slot:
         """The sum between machines is here."""
         self.base, self.open, self.done, self.plain = done.version, None, done, False
 
-    def acknowledge(self, rank: int, version: int, explicit: bool) -> Done | None:
+    def acknowledge(self, rank: int, version: int) -> Done | None:
         """The rank no longer needs ``version``; returns the round if no other rank does (S4)."""
         done = self.done
         if done is None or done.version != version:
             return None
         done.owed.discard(rank)
-        if explicit:
-            done.acked.add(rank)
         if done.owed:
             return None
         self.done = None

@@ -4,138 +4,103 @@
   or is lost.
 - The highest reported version is complete. If some ranks lack it, it is fetched from a rank that
   has it, unchanged, and sent to the others: a consumed sum is never computed again.
-- Until then pushes and questions are answered "not open". Afterwards all ranks push the next
-  version again.
+- Pushes and requests that arrive before then are taken up when it opens (C4).
 - Of a running value, the number of pushes in it takes the place of the version (R3).
 """
 
 from __future__ import annotations
 
-from typing import Final
-
+from gradsum.errors import ProtocolError
 from gradsum.proto import peer
+from gradsum.proto.data import Frame
 from gradsum.proto.dtypes import fits
-from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.protocol.events import Frame
+from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.outbox import Tell
 from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slice_rounds import Done
-from gradsum.server.protocol.slot import Slot
-
-AGAIN: Final = 0.5  # s until a missing sum is requested again
+from gradsum.server.protocol.slot import Gathering, Slot
 
 
 class Takeover:
-    """Slices that are not open yet. ``tell`` sends a record to a rank."""
+    """Handles the slots that are still ``gathering``."""
 
-    __slots__ = ("_due", "_fetching", "_level", "_state", "_tell")
-
-    def __init__(self, state: ShardState, level: Level, tell: Tell) -> None:
+    def __init__(self, state: ShardState, level: Level, egress: Egress) -> None:
         self._state = state
         self._level = level
-        self._tell = tell
-        self._fetching: dict[tuple[int, int], Slot] = {}
-        self._due = float("inf")
+        self._egress = egress
+        self._tell = egress.links.tell
 
-    def next_deadline(self) -> float:
-        """When ``repeat`` is due."""
-        return self._due if self._fetching else float("inf")
-
-    def reported(self, rank: int, record: peer.Report | peer.RelayReport, now: float) -> None:
-        """A peer reports its progress on a slice, again under each new plan."""
-        unit = self._state.unit(record.key)
-        slot = None if unit is None else self._state.slot(unit, record.slice)
-        if unit is not None and slot is not None:
-            used = record.used if isinstance(record, peer.RelayReport) else record.version
-            self.report(slot, unit, rank, record.version, used, now)
-
-    def report(
-        self, slot: Slot, unit: Unit, rank: int, version: int, used: int, now: float
-    ) -> None:
-        """A peer reports its last consumed version. used: the last one that all of the ranks have
-        consumed that it speaks for (L2)."""
+    def record_report(self, slot: Slot, rank: int, report: peer.Report) -> None:
+        """Record how far a peer is."""
         self._tell(rank, peer.Reported(slot.key, slot.index))
-        if slot.gathering is not None:
-            slot.gathering.reports[rank] = version
-            slot.gathering.used[rank] = used
-            self.look(slot, unit, now)
+        gathering = slot.gathering
+        if gathering is not None:
+            gathering.reports[rank], gathering.used[rank] = report.version, report.used
+            if gathering.fetching is not None and gathering.fetching[0] == rank:
+                gathering.fetching = None  # the successor of a relay can answer only now
+            self.try_open(slot)
 
-    def look(self, slot: Slot, unit: Unit, now: float) -> None:
-        """Open the slot if all ranks have reported; request a sum that some lack."""
-        gathering, policy = slot.gathering, unit.policy
+    def try_open(self, slot: Slot) -> None:
+        """Open the slot if all peers have reported, or request the sum that some of them lack."""
+        gathering, policy = slot.gathering, slot.unit.policy
         wanted = self._state.reporters(policy)
         if gathering is None or not wanted <= gathering.reports.keys():
             return
         reports = {rank: gathering.reports[rank] for rank in sorted(wanted)}
         version = max(reports.values(), default=slot.base)
-        used = gathering.used
-        readers = reports.keys() & self._state.readers(policy)
-        lagging = {rank for rank in readers if used.get(rank, reports[rank]) < version}
-        needed = bool(lagging) or self._level.needs_last_sum(slot, unit, version)
-        if isinstance(slot, RunningValue):  # who lacks the newest value gets it with its next push
+        lagging = {r for r in reports.keys() & slot.roster.readers if gathering.used[r] < version}
+        needed = bool(lagging) or self._level.needs_last_sum(slot, slot.unit, version)
+        if isinstance(slot, RunningValue):  # a rank gets the newest value with its next push
             lagging, needed = set(), version > 0
         holders = [r for r, at in reports.items() if at == version and self._state.reads(policy, r)]
         if not needed or not holders:
-            self._open(slot, version, None)
+            self._open(slot, gathering, version, None)
             return
         gathering.lagging = lagging
-        if gathering.fetching is None or gathering.fetching[0] not in holders:
+        if gathering.fetching not in [(rank, version) for rank in holders]:
             gathering.fetching = (holders[0], version)
-            self._fetching[slot.key, slot.index] = slot
-            self._ask(slot)
-            self._due = min(self._due, now + AGAIN)
+            self._tell(holders[0], peer.Fetch(slot.key, slot.index, version))
 
-    def given(self, slot: Slot, unit: Unit, frame: Frame) -> Done | None:
-        """A requested sum has arrived; returns the complete round for the ranks that lack it."""
+    def adopt_sum(self, slot: Slot, frame: Frame) -> None:
+        """Open a slot with the sum that was requested for it."""
         header, gathering = frame.header, slot.gathering
         version = header.present if isinstance(slot, RunningValue) else header.version
-        if gathering is None or gathering.fetching != (frame.rank, version):
-            return None
-        payload = frame.payload if header.present else None
-        held = 0 if payload is None else memoryview(payload).nbytes
-        length = unit.slices[slot.index].length
-        if held != header.length or (header.present and not fits(unit.wire, payload, length)):
-            return None
-        done = Done.given(header.version, payload, header, set(gathering.lagging))
-        self._open(slot, header.version, done)
-        return done if done.owed else None
-
-    def released(self, slot: Slot, version: int) -> None:
-        """A requested sum is not kept any more: all have it."""
-        gathering = slot.gathering
-        if gathering is not None and gathering.fetching is not None:
-            if gathering.fetching[1] == version:
-                self._level.told_stable(slot, version)
-                self._open(slot, version, None)
-
-    def repeat(self, now: float) -> None:
-        """Request missing sums again."""
-        if now < self._due:
+        if gathering is None or gathering.fetching != (frame.peer, version):
             return
-        self._due = now + AGAIN
-        for slot in self._fetching.values():
-            self._ask(slot)
+        payload = frame.payload or b"" if header.present else None
+        if header.present and not fits(slot.wire, payload, slot.length):
+            raise ProtocolError(f"{header} is not a sum of {slot.length} bytes of {slot.wire}")
+        if slot.mask_bytes and len(header.mask) != slot.mask_bytes:
+            raise ProtocolError(f"{header} lacks the mask of its packed buffer")
+        done = Done.given(header.version, payload, header, set(gathering.lagging))
+        self._open(slot, gathering, header.version, done)
 
-    def clear(self) -> None:
-        """Forget all requests: a fence was passed, or the job is over."""
-        self._fetching.clear()
-        self._due = float("inf")
+    def open_stable(self, slot: Slot, version: int) -> None:
+        """Open a slot whose requested sum is stable, so that no rank keeps or needs it."""
+        gathering = slot.gathering
+        if gathering is not None and gathering.fetching and gathering.fetching[1] == version:
+            self._level.told_stable(slot, version)
+            self._open(slot, gathering, version, None)
 
-    def _ask(self, slot: Slot) -> None:
-        if slot.gathering is not None and slot.gathering.fetching is not None:
-            rank, version = slot.gathering.fetching
-            self._tell(rank, peer.Fetch(slot.key, slot.index, version))
+    def recover(self, rank: int) -> None:
+        """Repeat the requests that a peer has not answered (C5)."""
+        for slot in self._state.slots.values():
+            fetching = None if slot.gathering is None else slot.gathering.fetching
+            if fetching is not None and fetching[0] == rank:
+                self._tell(rank, peer.Fetch(slot.key, slot.index, fetching[1]))
 
-    def _open(self, slot: Slot, version: int, done: Done | None) -> None:
-        self._fetching.pop((slot.key, slot.index), None)
+    def _open(self, slot: Slot, gathering: Gathering, version: int, done: Done | None) -> None:
         if isinstance(slot, RunningValue):
             slot.begin(version, done)
-            for rank, pushed in slot.early.items():
-                self._tell(rank, peer.Resend(slot.key, slot.index, pushed))
-            return
-        slot.begin(version, done if done is None or done.owed else None)
-        for rank in self._state.writers(self._state.policy(slot)):
-            self._tell(rank, peer.Resend(slot.key, slot.index, version + 1))
-        self._level.reopened(slot, version, done)
+        else:
+            slot.begin(version, done if done is None or done.owed else None)
+            self._level.reopened(slot, version, done)
+        if slot.done is not None:
+            self._egress.enqueue(slot, slot.done)
+        for rank, record in gathering.postponed:
+            if isinstance(record, peer.Release):
+                self._egress.acknowledge(rank, record.entries)
+            else:
+                self._egress.send_spare(slot, rank, record)
+        self._egress.request_deferred(slot)

@@ -11,10 +11,8 @@ import math
 from collections.abc import Iterable
 from typing import Any
 
-from gradsum.proto import peer
-from gradsum.proto.data import Header
-from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.plan.policy import SUM
+from gradsum.proto import data
+from gradsum.proto.data import Frame, Header
 from gradsum.scheduler.plan.slicing import Slice
 from gradsum.server.relay.events import (
     Ask,
@@ -30,9 +28,9 @@ from gradsum.server.relay.events import (
 )
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import Delivery
-from gradsum.worker.protocol.events import Adopt, Tick
-from gradsum.worker.protocol.receiver import ACK_FIRST
-from gradsum.worker.protocol.rounds import RTO_CEILING, RTO_FLOOR, Flight, Phase, Stream, UnitRound
+from gradsum.worker.protocol.events import Adopt
+from gradsum.worker.protocol.phases import Phase, Trigger
+from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
 class MachineRound(UnitRound):
@@ -40,19 +38,27 @@ class MachineRound(UnitRound):
 
     __slots__ = ("parts",)
 
-    def __init__(self, stream: Stream, version: int, writes: bool) -> None:
-        super().__init__(stream, version, (), writes)
+    def __init__(self, stream: Stream, version: int) -> None:
+        super().__init__(stream, version, ())
         self.parts: dict[int, PushPart] = {}
-        self.unused = {flight.slice.number for flight in self.flights}
-        for flight in self.flights:
-            flight.phase = Phase.HELD
 
-    def payload(self, slice_: Slice) -> memoryview | None:
-        return self.parts[slice_.number].payload
-
-    def describe(self, slice_: Slice, plan: Plan) -> tuple[int, int, int, bytes]:
+    def build_push(self, slice_: Slice, epoch: int) -> Frame:
         part = self.parts[slice_.number]
-        return part.encoding, part.members, part.present, part.mask
+        header = Header(
+            data.ABSENT if part.payload is None else data.PUSH,
+            epoch,
+            part.key,
+            part.slice,
+            part.version,
+            part.priority,
+            part.encoding,
+            0,
+            len(part.payload or b""),
+            part.members,
+            part.present,
+            part.mask,
+        )
+        return Frame(slice_.server, header, part.payload)
 
     def give_back(self) -> None:
         self.parts.clear()
@@ -61,18 +67,18 @@ class MachineRound(UnitRound):
 class RelayCore(Core, Delivery):
     """The options are those of a Core. ``rank`` is what the servers call this relay."""
 
-    def __init__(self, rank: int, incarnation: int, token: bytes, **options: Any) -> None:
-        super().__init__(rank, incarnation, token, delivery=self, **options)
+    immediate = False
+
+    def __init__(self, rank: int, **options: Any) -> None:
+        super().__init__(rank, delivery=self, **options)
         self.resumed: set[tuple[int, int]] = set()  # slices taken over from a lost relay
-        self._used: set[Flight] = set()  # slices whose sums all ranks have used; not stable yet
-        self._used_due = math.inf
         self._handlers |= {
             PushPart: self._push,
             Used: self._use,
             Ask: self._ask,
-            Joined: lambda event, now: self.links.join(peer.AbsentFrom(event.ranks)),
+            Joined: lambda event, now: self._declare_absent(event.ranks),
             Reopened: self._reopen,
-            Ready: lambda event, now: self._failover.move(now),  # reports that waited for this
+            Ready: self._ready,
         }
 
     def _adopt(self, event: Adopt, now: float) -> None:
@@ -83,6 +89,11 @@ class RelayCore(Core, Delivery):
             if not self.operations.concerns(stream.unit.policy):  # all whom it concerns are lost
                 stream.round = stream.last = None
         super()._adopt(event, now)
+
+    def _ready(self, event: Ready, now: float) -> None:
+        """Continue with the reports and sums that have waited for the engine's plan and table."""
+        self._failover.report_all()
+        self._open_all(now)
 
     # -- from the ranks here -------------------------------------------------------------------
 
@@ -96,55 +107,23 @@ class RelayCore(Core, Delivery):
         if flight.phase is Phase.HELD:  # else the sum is here: a lost relay has pushed before
             round_.parts[event.slice] = event
             round_.priority = event.priority
-            self._sender.enqueue(flight)
+            self._sender.enqueue(flight, Trigger.PUSH)
 
     def _round(self, stream: Stream, version: int) -> MachineRound:
         """The open round, which begins with its first slice."""
         if not isinstance(stream.round, MachineRound) or stream.round.version < version:
             stream.base, stream.last = version - 1, stream.round or stream.last
-            stream.round = MachineRound(stream, version, self.operations.writes(stream.unit.policy))
+            stream.round = MachineRound(stream, version)
+            stream.round.pull_due = math.inf  # until a rank here asks
         return stream.round
 
     def _use(self, event: Used, now: float) -> None:
         stream = self.operations.stream(event.key)
         for round_ in (stream.last, stream.round) if stream is not None else ():
-            if stream is None or round_ is None or round_.version != event.version:
-                continue
-            round_.unused.discard(event.slice)
-            self._used.add(round_.flights[event.slice])
-            self._used_due = min(self._used_due, now + RTO_CEILING)
-            if round_ is stream.last and not round_.unused:
-                self._acknowledge(stream, now)
-
-    def _acknowledge(self, stream: Stream, now: float) -> None:
-        """Soon, unless the next push does it (S4)."""
-        if stream.unit.policy.kind == SUM:
-            self._sender.timers.arm(stream, now, ACK_FIRST)
-        else:
-            self._sender.acknowledge(stream, now)
-
-    def next_deadline(self) -> float:
-        return min(super().next_deadline(), self._used_due)
-
-    def _tick(self, event: Tick, now: float) -> None:
-        """If those who have pushed a slice are lost, neither the others of its round nor the next
-        round may ever be complete: then it is acknowledged alone."""
-        super()._tick(event, now)
-        if now < self._used_due:
-            return
-        self._used = {flight for flight in self._used if self._matters(flight)}
-        self._used_due = now + RTO_CEILING if self._used else math.inf
-        for flight in self._used:
-            round_ = flight.round
-            name = (round_.stream.unit.key, flight.slice.number, round_.version)
-            self.links.tell(flight.slice.server, peer.Ack(*name))
-
-    def _matters(self, flight: Flight) -> bool:
-        """Whether the servers may still keep a slice's sum for this machine."""
-        stream = flight.round.stream
-        if flight.stable or self.operations.streams.get(stream.unit.key) is not stream:
-            return False  # a fence was passed
-        return flight.round in (stream.round, stream.last)
+            if round_ is not None and round_.version == event.version:
+                flight = round_.flights[event.slice]
+                if flight.advance(Trigger.USE):
+                    self._sender.acknowledge(flight)
 
     def _ask(self, event: Ask, now: float) -> None:
         """A rank waits for a sum."""
@@ -152,11 +131,9 @@ class RelayCore(Core, Delivery):
         if stream is None or event.version <= stream.base:
             return
         flight = self._round(stream, event.version).flights[event.slice]
-        if flight.phase is Phase.HELD and not flight.round.writes:
-            flight.phase = Phase.AWAIT
-            self._sender.timers.arm(flight, now, RTO_FLOOR)
-        elif flight.phase is Phase.AWAIT and flight.due > now + RTO_FLOOR:
-            self._sender.timers.hasten(flight, now + RTO_FLOOR)
+        if not stream.writes:
+            flight.advance(Trigger.READ)
+        flight.round.pull_due = now
 
     def _reopen(self, event: Reopened, now: float) -> None:
         """The successor of a lost relay knows how far its ranks are. Slices of one round may have
@@ -183,7 +160,8 @@ class RelayCore(Core, Delivery):
                 header.mask,
             )
             self._push(part, now)
-        self._failover.move(now)  # reports that waited for this
+        self._failover.report(stream.unit, event.slice)
+        self._receiver.replay(event.key, now)
 
     def _resume_round(self, stream: Stream, event: Reopened, now: float) -> None:
         """Ranks have used a slice's sum, which the lost relay had received; or a broadcast of one
@@ -195,24 +173,23 @@ class RelayCore(Core, Delivery):
         else:
             return
         flight = round_.flights[event.slice]
-        if flight.phase is Phase.DONE:
+        if not flight.advance(Trigger.SUM):
             return
-        flight.phase, flight.stable = Phase.DONE, event.header is None
-        if event.header is not None:
-            flight.sum = (event.header, event.payload)
         round_.left -= 1
-        if event.used:
-            self._use(Used(event.key, event.slice, event.version), now)
-        if round_ is not stream.round or round_.left:
-            return
-        if self.operations.reads(stream.unit.policy):
-            self._receiver.finish(round_, now)
+        if event.header is None:
+            self._receiver.drop_sum(flight)
         else:
-            stream.base, stream.round = round_.version, None
+            flight.sum = (event.header, event.payload)
+        if event.used and flight.advance(Trigger.USE):
+            self._sender.acknowledge(flight)
+        if round_ is stream.round and not round_.left:
+            self._receiver.finish(round_, now)
 
     # -- from the servers: a Delivery ----------------------------------------------------------
 
     def sum(self, flight: Flight, header: Header, payload: memoryview | None) -> Iterable[Any]:
+        if isinstance(flight.round, MachineRound):
+            flight.round.parts.pop(flight.slice.number, None)
         return (SumAbove(flight.round.stream.unit.key, flight.slice.number, header, payload),)
 
     def stable(self, flight: Flight) -> Iterable[Any]:
@@ -232,7 +209,3 @@ class RelayCore(Core, Delivery):
         stream = self.operations.stream(header.key)
         if stream is not None and header.version > stream.base:
             self._round(stream, header.version)
-
-    def report(self, round_: UnitRound | None, key: int, index: int, version: int) -> Any:
-        unused = round_ is not None and round_.version == version and index in round_.unused
-        return peer.RelayReport(key, index, version, version - unused)

@@ -12,7 +12,7 @@ from gradsum.proto.data import Header
 from gradsum.server.protocol.events import FromAbove, ToAbove
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PushPart(ToAbove):
     """All ranks of this machine have contributed: push their sum. The other fields are those of the
     push's header."""
@@ -28,7 +28,7 @@ class PushPart(ToAbove):
     mask: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Used(ToAbove):
     """All ranks of this machine have used a sum."""
 
@@ -37,7 +37,7 @@ class Used(ToAbove):
     version: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Ask(ToAbove):
     """A rank waits for a round that this machine has done its part of."""
 
@@ -46,14 +46,14 @@ class Ask(ToAbove):
     version: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Joined(ToAbove):
     """These ranks of this machine have joined (E7)."""
 
     ranks: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reopened(ToAbove):
     """This relay has taken over a slice from a lost one, and knows how far its ranks are. header,
     payload: the last sum that one of them has used, None if all others are sure to have it; used:
@@ -67,12 +67,12 @@ class Reopened(ToAbove):
     used: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Ready(ToAbove):
     """The engine has the plan and the table that the core has."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SumAbove(FromAbove):
     """The sum of all machines."""
 
@@ -82,7 +82,7 @@ class SumAbove(FromAbove):
     payload: memoryview | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StableAbove(FromAbove):
     """All machines have used a sum."""
 
@@ -91,7 +91,7 @@ class StableAbove(FromAbove):
     version: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MissingAbove(FromAbove):
     """The servers still wait for these ranks."""
 
@@ -101,7 +101,7 @@ class MissingAbove(FromAbove):
     ranks: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GoneAbove(FromAbove):
     """The root of a broadcast is lost, and its value with it."""
 

@@ -12,16 +12,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from gradsum.proto import data
-from gradsum.proto.data import Header
 from gradsum.proto.dtypes import code_of
-from gradsum.proto.limits import PROTOCOL
 from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.scheduler.plan.stripes import OuterLayout
+from gradsum.server.protocol.egress import make_header
 from gradsum.server.protocol.events import FromAbove
-from gradsum.server.protocol.level import Level, Settle
+from gradsum.server.protocol.level import Announce, Level, Settle
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slice_rounds import Done
 from gradsum.server.protocol.slot import Slot
@@ -66,7 +64,7 @@ class RelayLevel(Level):
 
     def complete(self, slot: Slot, policy: Policy) -> Done | None:
         round_ = slot.open
-        if round_ is None or (policy.kind == SUM and not self.state.writers(policy)):
+        if round_ is None or (policy.kind == SUM and not slot.roster.required):
             return super().complete(slot, policy)  # all that it concerns are lost
         members = self.state.members(policy, round_.contributed)
         plain, present, mask, priority = slot.plain, round_.present, round_.mask, round_.priority
@@ -85,18 +83,13 @@ class RelayLevel(Level):
                 round_.version,
                 priority,
                 None if payload is None else memoryview(payload),
-                code_of(WIDER[slot.wire] if wide else slot.wire),
+                code_of(WIDER[slot.wire]) if wide else slot.encoding,
                 -members if plain else members,
                 present,
-                self._mask(slot, mask),
+                mask.to_bytes(slot.mask_bytes, "little"),
             )
         )
         return done
-
-    def _mask(self, slot: Slot, mask: int) -> bytes:
-        unit = self.state.unit(slot.key)
-        packed = unit is not None and unit.packed
-        return mask.to_bytes((len(unit.members) + 7) // 8, "little") if unit and packed else b""
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
         """The relay's own part may be done: then others are missing, as the servers say."""
@@ -106,11 +99,6 @@ class RelayLevel(Level):
         version, ranks = self._missing.get((slot.key, slot.index), (NONE, ()))
         self.actions.append(Ask(slot.key, slot.index, slot.base + 1))
         return (ranks or None) if version == slot.base + 1 else None
-
-    def untouched(self, unit: Unit, index: int, version: int) -> None:
-        """A rank asks for a broadcast of another machine."""
-        if not self._begins_here(unit.policy):
-            self.actions.append(Ask(unit.key, index, version))
 
     def orphaned(self, policy: Policy, place: Place) -> bool:
         """The servers decide that for the broadcasts of other machines: they may have the value."""
@@ -131,9 +119,8 @@ class RelayLevel(Level):
         return False
 
     def is_stable(self, slot: Slot, version: int) -> bool:
-        unit = self.state.unit(slot.key)
-        base = 0 if unit is None else self.state.base(unit)
-        return version <= max(base, self._stable.get((slot.key, slot.index), NONE))
+        known = self._stable.get((slot.key, slot.index), NONE)
+        return version <= known or version <= slot.start
 
     def joined(self) -> None:
         plan = self.state.plan
@@ -149,40 +136,14 @@ class RelayLevel(Level):
         self._stable[slot.key, slot.index] = version
 
     def reopened(self, slot: Slot, version: int, done: Done | None) -> None:
-        header = None if done is None else self._header(slot, done)
+        header = None if done is None else make_header(slot, done, self.state.epoch)
         payload = None if done is None else done.payload
         used = done is None or not done.owed
         self.actions.append(Reopened(slot.key, slot.index, version, header, payload, used))
 
-    def _header(self, slot: Slot, done: Done) -> Header:
-        """The header of a sum, as far as it says something of the sum."""
-        return Header(
-            data.SUM,
-            PROTOCOL,
-            "",
-            0,
-            slot.key,
-            slot.index,
-            done.version,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-            done.priority,
-            code_of(slot.wire),
-            done.exponent,
-            done.nbytes,
-            done.members,
-            done.present,
-            self._mask(slot, done.mask),
-            0,
-        )
-
     # -- what comes from above -----------------------------------------------------------------
 
-    def take(self, event: FromAbove, complete: Settle, stable: Settle) -> None:
+    def take(self, event: FromAbove, complete: Settle, stable: Announce) -> None:
         match event:
             case SumAbove():
                 self._arrived(event, complete, stable)
@@ -195,24 +156,24 @@ class RelayLevel(Level):
             case GoneAbove():
                 self._gone.add((event.key, event.slice))
 
-    def _arrived(self, event: SumAbove, complete: Settle, stable: Settle) -> None:
-        unit, header = self.state.unit(event.key), event.header
-        slot = None if unit is None else self.state.slot(unit, event.slice)
-        if unit is None or slot is None or header.version <= slot.base:
-            return
-        owed = set(self.state.readers(unit.policy))
-        done = Done.given(header.version, event.payload, header, owed)
-        complete(slot, done)
-        self._settle(slot, header.version - 1, stable)
+    def _arrived(self, event: SumAbove, complete: Settle, stable: Announce) -> None:
+        slot, header = self.state.slot(event.key, event.slice), event.header
+        if slot is not None and header.version > slot.base:
+            complete(
+                slot, Done.given(header.version, event.payload, header, set(slot.roster.readers))
+            )
+            self._settle(slot, header.version - 1, stable)
 
-    def _settle(self, slot: Slot, version: int, stable: Settle) -> None:
-        """A version is stable above; so are all before it."""
+    def _settle(self, slot: Slot, version: int, stable: Announce) -> None:
+        """Record that a version is stable above, and announce it unless a rank here lacks it."""
         place = (slot.key, slot.index)
-        self._stable[place] = max(version, self._stable.get(place, NONE))
-        done = self._used.get(place)
-        if done is not None and done.version <= version:
+        if version <= self._stable.get(place, NONE):
+            return
+        self._stable[place] = version
+        if place in self._used and self._used[place].version <= version:
             del self._used[place]
-            stable(slot, done)
+        if slot.done is None or slot.done.version != version:
+            stable(slot, version)
 
 
 class Unsure:

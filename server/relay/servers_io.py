@@ -5,35 +5,33 @@ Sums that arrive are copied once into memory that the workers of this machine ca
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from gradsum.proto.control import Welcome
+from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
+from gradsum.proto.transport.pipes import Dialer
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import Context
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset, SendSum
+from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
-from gradsum.server.relay.timeline import LinkTimeline
 from gradsum.settings_table import Settings
 from gradsum.trace import Trace
-from gradsum.worker.network.core_sockets import CoreSockets
 from gradsum.worker.network.server_connections import ServerConnections
+from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.events import FetchPlan as FetchTable
-from gradsum.worker.protocol.events import SumFrame, Tick
-
-FIRST = 1 << 20
-"""Generations of connections between two relays of a machine: those of a successor are higher."""
+from gradsum.worker.protocol.events import Reconnect
 
 
 class ServersIO:
@@ -56,57 +54,50 @@ class ServersIO:
         self._engine = engine
         self._welcome = welcome
         self._carry_out = carry_out
-        self._timeline = None if trace is None else LinkTimeline(trace, engine)
+        self._timeline = None if trace is None else Timeline(trace)
         self._names = NameLookup()
-        self._servers = ServerConnections(context, poller, settings, memory, keys, self._names)
-        self._begin()
-
-    def _begin(self) -> None:
+        self._dialer = Dialer(context, poller, keys, self._names)
         self._relay: Relay | None = None
-        self._sockets = CoreSockets(self._servers, self._feed, self._timeline)
+        self._servers: ServerConnections | None = None
 
     # -- events --------------------------------------------------------------------------------
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Give an event to the engine; returns those of the actions that are the shard's."""
         if isinstance(event, Reset):
-            self._servers.close()
-            self._begin()
+            self._end_job()
             return self._engine.step(event, now)
         welcome = self._welcome()
         if welcome is None:  # it waits for its place, and speaks for nobody
             return self._engine.step(event, now)
         if self._relay is None:
             self._relay = self._make_relay(welcome)
-        known = self._sockets.plan
-        actions = self._sort(self._relay.inside(event, now), now)
-        plan = self._sockets.plan
-        if plan is not None and plan is not known:  # it may have waited for the table
-            self._sockets.connect(plan, now)
-        return actions
+        return self._sort(self._relay.inside(event, now), now)
 
     def _make_relay(self, welcome: Welcome) -> Relay:
         settings = self._settings
-        self._servers.last = max(self._servers.last, welcome.incarnation * FIRST)
-        home, probe = self._memory.offer()
-        self._sockets.core = core = RelayCore(
+        core = RelayCore(
             MAX_RANKS + welcome.rank,
-            welcome.incarnation,
-            welcome.token,
             bounds=Bounds(settings.credit_bytes),
             heartbeat=settings.heartbeat,
-            home=home,
-            probe=probe,
             schedule=SCHEDULES[settings.schedule],
         )
+        self._servers = ServerConnections(
+            core, welcome, settings, self._dialer, self._memory, self._feed, self._timeline
+        )
         return Relay(self._engine, core)
+
+    def _end_job(self) -> None:
+        if self._servers is not None:
+            self._servers.close()
+        self._relay = self._servers = None
 
     def _feed(self, event: Any, now: float) -> None:
         """An event of the servers."""
         if self._relay is None:
             return
-        if isinstance(event, SumFrame) and event.payload is not None:
-            event = replace(event, payload=self._shared(event.payload))
+        if isinstance(event, Frame) and event.payload is not None:
+            event.payload = self._shared(event.payload)
         self._carry_out(self._sort(self._relay.above(event, now), now), now)
 
     def _shared(self, payload: memoryview) -> memoryview:
@@ -120,39 +111,32 @@ class ServersIO:
         """Carry out what concerns the servers; returns the rest."""
         mine: list[Action] = []
         for action in actions:
-            if isinstance(action, SendSum | FetchPlan):
-                mine.append(action)
-            elif isinstance(action, FetchTable):
-                mine.append(FetchPlan(action.start))
+            if isinstance(action, Reconnect) and self._servers is not None:
+                self._servers.reconnect(action, now)
             else:
-                self._sockets.carry_out(action, now)
+                mine.append(FetchPlan(action.start) if isinstance(action, FetchTable) else action)
         return mine
 
     # -- for the shard's loop ------------------------------------------------------------------
 
     def turn(self, events: Collection[Any], now: float) -> None:
-        """Process messages and timers."""
-        self._sockets.turn(events, now)
-        core = self._sockets.core
-        if core is not None and now >= core.next_deadline():
-            self._feed(Tick(), now)
-        self._sockets.flush(now)
+        """Process the servers' messages."""
+        if self._servers is not None:
+            self._servers.turn(events, now)
 
-    def next_deadline(self, now: float) -> float:
-        """When ``turn`` is due."""
-        core = self._sockets.core
-        if self._sockets.outgoing:
-            return now
-        return float("inf") if core is None else core.next_deadline()
+    def flush(self, now: float) -> float:
+        """Send to the servers. Returns when this is due again."""
+        return math.inf if self._servers is None else self._servers.flush(now)
 
     def describe(self, now: float) -> dict[str, Any]:
         """For the heartbeat, at which host names of silent servers are looked up again."""
-        core = self._sockets.core
-        self._servers.follow({} if core is None else core.links.silent(now, self._settings.suspect))
-        above = self._sockets.describe(now, self._settings.suspect)
+        above: dict[str, Any] = {"links": {}}
+        if self._servers is not None:
+            self._servers.follow_addresses(now)
+            above = self._servers.describe(now)
         return above | self._engine.counters  # of the workers' pushes, as servers count them
 
     def close(self) -> None:
         """Close all sockets."""
-        self._servers.close()
+        self._end_job()
         self._names.close()

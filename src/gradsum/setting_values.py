@@ -68,15 +68,20 @@ def automatic(kind: Kind) -> Kind:
     return Kind(kind.metavar, f"auto, or {kind.allowed}", read)
 
 
-def count(low: int) -> Kind:
-    """An integer of at least ``low``, without a unit."""
+def count(low: int, high: int | None = None) -> Kind:
+    """An integer of at least ``low`` and at most ``high``, without a unit."""
 
     def plain(raw: Any) -> int:
         if isinstance(raw, bool) or not isinstance(raw, (str, int)):
             raise TypeError(raw)
+        if high is not None and int(raw) > high:
+            raise ValueError(raw)
         return int(raw)
 
-    return Kind("N", f"a whole number from {low} on", _between(low, plain))
+    expected = (
+        f"a whole number from {low} on" if high is None else f"an integer from {low} to {high}"
+    )
+    return Kind("N", expected, _between(low, plain))
 
 
 def seconds() -> Kind:

@@ -88,6 +88,11 @@ class Settings:
     insecure: bool = _option(
         False, FLAG, "permission to listen beyond loopback without authentication"
     )
+    encrypt: bool = _option(
+        True,
+        FLAG,
+        "with keys, encryption of payloads; off only if both worker and server turn it off",
+    )
     transport: str = _option(
         "auto",
         choice("auto", "tcp", "shm"),
@@ -103,7 +108,17 @@ class Settings:
     checksum: bool = _option(
         False,
         FLAG,
-        "checksum of every data message; corrupted ones are dropped and resent (set on workers)",
+        "checksum of every data message; a wrong one resets the connection (set on workers)",
+    )
+    connections: int | None = _option(
+        None,
+        automatic(count(1, 16)),
+        "data connections to each server; auto: up to 4 for all servers together, at least 1 each",
+    )
+    io_threads: int | None = _option(
+        None,
+        automatic(count(1, 64)),
+        "ZeroMQ I/O threads of a process; auto: one for every four cores, at most 4",
     )
     schedule: str = _option(
         "gradsum",

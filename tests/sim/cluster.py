@@ -46,7 +46,6 @@ class Cluster:
         self.oracle = Oracle(job.workers)
         self.coordinator = Coordinator(job, self.clock, self.rng)
         self.healed = False
-        self._sent: dict[str, tuple[int, int]] = {}
         common: dict[str, Any] = {
             "clock": self.clock,
             "network": self.network,
@@ -55,19 +54,13 @@ class Cluster:
         }
         self._engine, self._common = engine, common
         self.servers = [self._server(place) for place in range(job.servers)]
-        self.machines = Machines(job, self.servers, common) if job.machines else None
+        self.machines = Machines(job, common) if job.machines else None
         self.coordinator.machines = self.machines
         self.workers = [
             WorkerPort(
-                core(
-                    rank,
-                    10 + rank,
-                    b"token%d" % rank,
-                    bounds=Bounds(job.window),
-                    heartbeat=HEARTBEAT,
-                ),
+                core(rank, bounds=Bounds(job.window), heartbeat=HEARTBEAT),
+                10 + rank,
                 b"token%d" % rank,
-                self._servers_of(rank),
                 job.placed,
                 **common,
             )
@@ -84,16 +77,11 @@ class Cluster:
             if isinstance(rank, AddingRank):
                 rank.answers = self.answers
 
-    def _servers_of(self, rank: int) -> list[ServerPort]:
-        inside = None if self.machines is None else self.machines.inside(rank)
-        return self.servers if inside is None else inside
-
     def _server(self, place: int) -> ServerPort:
         job, pool = self.job, Pool(live=self.job.additions > 0)
         engine = self._engine(
             bounds=Bounds(job.window, job.skew),
             park_bytes=job.park,
-            heartbeat=HEARTBEAT,
             adder=Adder(pool.take) if job.placed else Adder(),
         )
         return ServerPort(engine, 100 + place, pool, job.placed, **self._common)
@@ -122,7 +110,7 @@ class Cluster:
         self.heal()
         if not self.clock.run(self.clock.now + LIMIT, self.finished):
             raise Hang(f"{self.describe()}\n{self.state()}")
-        self.clock.run(self.clock.now + 8.0)
+        self.clock.run(self.clock.now + 12.0)
         self.check_rest()
         self.answers.check(self)
 
@@ -144,7 +132,7 @@ class Cluster:
         if informed and not self.ranks[rank].killed:
             self._kill(rank)
         elif informed and all(
-            core.plan and rank not in core.plan.members and not core._failover.spares._wanted
+            core.plan and rank not in core.plan.members and not core._spares._wanted
             for core in cores
         ):
             self._fail(0)
@@ -195,7 +183,6 @@ class Cluster:
         """End all faults."""
         self.healed = True
         self.network.heal()
-        self._sent = {name: (lane.generation, lane.sent) for name, lane in self._lanes().items()}
 
     def _lanes(self) -> dict[str, Any]:
         """Every connection that bytes are sent on, by a name for errors."""
@@ -204,16 +191,16 @@ class Cluster:
         relays = [] if self.machines is None else self.machines.members(self.coordinator.plan)
         alive += [(100 + i, port) for i, port in enumerate(relays) if isinstance(port, ServerPort)]
         for index, port in alive:
-            for rank, down in port.engine._egress._queue._lanes.items():
+            for rank, down in port.engine.links.queue.lanes.items():
                 lanes[f"server {index} to rank {rank}"] = down
         above = [port for port in relays if isinstance(port, WorkerPort)]
         for worker in [worker for worker in (*self.workers, *above) if not worker.killed]:
-            for index, up in worker.core._sender._queue._lanes.items():
+            for index, up in worker.core.links.queue.lanes.items():
                 lanes[f"rank {worker.core.rank} to server {index}"] = up
         return lanes
 
     def _reset_links(self) -> None:
-        """Now and then a connection is made anew, by the worker or by the socket itself."""
+        """Break a connection now and then, even an idle one."""
         every = self.rng.choice((float("inf"), 4.0, 0.7))
         if every == float("inf"):
             return
@@ -222,14 +209,8 @@ class Cluster:
             if self.healed:
                 return
             worker = self.rng.choice(self.workers)
-            server = self.rng.randrange(len(worker.servers))
-            what = self.rng.choice(("data", "control", "both"))
-            if not worker.generations.get(server) or worker.killed:
-                pass
-            elif what == "both":
-                worker.connect(server)
-            else:
-                worker.reroute(server, what)
+            if worker.sockets:
+                self.rng.choice(worker.sockets).cut()
             self.clock.after(self.rng.expovariate(1 / every), reset)
 
         self.clock.after(self.rng.expovariate(1 / every), reset)
@@ -242,13 +223,13 @@ class Cluster:
         everyone = (*self.servers, *(port for port in relays if isinstance(port, ServerPort)))
         for index, port in [(i, port) for i, port in enumerate(everyone) if not port.killed]:
             engine = port.engine
-            for slot in engine._state.slots.values():
-                policy = engine._state.policy(slot)
+            for slot in engine.state.slots.values():
+                policy = slot.unit.policy
                 if policy.kind != "sum" and policy.root in self.coordinator.gone:
                     continue  # its readers have been told, and ask no more
                 if slot.done is not None or slot.open is not None:
                     raise Hang(f"server {index} keeps {slot.key}.{slot.index} v{slot.base}")
-            if engine._rounds.parking.used or engine._rounds._early:
+            if engine._rounds.parking.used or engine._backlog.messages:
                 raise Hang(f"server {index}: {engine._rounds.parking.used} parked bytes are left")
         for rank in self.ranks:
             core = rank.port.core
@@ -261,11 +242,10 @@ class Cluster:
             self._check_lane(name, one)
 
     def _check_lane(self, name: str, lane: Any) -> None:
-        """All that arrived has returned its credit; what was lost is tried when needed (F3)."""
+        """Every frame has returned its credit (F1)."""
         if lane.heap:
             raise Hang(f"{name}: {len(lane.heap)} frames wait")
-        lossless = self._sent.get(name, (0, 0)) < (lane.generation, lane.sent)
-        if lossless and not lane.sent == lane.seen < lane.hold:
+        if not lane.sent == lane.seen < lane.hold:
             raise Hang(f"{name}: sent {lane.sent}, seen {lane.seen}, may go to {lane.hold}")
 
     def describe(self) -> str:
@@ -279,6 +259,9 @@ class Cluster:
             lines += report.worker(rank.port.core, f"ended={rank.ended} at {rank.where}")
         for index, port in enumerate(self.servers):
             lines += report.server(index, port.engine)
+        for *_, relay in [] if self.machines is None else self.machines.processes:
+            lines += report.server(relay.incarnation, relay.inside.engine)
+            lines += report.worker(relay.above.core, "relay")
         return "\n".join(lines)
 
 

@@ -14,8 +14,9 @@ from gradsum.scheduler.changes.next_plan import orphaned, without_servers
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
-from gradsum.server.protocol import engine as serving
-from gradsum.worker.protocol import core as working
+from gradsum.server.protocol import events as serving
+from gradsum.server.protocol.coordinator_protocol import place_in
+from gradsum.worker.protocol import events as working
 from tests.sim.machines import InsidePort, Machines
 from tests.sim.network import Clock
 from tests.sim.ports import JOB, Port, ServerPort, WorkerPort
@@ -50,7 +51,7 @@ class Coordinator:
         for spec in job.early:
             self.table.append(spec)
         infos = tuple(
-            ServerInfo(index, 100 + index, "", "", weight)
+            ServerInfo(index, 100 + index, *[str(100 + index)] * 2, weight)
             for index, weight in enumerate(job.weights)
         )
         first = [rank for rank in range(job.workers) if rank not in job.newcomers]
@@ -101,12 +102,10 @@ class Coordinator:
         if isinstance(port, InsidePort):
             port.process.adopt(message)
         elif isinstance(port, ServerPort):
-            port.step(serving.Adopt(plan, port.incarnation - 100))
+            if (event := place_in(message, port.incarnation)) is not None:
+                port.step(event)
         elif isinstance(port, WorkerPort):
             port.step(working.Adopt(plan))
-            for server in plan.alive if port.core.plan is not None else ():
-                if server not in port.generations:
-                    port.connect(server)
 
     def _give_table(self, port: Port, start: int) -> None:
         specs = self.table.since(start)
@@ -215,7 +214,10 @@ class Coordinator:
     def _newcomers(self, plan: PlanMessage) -> list[ServerInfo]:
         """Servers that the plan does not name; one that is gone again leaves an empty place."""
         places = range(len(plan.servers), max(self.alive, default=-1) + 1)
-        return [ServerInfo(i, 100 + i if i in self.alive else 0, "", "", 0.0) for i in places]
+        return [
+            ServerInfo(i, 100 + i if i in self.alive else 0, *[str(100 + i)] * 2, 0.0)
+            for i in places
+        ]
 
     def _mend(self) -> None:
         plan = self.plan

@@ -6,16 +6,17 @@ import random
 from typing import Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import after_fence, between, place_of, succeeded
+from gradsum.scheduler.plan.levels import after_fence, between, succeeded
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.protocol import engine as serving
+from gradsum.server.protocol import events as serving
 from gradsum.server.protocol.coordinator_protocol import place_in
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.relay import Relay
+from gradsum.worker.protocol.events import FetchPlan
 from tests.sim.pool import Pool
 from tests.sim.ports import Port, ServerPort, WorkerPort
 from tests.sim.workload import Job
@@ -27,9 +28,7 @@ FIRST = 1_000  # incarnation of the first relay
 class RelayProcess:
     """The ``life``-th relay of a machine."""
 
-    def __init__(
-        self, job: Job, number: int, life: int, servers: list[ServerPort], **common: Any
-    ) -> None:
+    def __init__(self, job: Job, number: int, life: int, **common: Any) -> None:
         pool, bounds = Pool(), Bounds(job.window, job.skew)
         self.number = number
         self.incarnation = FIRST * (number + 1) + life
@@ -38,31 +37,25 @@ class RelayProcess:
         engine = Engine(
             bounds=bounds,
             park_bytes=job.park,
-            heartbeat=HEARTBEAT,
             adder=Adder(pool.take) if job.placed else Adder(),
             level=RelayLevel,
         )
         core = RelayCore(
             machine.peer,
-            self.incarnation,
-            self.token,
             bounds=Bounds(job.window),
             heartbeat=HEARTBEAT,
         )
         self.relay = Relay(engine, core)
         self.inside = InsidePort(self, engine, self.incarnation, pool, job.placed, **common)
-        self.above = AbovePort(self, core, self.token, servers, job.placed, **common)
-        self.above.first = self.incarnation * FIRST
+        self.above = AbovePort(self, core, self.incarnation, self.token, job.placed, **common)
 
     def carry_out(self, actions: list[Any]) -> None:
         """Actions of both halves."""
         for action in actions:
-            if isinstance(action, serving.SendSum):
-                self.inside._send(action)
-            elif isinstance(action, serving.FetchPlan):
-                self.inside.fetch(self.inside, action.start)
+            if isinstance(action, serving.Disconnect | serving.FetchPlan | FetchPlan):
+                self.inside.carry_out(action)
             else:
-                self.above._carry_out(action)
+                self.above.carry_out(action)
         self.inside.soon()
         self.above.soon()
 
@@ -72,11 +65,6 @@ class RelayProcess:
         if self.inside.killed or event is None:
             return
         self.inside.step(event)
-        plan, core = self.relay.engine.plan, self.above.core
-        self.inside.bindings.keep(plan.peers if plan is not None else ())
-        for server in core.plan.alive if core.plan is not None else ():
-            if server not in self.above.generations:
-                self.above.connect(server)
 
     def extend(self, start: int, specs: tuple[TensorSpec, ...]) -> None:
         """The coordinator has sent a part of the table."""
@@ -86,7 +74,7 @@ class RelayProcess:
     def is_needed(self) -> bool:
         """Whether it has told a server of a sum that none of its ranks has (L2)."""
         failover, slots = self.above.core._failover, self.relay.engine.state.slots
-        answered = failover._reported.keys() - failover._reports.keys()
+        answered = failover._owners.keys() - failover.unanswered.keys()
         waiting = (slots[place].done for place in answered if place in slots)
         return self.inside.muted and any(done is not None for done in waiting)
 
@@ -108,9 +96,9 @@ class InsidePort(ServerPort):
         if not self.killed:
             self.process.carry_out(self.process.relay.inside(event, self.clock.now))
 
-    def _send(self, action: Any) -> None:
+    def send_frame(self, action: Any) -> None:
         if not self.muted:
-            super()._send(action)
+            super().send_frame(action)
 
 
 class AbovePort(WorkerPort):
@@ -129,29 +117,17 @@ class Machines:
     """The relays of a simulated cluster, by number. Entries of ``job.machines`` with the same
     ranks are the shards of one relay."""
 
-    def __init__(self, job: Job, servers: list[ServerPort], common: dict[str, Any]) -> None:
+    def __init__(self, job: Job, common: dict[str, Any]) -> None:
         self.job = job
-        self._servers = servers
         self._common = common
         self.processes = [[self._start(number, 0)] for number in range(len(job.machines))]
         self._known: dict[int, Machine] = {}  # of the last plan
-        self.ports = {ranks: [self.processes[n][0].inside] for n, ranks in enumerate(job.machines)}
 
     def _start(self, number: int, life: int) -> RelayProcess:
-        return RelayProcess(self.job, number, life, self._servers, **self._common)
-
-    def inside(self, rank: int) -> list[ServerPort] | None:
-        """The relays that a rank pushes to, one after the other; None: it pushes to the servers."""
-        return next((ports for ranks, ports in self.ports.items() if rank in ranks), None)
+        return RelayProcess(self.job, number, life, **self._common)
 
     def _remember(self, machines) -> None:
-        """Put the current process of each shard at its place; empty places are never used."""
         self._known = {machine.number: machine for machine in machines}
-        for machine in machines:
-            ports = self.ports[self.job.machines[machine.number]]
-            place = place_of(machine, len(machine.relays) - 1)
-            ports += [ports[0]] * (place + 1 - len(ports))
-            ports[place] = self.processes[machine.number][-1].inside
 
     def mute(self) -> None:
         """From now on no rank gets a sum from the relays that run: all of them will be replaced."""
@@ -191,7 +167,7 @@ class Machines:
 
 
 def _info(process: RelayProcess) -> ServerInfo:
-    return ServerInfo(0, process.incarnation, "", "", 0.0)
+    return ServerInfo(0, process.incarnation, *[str(process.incarnation)] * 2, 0.0)
 
 
 def shard(job: Job, seed: int) -> Job:

@@ -1,9 +1,11 @@
-"""A virtual clock, and a network that loses, repeats, delays and reorders messages."""
+"""A virtual clock, and a network of ordered streams that stall or break at any message."""
 
 from __future__ import annotations
 
 import heapq
+import itertools
 import random
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -40,19 +42,21 @@ class Clock:
 class Faults:
     """Rates of one channel: probabilities per message; delays in seconds."""
 
-    loss: float = 0.0
-    repeat: float = 0.0
-    late: float = 0.0  # share of messages with a delay of up to ``lateness``
+    breaks: float = 0.0  # the connection closes
+    hangs: float = 0.0  # this direction delivers nothing more, and neither end is told
+    mangles: float = 0.0  # the message is dropped or repeated; if sealed, also altered or truncated
+    late: float = 0.0  # the stream stalls for up to ``lateness``
     lateness: float = 1.5
-    delay: float = 0.002  # mean of the exponential delay, hence reordering
+    delay: float = 0.002  # mean of the exponential delay
 
     @classmethod
     def draw(cls, rng: random.Random) -> Faults:
-        """Some channel of some bad day."""
+        """Draw the rates of one channel."""
         return cls(
-            loss=rng.choice((0.0, 0.02, 0.1, 0.3)),
-            repeat=rng.choice((0.0, 0.05, 0.2)),
-            late=rng.choice((0.0, 0.02, 0.1)),
+            breaks=rng.choice((0.0, 0.01, 0.03, 0.1)),
+            hangs=rng.choice((0.0, 0.0, 0.003)),
+            mangles=rng.choice((0.0, 0.0, 0.02)),
+            late=rng.choice((0.0, 0.0, 0.01, 0.05)),
             delay=rng.choice((0.0005, 0.002, 0.02)),
         )
 
@@ -61,33 +65,80 @@ CALM = Faults()
 
 
 class Network:
-    """Carries messages of named channels; ``heal`` ends all faults."""
+    """The fault rates by channel, and the hosts. sealed: the job has keys."""
 
     def __init__(self, clock: Clock, rng: random.Random, faults: dict[str, Faults]) -> None:
-        self._clock = clock
-        self._rng = rng
-        self._faults = faults
-        self.lost = 0
-        self.faults = 0  # messages that were lost, repeated or late
+        self.clock = clock
+        self.rng = rng
+        self.rates = faults
+        self.sealed = rng.random() < 0.3
+        self.hosts = {}
+        self.places = []
+        self.routes = itertools.count()
+        self.lost = 0  # messages that were never delivered
+        self.faults = 0  # breaks, hangs, stalls and mangled messages
         self.carried = 0
 
     def heal(self) -> None:
-        """From now on every message arrives once, soon, but not in order."""
-        self._faults = {}
+        """Cause no further fault. Streams that hang stay so."""
+        self.rates = {}
 
-    def carry(self, channel: str, deliver: Callable[[], None]) -> None:
-        """Call ``deliver`` once, later, twice or never."""
-        faults, rng = self._faults.get(channel, CALM), self._rng
-        self.carried += 1
-        if rng.random() < faults.loss:
-            self.lost += 1
-            self.faults += 1
+
+class Stream:
+    """One direction of a connection. cut: breaks the whole connection."""
+
+    def __init__(self, network, channel, deliver, cut):
+        self.dead = False
+        self._network = network
+        self._channel = channel
+        self._deliver = deliver
+        self._cut = cut
+        self._queue = deque()
+        self._last = 0.0
+
+    def send(self, head, body):
+        network, rng = self._network, self._network.rng
+        faults = network.rates.get(self._channel, CALM)
+        network.carried += 1
+        self.dead = self.dead or self._strikes(faults.hangs)
+        if self.dead:
+            network.lost += 1
             return
-        copies = 2 if rng.random() < faults.repeat else 1
-        self.faults += copies - 1
-        for _ in range(copies):
+        for message in (
+            self._mangle(head, body) if self._strikes(faults.mangles) else [(head, body)]
+        ):
             delay = rng.expovariate(1 / faults.delay)
-            if rng.random() < faults.late:
+            if self._strikes(faults.late):
                 delay += rng.random() * faults.lateness
-                self.faults += 1
-            self._clock.after(delay, deliver)
+            self._last = max(self._last, network.clock.now + delay)
+            self._queue.append(message)
+            network.clock.at(self._last, self._arrive)
+        if self._strikes(faults.breaks):
+            self._cut()
+
+    def truncate(self):
+        """Lose the messages from a random one on."""
+        self.dead = True
+        for _ in range(self._network.rng.randint(0, len(self._queue))):
+            self._queue.pop()
+            self._network.lost += 1
+
+    def _arrive(self):
+        if self._queue:
+            self._deliver(*self._queue.popleft())
+
+    def _strikes(self, probability):
+        struck = probability > 0 and self._network.rng.random() < probability
+        self._network.faults += struck
+        return struck
+
+    def _mangle(self, head, body):
+        choices = [[], [(head, body)] * 2]
+        if self._network.sealed and body is not None:
+            choices += [[(self._flip(head), body)], [(head, self._flip(body))], [(head, body[:-1])]]
+        return self._network.rng.choice(choices)
+
+    def _flip(self, data):
+        altered = bytearray(data)
+        altered[self._network.rng.randrange(len(altered))] ^= 1 << self._network.rng.randrange(8)
+        return bytes(altered)

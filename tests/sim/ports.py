@@ -1,342 +1,182 @@
-"""What the shells do, in memory: frames in, events to the core or engine, actions out as frames.
-
-Every message is really encoded and decoded. Payloads are zero-copy as in the processes: what a
-receiver gets is the sender's memory at the moment of *delivery*, so memory that is written too
-early shows as a wrong sum. Connections are bound by the same Bindings that the server uses.
-"""
+"""The simulated processes: the real cores, connections and encodings, on simulated sockets."""
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable
-from typing import Any
+from dataclasses import replace
 
-from gradsum.errors import ProtocolError
-from gradsum.proto import data, peer
-from gradsum.proto.data import Header, decode_header, encode_header
-from gradsum.proto.limits import PROTOCOL
-from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.plan.table import Table
-from gradsum.server.protocol import engine as serving
-from gradsum.server.protocol.bindings import Bindings
-from gradsum.server.protocol.engine import Engine
-from gradsum.worker.network.core_sockets import strange
-from gradsum.worker.protocol import core as working
-from gradsum.worker.protocol.core import Core
-from tests.sim.network import Clock, Network
-from tests.sim.pool import Pool
+from gradsum.proto.control import Welcome
+from gradsum.server.network.workers import Workers
+from gradsum.server.protocol import events as serving
+from gradsum.settings_table import Settings
+from gradsum.worker.network.server_connections import ServerConnections
+from gradsum.worker.protocol import events as working
+from tests.sim.sockets import Dialer, Memory, Router
 
 JOB = "sim"
-Fetch = Callable[[Any, int], None]
+SETTINGS = Settings()
+
+
+class Strict:
+    """A log that raises the bugs which a real server would survive."""
+
+    def log(self, *words):
+        return False
+
+    def bug(self, what, error):
+        raise error
 
 
 class Port:
-    """Batches what drain gives and wakes the machine at its deadline."""
+    """A thread: it flushes after a batch of events, and wakes up at its deadline."""
 
-    def __init__(self, clock: Clock, network: Network, rng: random.Random, fetch: Fetch) -> None:
+    def __init__(self, clock, network, rng, fetch):
         self.clock = clock
         self.network = network
         self.rng = rng
         self.fetch = fetch
         self.killed = False
+        self.sockets = []
         self._flushing = False
         self._alarm = float("inf")
 
-    def soon(self) -> None:
-        """Have the records sent and the alarm set; several events may share one batch."""
+    def soon(self):
+        """Schedule a flush; several events may share one."""
         if not self._flushing:
             self._flushing = True
             self.clock.after(self.rng.choice((0.0, 0.0, 0.0005, 0.003)), self._flush)
 
-    def _flush(self) -> None:
+    def _flush(self):
         self._flushing = False
-        if self.killed:
-            return
-        self.flush()
-        due = self.deadline()
-        if due < self._alarm:
+        if not self.killed and (due := self.flush()) < self._alarm:
             self._alarm = due
             self.clock.at(due, self._wake)
 
-    def _wake(self) -> None:
-        if self.clock.now < self._alarm or self.killed:
-            return
-        self._alarm = float("inf")
-        if self.clock.now >= self.deadline():
-            self.tick()
-        self.soon()
+    def _wake(self):
+        if self.clock.now >= self._alarm:
+            self._alarm = float("inf")
+            self._flush()
 
-    def flush(self) -> None:
-        """Send what drain gives."""
+    def flush(self):
+        """Send what is pending, and return the next deadline."""
         raise NotImplementedError
 
-    def tick(self) -> None:
-        """A deadline has passed."""
-        raise NotImplementedError
+    def kill(self):
+        """End the process. What it has sent may still arrive."""
+        self.killed = True
+        for socket in list(self.sockets):
+            socket.cut()
 
-    def deadline(self) -> float:
-        """When tick is due."""
-        raise NotImplementedError
+    def check_fault(self, error):
+        """Correct peers break no rule, so a reset must not hide a bug."""
+        if error is not None and not any(
+            t in str(error) for t in ("acknowledged for", "unknown after")
+        ):
+            raise AssertionError(f"a correct peer was disconnected: {error}")
 
 
 class ServerPort(Port):
-    """One shard's shell (mirrors server/network/shard.py)."""
+    """One shard (mirrors server/network/shard.py). shares: workers read sums in its memory."""
 
-    def __init__(
-        self, engine: Engine, incarnation: int, pool: Pool, shares: bool, **common: Any
-    ) -> None:
-        """shares: workers read sums in this server's memory."""
+    def __init__(self, engine, incarnation, pool, shares, **common):
         super().__init__(**common)
-        self.pool = pool
-        self.shares = shares
         self.engine = engine
         self.incarnation = incarnation
-        self.bindings = Bindings()
-        self.peers: dict[bytes, Callable[[bytes, Any], None]] = {}
-        self.rejected: list[str] = []
+        self.data, self.control = Router(self), Router(self)
+        memory = Memory(self.network, shares, pool.lay)
+        self.workers = Workers(
+            self.data,
+            self.control,
+            memory,
+            engine,
+            lambda event, now: self.step(event),
+            keys=self.network.sealed,
+            encrypt=True,
+        )
+        self.workers._limited = Strict()
+        self.network.hosts[str(incarnation)] = self
 
     @property
-    def table(self) -> Table:
-        """What this server knows of the table."""
+    def table(self):
         return self.engine.table
 
-    def deadline(self) -> float:
-        return self.engine.next_deadline(self.clock.now)
-
-    def tick(self) -> None:
-        self.step(serving.Tick())
-
-    def step(self, event: Any) -> None:
-        """Give the engine an event and carry out its actions."""
-        if self.killed:
-            return
-        for action in self.engine.step(event, self.clock.now):
-            if isinstance(action, serving.SendSum):
-                self._send(action)
-            else:
-                self.fetch(self, action.start)
-        if isinstance(event, serving.Adopt):
-            self.bindings.keep(event.plan.peers)
-        self.soon()
-
-    def kill(self) -> None:
-        """The process is gone; what it has sent is still on its way."""
-        self.killed = True
-
-    def receive(self, route: bytes, raw: bytes, payload: Any) -> None:
-        """A data message arrived by a route."""
-        if self.killed:
-            return
-        header = decode_header(raw)
-        if header.kind == data.ATTACH:
-            if self.engine.owns(header.rank, header.incarnation, header.mask):
-                if self.bindings.bind_data(route, header.rank, header.generation):
-                    self.step(serving.Attached(header.rank, header.generation, self.shares))
-            return
-        bound = self.bindings.data(route)
-        if bound is None:
-            self._carry("sums", route, encode_header(data.stranger(header)), lambda: None)
-        else:
-            self.step(serving.Frame(bound.rank, header, payload))
-
-    def hear(self, route: bytes, raw: bytes) -> None:
-        """A control envelope arrived by a route."""
-        if self.killed:
-            return
-        envelope = peer.decode_envelope(raw)
-        first = envelope.records[0] if envelope.records else None
-        if isinstance(first, peer.Attach):
-            if not self.engine.owns(envelope.rank, envelope.incarnation, first.token):
-                return
-            if self.bindings.bind_control(route, envelope.rank, envelope.generation):
-                self.step(serving.Attached(envelope.rank, envelope.generation, self.shares))
-        bound = self.bindings.control(route)
-        if bound is None:
-            self._tell(route, envelope.rank, envelope.generation, (peer.Stranger(),))
-            return
-        records = tuple(r for r in envelope.records if not isinstance(r, peer.Attach))
-        self.step(serving.Records(bound.rank, envelope.epoch, records))
-
-    def _send(self, action: serving.SendSum) -> None:
-        target = self.bindings.data_peer(action.rank)
-        if target not in self.peers:  # unroutable
-            self.bindings.drop_data(action.rank)
-            self._inform(action.rank, (peer.Stranger(),))
-            return
-        raw, payload = encode_header(action.header), action.payload
-        read = (lambda: None) if payload is None else self.pool.lay(payload)
-        self._carry("sums", target, raw, read)
-
-    def _carry(self, channel: str, target: bytes, raw: bytes, payload: Callable[[], Any]) -> None:
-        def deliver() -> None:
-            if target in self.peers:
-                self.peers[target](raw, payload())
-
-        self.network.carry(channel, deliver)
-
-    def flush(self) -> None:
-        for rank, records in self.engine.drain(self.clock.now).items():
-            self._inform(rank, tuple(records))
-
-    def _inform(self, rank: int, records: tuple[Any, ...]) -> None:
-        target = self.bindings.control_peer(rank)
-        bound = None if target is None else self.bindings.control(target)
-        if target is not None and bound is not None:
-            self._tell(target, rank, bound.generation, records)
-
-    def _tell(self, target: bytes, rank: int, generation: int, records: tuple[Any, ...]) -> None:
-        plan = self.engine.plan
-        envelope = peer.Envelope(
-            PROTOCOL,
-            JOB,
-            plan.epoch if plan else 0,
-            rank,
-            plan.incarnation(rank) if plan else 0,
-            self.incarnation,
-            generation,
-            records,
+    def poll(self, router):
+        """Process the messages of a socket."""
+        (self.workers.receive_data if router is self.data else self.workers.receive_control)(
+            self.clock.now
         )
-        if target in self.peers:
-            self._carry("down", target, peer.encode_envelope(envelope), lambda: ...)
+
+    def step(self, event):
+        """Give the engine an event and carry out its actions."""
+        if not self.killed:
+            for action in self.engine.step(event, self.clock.now):
+                self.carry_out(action)
+            self.soon()
+
+    def carry_out(self, action):
+        if isinstance(action, serving.Disconnect):
+            self.check_fault(action.error)
+            self.workers.send_records(action.rank, action.records, self.clock.now)
+            self.workers.disconnect(action.rank, self.clock.now, action.error)
         else:
-            self.bindings.drop_control(rank)
+            self.fetch(self, action.start)
+
+    def send_frame(self, frame):
+        self.workers.send_frame(frame, self.clock.now)
+
+    def flush(self):
+        for frame in self.engine.transmit(self.clock.now):
+            self.send_frame(frame)
+        for rank, records in self.engine.drain(self.clock.now).items():
+            self.workers.send_records(rank, records, self.clock.now)
+        return self.engine.next_deadline()
 
 
 class WorkerPort(Port):
-    """One worker's shell (mirrors worker/network/server_io.py)."""
+    """One worker (mirrors worker/network/server_io.py). placed: servers read its memory."""
 
-    def __init__(
-        self, core: Core, token: bytes, servers: list[ServerPort], placed: bool, **common: Any
-    ) -> None:
+    def __init__(self, core, incarnation, token, placed, **common):
         super().__init__(**common)
-        self.placed = placed
         self.core = core
-        self.token = token
-        self.servers = servers
-        self.generations: dict[int, int] = {}
-        self._routes: dict[tuple[int, str], bytes] = {}
-        self._opened = 0
-        self.first = 0  # generations are above it
-        self.done: Callable[[Any, Any], None] = lambda op, error: None
+        self.done = lambda op, error: None
+        self.servers = ServerConnections(
+            core,
+            Welcome("c", core.rank, 0, incarnation, token, 0.5, 10.0),
+            replace(SETTINGS, connections=self.rng.choice((1, 1, 2, 3))),
+            Dialer(self),
+            Memory(self.network, placed, lambda payload: payload.toreadonly),
+            lambda event, now: self.step(event),
+        )
 
     @property
-    def table(self) -> Table:
-        """What this worker knows of the table."""
+    def table(self):
         return self.core.table
 
-    def deadline(self) -> float:
-        return self.core.next_deadline()
-
-    def tick(self) -> None:
-        self.step(working.Tick())
-
-    def connect(self, server: int) -> None:
-        """New sockets: messages of the old ones reach nobody here any more (F6)."""
-        self.generations[server] = self.generations.get(server, self.first) + 1
-        for kind in ("data", "control"):
-            self.reroute(server, kind)
-        self.step(working.Connected(server, self.generations[server], False))
-
-    def reroute(self, server: int, kind: str) -> None:
-        """The socket connects again by itself, as ZeroMQ's do: to the server it is a stranger."""
-        peers = self.servers[server].peers
-        old = self._routes.get((server, kind))
-        if old is not None:
-            del peers[old]
-        self._opened += 1
-        route = f"{kind}/{self.core.rank}/{self._opened}".encode()
-        self._routes[server, kind] = route
-        peers[route] = self._receiver(server)
-
-    def _receiver(self, server: int) -> Callable[[bytes, Any], None]:
-        def receive(raw: bytes, payload: Any) -> None:
-            if payload is ...:
-                envelope = peer.decode_envelope(raw)
-                event: Any = working.Records(
-                    server, envelope.epoch, envelope.server_incarnation, envelope.records
-                )
-            elif (header := decode_header(raw)).kind == data.ATTACH:
-                event = strange(server, header)
-            else:
-                view = None if payload is None else memoryview(payload)
-                event = working.SumFrame(server, header, view)
-            self.step(event)
-
-        return receive
-
-    def step(self, event: Any) -> None:
-        """Give the core an event and carry out its actions."""
-        if self.killed:
-            return
-        for action in self.core.step(event, self.clock.now):
-            self._carry_out(action)
+    def poll(self, socket):
+        """Process the messages of a socket."""
+        self.servers.turn({socket}, self.clock.now)
         self.soon()
 
-    def _carry_out(self, action: working.Action) -> None:
+    def step(self, event):
+        """Give the core an event and carry out its actions."""
+        if not self.killed:
+            for action in self.core.step(event, self.clock.now):
+                self.carry_out(action)
+            self.soon()
+
+    def carry_out(self, action):
         match action:
-            case working.SendPush():
-                self._send(action.server, action.header, action.payload)
             case working.Deliver():
                 action.sink.write(action.offset, action.payload, action.members, action.exponent)
             case working.Complete():
                 self.done(action.op, None)
             case working.Fail():
                 self.done(action.op, action.error)
-            case working.SendAttach():
-                plan = self._plan()
-                self._send(
-                    action.server,
-                    data.attach(
-                        JOB,
-                        plan.epoch,
-                        self.core.rank,
-                        self.core.incarnation,
-                        self.generations[action.server],
-                        self.token,
-                    ),
-                    None,
-                )
             case working.Reconnect():
-                self.connect(action.server)
+                self.check_fault(action.error)
+                self.servers.reconnect(action, self.clock.now)
             case working.FetchPlan():
                 self.fetch(self, action.start)
 
-    def _plan(self) -> Plan:
-        if self.core.plan is None:
-            raise ProtocolError("no plan yet")
-        return self.core.plan
-
-    def _send(self, server: int, header: Header, payload: memoryview | None) -> None:
-        raw, route = encode_header(header), self._routes[server, "data"]
-        port = self.servers[server]
-        copy: Callable[[Any], Any] = bytearray if self.rng.random() < 0.8 else bytes
-        if self.placed:
-            copy = memoryview.toreadonly  # the server reads what lies there whenever it adds
-        self.network.carry(
-            "pushes", lambda: port.receive(route, raw, None if payload is None else copy(payload))
-        )
-
-    def kill(self) -> None:
-        """The process is gone: its connections close, what it has sent is still on its way."""
-        self.killed = True
-        for (server, _), route in self._routes.items():
-            self.servers[server].peers.pop(route, None)
-
-    def flush(self) -> None:
-        core = self.core
-        for server, records in core.drain(self.clock.now).items():
-            envelope = peer.Envelope(
-                PROTOCOL,
-                JOB,
-                self._plan().epoch,
-                core.rank,
-                core.incarnation,
-                self.servers[server].incarnation,
-                self.generations[server],
-                tuple(records),
-            )
-            self._say(server, peer.encode_envelope(envelope))
-
-    def _say(self, server: int, raw: bytes) -> None:
-        route, port = self._routes[server, "control"], self.servers[server]
-        self.network.carry("up", lambda: port.hear(route, raw))
+    def flush(self):
+        self.servers.turn((), self.clock.now)
+        return self.servers.flush(self.clock.now)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 
 from gradsum.errors import PeerLost
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.coordinator import Coordinator
 from tests.sim.network import Clock
@@ -103,14 +103,13 @@ class Rank:
         self.where = "join"
         yield lambda: not self._open and core.plan is not None and core.operations.idle()
         self.port.step(working.Join())
-        yield core.links.joined_everywhere
+        yield core.joined_everywhere
         coordinator.join(self.rank)
         yield lambda: coordinator.table.key("weights") is not None
         self.where = "weights"
         yield self.rng.random() * 0.2
         self._hand_over(len(coordinator.table) - 1, 1, 99)
         yield lambda: not self._open
-        self.port.step(working.Settle())
         yield core.settled
 
     def _fence(self, window: int) -> Program:

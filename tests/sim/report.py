@@ -16,11 +16,12 @@ def worker(core: Core, where: str) -> list[str]:
     lines += [f"  waits k{op.key} v{op.version} missing {op.missing}" for op in waiting]
     for stream in core.operations.streams.values():
         lines += [
-            f"  k{stream.unit.key}.{flight.slice.number} v{stream.base + 1} {flight.phase.name} "
-            f"server {flight.slice.server} due {flight.due:.3f}"
-            for flight in (stream.round.flights if stream.round else ())
+            f"  k{stream.unit.key}.{flight.slice.number} v{round_.version} {flight.phase.name} "
+            f"server {flight.slice.server}"
+            for round_ in filter(None, (stream.last, stream.round))
+            for flight in round_.flights
         ]
-    return lines + _lanes(core._sender._queue)
+    return lines + _lanes(core.links.queue)
 
 
 def server(index: int, engine: Engine) -> list[str]:
@@ -28,17 +29,19 @@ def server(index: int, engine: Engine) -> list[str]:
     epoch = engine.plan.epoch if engine.plan else None
     parked = engine._rounds.parking.used
     lines = [f"server {index}: epoch {epoch} parked {parked} {engine.counters}"]
-    for slot in engine._state.slots.values():
-        done = slot.done and (slot.done.version, slot.done.owed, slot.done.queued)
+    for slot in engine.state.slots.values():
+        done = slot.done and (slot.done.version, slot.done.owed)
         opened = slot.open and (slot.open.contributed, slot.open.later)
+        if wait := slot.gathering:
+            lines.append(f"  {slot.key}.{slot.index} reports {wait.reports} fetch {wait.fetching}")
         if done or opened:
             lines.append(f"  {slot.key}.{slot.index} base {slot.base} done {done} open {opened}")
-    return lines + _lanes(engine._egress._queue)
+    return lines + _lanes(engine.links.queue)
 
 
 def _lanes(queue: Any) -> list[str]:
     return [
-        f"  lane {number}: generation {lane.generation} sent {lane.sent} seen {lane.seen} "
+        f"  lane {number}: sent {lane.sent} seen {lane.seen} "
         f"limit {lane.limit} waiting {len(lane.heap)}"
-        for number, lane in queue._lanes.items()
+        for number, lane in queue.lanes.items()
     ]

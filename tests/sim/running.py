@@ -16,7 +16,7 @@ import numpy as np
 from gradsum.errors import PeerLost
 from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.oracle import Box, Violation
 from tests.sim.program import Program, Rank
@@ -116,7 +116,7 @@ class Answers:
         rank that has read a push are lost at the same time, nobody who is left has seen it."""
         killed = cluster.oracle.killed
         for rank in [rank for rank in cluster.ranks if rank.rank not in killed]:
-            if rank.port.core._failover.spares._wanted:
+            if rank.port.core._spares._wanted:
                 raise Violation(f"rank {rank.rank} waits for values that it is to keep")
         for (key, place), by_rank in self._seen.items():
             sure = {rank for rank in by_rank if not self._job.failures or rank not in killed}

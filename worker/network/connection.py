@@ -1,210 +1,242 @@
-"""Connection: the two sockets between this worker and one server.
+"""Connection: the sockets between this worker and one server, one generation after another.
 
-- Data frames (pushes out, sums in) and control envelopes have a socket each, so that grants never
-  wait behind queued data (F4).
-- Each generation of a connection has new sockets. The old ones are closed with linger 0 (F6).
-- With a server on this host payloads stay in shared memory, and frames refer to them.
-- A server whose host name cannot be resolved counts as silent. The coordinator is told, and decides
-  whether the job continues without it.
+A generation begins with a handshake (C3): Attach on a new control connection, the server's Accept
+with tickets, then proofs in both directions on each data connection. It ends with any fault, and
+the next one has new sockets (F6). The core is told of both, and sees only ordered messages.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import itertools
+import logging
+from collections.abc import Callable, Container, Sequence
+from functools import partial
+from typing import Any, Final
 
-import zmq
-
-from gradsum.errors import ProtocolError
-from gradsum.proto import data, peer
-from gradsum.proto.address import parse_address
-from gradsum.proto.codings.blocks import unpack
-from gradsum.proto.data import Header, decode_header, encode_header, intact, seal
+from gradsum.errors import ConfigError, ProtocolError
+from gradsum.log import RateLimited
+from gradsum.proto import peer
+from gradsum.proto.channel import Channel, UnreadableMemory
+from gradsum.proto.data import Frame
 from gradsum.proto.plans import ServerInfo
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport.dealer import Dealer
-from gradsum.proto.transport.keys import Keys
-from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, MORE, NOW, Context
+from gradsum.proto.transport.pipes import Dialer, Pipe
+from gradsum.settings_table import Settings
+from gradsum.worker.protocol.events import Connected, Disconnected, Records
 
-Received = tuple[Header, memoryview | None, int]
-"""A data frame, and how many bytes of its payload were zeros that did not travel."""
+RETRY: Final = 0.02  # s until the next generation; doubles with each one that fails early
+RETRY_LATEST: Final = 0.5
+HANDSHAKE: Final = 1.0  # s for a step of the handshake; grows with each failure
+
+_generations: Final = itertools.count(1)  # of all servers, since one may return in another place
+log = logging.getLogger("gradsum.worker")
 
 
 class Connection:
-    """Used by the I/O thread only. ``generation`` is higher than that of all earlier sockets."""
-
-    __slots__ = (
-        "_checksum",
-        "_context",
-        "_dealers",
-        "_heartbeat",
-        "_keys",
-        "_memory",
-        "_names",
-        "_poller",
-        "_role",
-        "control",
-        "corrupt",
-        "data",
-        "generation",
-        "info",
-        "local",
-        "remote",
-    )
+    """Used by one thread. heard: the server's last control message in an open generation. due: when
+    ``expire`` has to be called."""
 
     def __init__(
         self,
-        context: Context,
         info: ServerInfo,
-        heartbeat: float,
+        role: str,
+        attach: peer.Attach,
+        settings: Settings,
+        dialer: Dialer,
         memory: SharedMemory,
-        keys: Keys | None,
-        names: NameLookup,
-        poller: Poller,
-        checksum: bool = False,
-        role: str = "server",
+        feed: Callable[[Any, float], None],
+        now: float,
     ) -> None:
-        self._context = context
-        self._heartbeat = heartbeat
-        self._memory = memory
-        self._keys = keys
-        self._checksum = checksum
-        self._names = names
-        self._poller = poller
-        self._role = role
-        self._dealers: tuple[Dealer, ...] = ()
+        """role: of the server's key. feed: gives an event to the core."""
         self.info = info
-        self.generation = 0
-        self.corrupt = 0
-        """Number of messages with a wrong checksum. They are dropped, and the protocol resends
-        them."""
-        self.data: Any = None
-        self.control: Any = None
+        self.open = False
         self.local = False
-        self.remote = False
-        """Whether shared memory with this server was tried and has failed."""
+        self.heard = self.due = now
+        self._role = role
+        self._attach = attach
+        self._settings = settings
+        self._dialer = dialer
+        self._memory = memory
+        self._feed = feed
+        self._name = f"server {info.number}"
+        self._limited = RateLimited(log, 5.0)
+        # The coordinator drops a member after a whole lease of silence (E9).
+        self._silence = max(settings.lease / 2, 4 * settings.heartbeat)
+        self._failures = 0
+        self._opened = now
+        self._channel: Channel | None = None
+        self._control: Pipe | None = None
+        self._data: list[Pipe] = []
 
-    def renew(self, generation: int) -> None:
-        """Close the sockets and connect again. The new ones are polled."""
+    # -- generations ---------------------------------------------------------------------------
+
+    def expire(self, now: float) -> None:
+        """Start the next generation, or end one in which the server does not answer."""
+        if self._control is not None:
+            self.reset(now)
+            return
+        address = self._dialer.resolve(self.info.control, refresh=self._failures > 0)
+        if address is None:
+            self.reset(now)
+            return
+        self._control = self._dialer.dial_control(address, self._role)
+        self._extend_handshake(now)
+        attach = self._attach._replace(generation=next(_generations))
+        if not self._control.send(peer.encode_handshake(attach)):
+            self.reset(now)
+
+    def _extend_handshake(self, now: float) -> None:
+        self.due = now + min(HANDSHAKE * (1 + self._failures / 2), self._silence)
+
+    def reset(self, now: float, error: ProtocolError | None = None) -> None:
+        """End this generation. error: the fault to log."""
+        if isinstance(error, UnreadableMemory):
+            self._attach = self._attach._replace(home="", probe=b"")
+            log.warning(
+                "cannot read shared memory of %s: using TCP from now on (%s)", self._name, error
+            )
+        elif error is not None:
+            self._limited.log(
+                logging.WARNING,
+                "reset",
+                "reconnecting to %s at %s: %s; if this repeats, check the network path",
+                self._name,
+                self.info.data,
+                error,
+            )
+        if self.open and now - self._opened > RETRY_LATEST:
+            self._failures = 0
+        self.due = now + min(RETRY * 2**self._failures, RETRY_LATEST)
+        self._failures = min(self._failures + 1, 64)
+        was_open = self.open
         self.close()
-        self.generation = generation
-        self.local = False
-        data, control = self._dealers = (
-            self._connect(self.info.data, DATA_LIMIT),
-            self._connect(self.info.control, CONTROL_LIMIT),
-        )
-        self.data, self.control = data.socket, control.socket
-        self._poller.register(self.data)
-        self._poller.register(self.control)
-
-    def _connect(self, endpoint: str, limit: int) -> Dealer:
-        return Dealer(
-            self._context,
-            (parse_address(endpoint),),
-            self._names,
-            max_message=limit,
-            heartbeat=self._heartbeat,
-            keys=self._keys,
-            to=self._role,
-        )
-
-    def follow(self, *, silent: bool) -> None:
-        """Connect to the server's new address, if its host name resolves to another one."""
-        for dealer in self._dealers:
-            dealer.follow(silent=silent)
-
-    def send(
-        self,
-        header: Header,
-        payload: memoryview | None,
-        kept: Any = None,
-        packed: bytes | None = None,
-    ) -> Any:
-        """Send a data frame. packed: the payload without its zeros, if that is to be sent.
-
-        Returns an object to keep until the sum has arrived, and to pass as ``kept`` if the frame is
-        sent again: the payload's copy in shared memory. ZeroMQ itself keeps a payload that it
-        sends.
-        """
-        if payload is None:
-            self._send(header)
-            return None
-        place: Any = None
-        if self.local and payload.nbytes and header.kind == data.PUSH:
-            place, kept = self._share(payload, kept)
-        if place is not None:
-            header = header._replace(kind=data.PLACED_PUSH)
-        elif packed is not None:
-            header = header._replace(kind=data.PACKED_PUSH)
-        self._send(header, place or packed or payload)
-        return kept
-
-    def _send(self, header: Header, content: Any = None) -> None:
-        raw = encode_header(header)
-        if self._checksum:
-            raw = seal(raw, b"" if content is None else content)
-        self._pass_on(self.data, raw, content)
-
-    def _share(self, payload: memoryview, kept: Any) -> tuple[bytes | None, Any]:
-        """The payload's place in shared memory, where it is copied if necessary; None if there is
-        no room."""
-        place = self._memory.lay(payload if kept is None else kept)
-        if place is None:
-            copied = self._memory.copy(payload)
-            if copied is not None:
-                kept, place = copied
-        return place, kept
-
-    def tell(self, envelope: peer.Envelope) -> None:
-        """Send a control envelope."""
-        self._pass_on(self.control, peer.encode_envelope(envelope))
-
-    def receive(self) -> Received | None:
-        """The next data frame, or None. The payload is a view of ZeroMQ's memory."""
-        frames = self._poller.take(self.data)
-        while self._checksum and frames and not intact(*(frame.buffer for frame in frames[:2])):
-            self.corrupt += 1
-            frames = self._poller.take(self.data)
-        if frames is None:
-            return None
-        if len(frames) > 2:
-            raise ProtocolError(f"server {self.info.number}: {len(frames)} frames in a message")
-        header = decode_header(frames[0].buffer)
-        payload = frames[1].buffer if len(frames) == 2 else None
-        if header.kind == data.PACKED_SUM:
-            packed = payload or b""
-            whole = unpack(packed, header.length)
-            return header._replace(kind=data.SUM), whole, header.length - len(packed)
-        return header, payload, 0
-
-    def hear(self) -> peer.Envelope | None:
-        """The next control envelope, or None."""
-        frames = self._poller.take(self.control)
-        return None if frames is None else peer.decode_envelope(frames[-1].buffer)
+        if was_open:
+            self._feed(Disconnected(self.info.number), now)
 
     def close(self) -> None:
-        """Close both sockets. Unsent messages are lost, which the protocol tolerates."""
-        for socket in (self.data, self.control):
-            if socket is not None:
-                self._poller.unregister(socket)
-                socket.close(0)
-        self.data = self.control = None
-        self._dealers = ()
+        """Close all sockets. Sums in the server's shared memory stay readable (E5)."""
+        for pipe in filter(None, (self._control, *self._data)):
+            pipe.close()
+        self._memory.forget(self._name)
+        self._channel, self._control, self._data, self.open = None, None, [], False
 
-    def _pass_on(self, socket: Any, first: bytes, second: Any = None) -> None:
-        self._poller.used.add(socket)
-        _send(socket, first, second)
+    def follow_address(self, now: float) -> None:
+        """Reconnect if the host name of a silent server resolves to another address."""
+        if self._control is not None and now - self.heard > self._settings.suspect:
+            if self._dialer.resolve(self.info.control, refresh=True) != self._control.address:
+                self.reset(now)
 
+    def _handle_handshake(self, record: Any, now: float) -> None:
+        if isinstance(record, peer.Reset):
+            kind = UnreadableMemory if record.unmapped else ProtocolError
+            self.reset(now, kind(f"it reports {record.reason[:300]!r}") if record.reason else None)
+            return
+        if not isinstance(record, peer.Accept) or self._channel is not None:
+            raise ProtocolError(f"an unexpected {type(record).__name__} record")
+        attach, address = self._attach, self._dialer.resolve(self.info.data)
+        weaker = record.encrypt < attach.encrypt or record.checksum < attach.checksum
+        if weaker or not 1 <= len(record.tickets) <= attach.connections:
+            raise ProtocolError("its Accept does not match the requested connections")
+        if not record.local and self._settings.transport == "shm":
+            raise ConfigError(
+                f"{self._name} shares no memory with this process (transport shm)",
+                peer=self._name,
+                hint="run it on this host, in the same namespaces and as the same user, or set "
+                "transport=auto, which uses TCP otherwise",
+            )
+        if address is None:
+            self.reset(now)
+            return
+        read = partial(self._memory.read, self._name)
+        self._channel = Channel(self.info.number, record, read, server=False)
+        self._data = [self._dialer.dial_data(address, each.ticket) for each in record.tickets]
+        self._extend_handshake(now)
+        if not all(
+            pipe.send(proof) for pipe, proof in zip(self._data, self._channel.proofs, strict=True)
+        ):
+            self.reset(now)
 
-def _send(socket: Any, first: bytes, second: Any = None) -> None:
-    """Send a message of one or two frames, the second one without a copy. Never blocks: if the
-    socket is full or was refused, the message is dropped, and the protocol resends it."""
-    try:
-        if second is None:
-            socket.send(first, NOW)
-        else:
-            socket.send(first, MORE)
-            socket.send(second, copy=type(second) is bytes)
-    except zmq.Again:
-        return
+    # -- receiving -----------------------------------------------------------------------------
+
+    def receive(self, events: Container[Any], now: float) -> None:
+        """Process the messages of those sockets that are among ``events``."""
+        if self._control is not None and self._control.socket in events:
+            self._receive_control(self._control, now)
+        for index, pipe in enumerate(self._data):
+            if pipe.socket in events and self._channel is not None:
+                self._receive_data(self._channel, index, pipe, now)
+
+    def _receive_control(self, pipe: Pipe, now: float) -> None:
+        messages = pipe.receive()
+        if not messages and pipe.broken:
+            self.reset(now)
+        for _, head, _ in messages:
+            if self._control is None:
+                return
+            try:
+                envelope = peer.decode_envelope(head)
+                if self._channel is None or not self.open or not envelope.seq:
+                    self._handle_handshake(envelope.records[0], now)
+                    continue
+                self._channel.check_sequence(envelope)
+            except ProtocolError as error:
+                self.reset(now, error)
+                return
+            self.heard, self.due = now, now + self._silence
+            self._feed(Records(self.info.number, envelope.epoch, envelope.records), now)
+
+    def _receive_data(self, channel: Channel, index: int, pipe: Pipe, now: float) -> None:
+        messages = pipe.receive()
+        if not messages and pipe.broken:
+            self.reset(now)
+        for _, head, body in messages:
+            events: Sequence[Frame | Connected]
+            try:
+                events = (
+                    channel.decode(index, head, body)
+                    if self.open
+                    else self._verify_proof(channel, index, head, now)
+                )
+            except ProtocolError as error:
+                self.reset(now, error)
+                return
+            for event in events:
+                self._feed(event, now)
+                if not self.open:
+                    return
+
+    def _verify_proof(
+        self, channel: Channel, index: int, proof: bytes, now: float
+    ) -> list[Connected]:
+        channel.verify_proof(index, proof)
+        if channel.unproven:
+            return []
+        self.open, self.local = True, channel.local
+        self._opened, self.due = now, now + self._silence
+        self._memory.active |= channel.local
+        return [Connected(self.info.number, channel.local)]
+
+    # -- sending -------------------------------------------------------------------------------
+
+    def send_frame(self, frame: Frame, now: float) -> None:
+        """Send a push, or a returned sum."""
+        if self._channel is not None:
+            place = self._share(frame) if self.local and frame.origin and frame.payload else None
+            index, head, body = self._channel.encode(frame, place)
+            if not self._data[index].send(head, body):
+                self.reset(now)
+
+    def send_records(self, epoch: int, records: Sequence[Any], now: float) -> None:
+        """Send records in one envelope."""
+        if self._channel is not None and self._control is not None:
+            if not self._control.send(self._channel.encode_records(epoch, records)):
+                self.reset(now)
+
+    def _share(self, frame: Frame) -> bytes | None:
+        """Return the place of a payload in shared memory, where it is copied if necessary; None if
+        there is no room. The slice keeps the copy until its sum has arrived."""
+        flight = frame.origin
+        place = self._memory.lay(frame.payload if flight.kept is None else flight.kept)
+        if place is None and (copied := self._memory.copy(frame.payload)) is not None:
+            flight.kept, place = copied
+        return place

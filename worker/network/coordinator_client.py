@@ -30,7 +30,7 @@ from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.protocol import coordinator_events
-from gradsum.worker.protocol import core as protocol
+from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.worker.protocol.fence import Passage
 

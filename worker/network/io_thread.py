@@ -9,6 +9,7 @@ pending operations end with an error, so that no thread waits forever.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -24,17 +25,16 @@ from gradsum.proto.control import Abort
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.pipes import Dialer
+from gradsum.proto.transport.poller import LATEST, Poller
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings_table import Settings
 from gradsum.worker.network.coordinator_client import CoordinatorClient
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
-from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.network.watchdog import Watchdog
-from gradsum.worker.protocol import core as protocol
 from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import Ticket
@@ -81,14 +81,12 @@ class IOThread(threading.Thread):
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._sleeping = False
         self._stopping = False
-        self._context = new_context()
+        self._context = new_context(settings.io_threads)
         self._poller = Poller(self._wake)
         self._names = NameLookup(lambda: self.post(self._follow))
-        self._servers = ServerConnections(
-            self._context, self._poller, settings, memory, self._keys, self._names
-        )
+        dialer = Dialer(self._context, self._poller, self._keys, self._names)
         self.server_io = ServerIO(
-            settings, self._servers, coordinator_protocol, job, recorder, timeline
+            settings, dialer, memory, coordinator_protocol, job, recorder, timeline
         )
         self._watchdog = Watchdog(
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
@@ -98,7 +96,6 @@ class IOThread(threading.Thread):
         )
         self._watches: list[tuple[Condition, Ticket]] = []
         self._next_look = 0.0
-        self._due = 0.0  # when ``_tick`` has something to do
         self._last_turn = time.monotonic()
 
     @property
@@ -130,7 +127,8 @@ class IOThread(threading.Thread):
 
     def transports(self) -> dict[int, str]:
         """The transport to each server: "shm" or "tcp"."""
-        return self._servers.transports()
+        servers = self.server_io.servers
+        return {} if servers is None else servers.transports()
 
     def watch(self, condition: Condition, ticket: Ticket) -> None:
         """Resolve the ticket once ``condition(core)`` holds."""
@@ -171,17 +169,20 @@ class IOThread(threading.Thread):
         away, self._last_turn = now - self._last_turn, now
         if away > AWAY:
             self._coordinator_protocol.contact.away(away)
-            if self.core is not None:
-                self.core.links.away(away)
+            if self.server_io.servers is not None:
+                self.server_io.servers.discount_pause(away)
         return now
 
     def _turn(self) -> None:
         now = time.monotonic()
-        self._flush(now)
-        self._due = self._next_due()
+        due = min(
+            self._flush(now), tick_due := min(self._coordinator.next_deadline(), self._next_look)
+        )
+        timeout = min(
+            math.ceil(max(due - now, 0) * 1000), STAGED if self.server_io.staged else LATEST
+        )
         self._sleeping = True  # set before the inbox is checked, so that no work is missed
-        busy = self._inbox or self.server_io.outgoing
-        events = self._poller.poll(0 if busy else self._patience(now))
+        events = self._poller.poll(0 if self._inbox else timeout)
         self._sleeping = False
         now = self._clock()
         if self._wake in events:
@@ -191,14 +192,18 @@ class IOThread(threading.Thread):
         if self._coordinator.socket in events:
             self._coordinator.hear(now)
         self.server_io.turn(events, now)
-        if now >= self._due or self._coordinator.at_fence:
+        if now >= tick_due or self._coordinator.at_fence:
             self._tick(now)
         if self._watches:
             self._check_watches()
 
-    def _flush(self, now: float) -> None:
-        self._coordinator.flush()
-        self.server_io.flush(now)
+    def _flush(self, now: float) -> float:
+        """Send all pending messages. Returns when the servers' connections are due."""
+        servers = self.server_io.servers
+        due = math.inf if servers is None else servers.flush(now)
+        if self._coordinator_protocol.outbox:
+            self._coordinator.flush()
+        return due
 
     def _check_watches(self) -> None:
         core = self.core
@@ -208,34 +213,23 @@ class IOThread(threading.Thread):
                 ticket.resolve(None)
                 self._watches.remove(watch)
 
-    def _next_due(self) -> float:
-        core, due = self.server_io.core, self._coordinator.next_deadline()
-        return due if core is None else min(due, core.next_deadline(), self._next_look)
-
-    def _patience(self, now: float) -> int:
-        """Milliseconds until the next timer."""
-        if self.server_io.staged:
-            return STAGED
-        return max(0, int(min(self._due - now, 1.0) * 1000) + 1)
-
     def _tick(self, now: float) -> None:
-        core = self.core
-        if core is not None and now >= core.next_deadline():
-            self.server_io.feed(protocol.Tick(), now)
+        core, servers = self.core, self.server_io.servers
         self._coordinator.tick(now)
         if reason := self.recorder.asked():
             self._watchdog.write(reason, now)
-        if core is not None and now >= self._next_look:
-            self._next_look = now + LOOK
+        if now < self._next_look:
+            return
+        self._next_look = now + LOOK
+        if core is not None and servers is not None:
             self._coordinator_protocol.stuck(self._watchdog.moved(core, now), now)
             self._coordinator.take_news(now)
             self._watchdog.look(core, now)
-            self._servers.follow(core.links.silent(now, self._settings.suspect))
+            servers.follow_addresses(now)
 
     def _follow(self, now: float) -> None:
         """A host name has been resolved, or resolves to another address."""
         self._coordinator.follow(now)
-        self._servers.follow()
 
     # -- ends ---------------------------------------------------------------------------------
 
@@ -251,7 +245,8 @@ class IOThread(threading.Thread):
             except (zmq.ZMQError, KeyError):
                 log.debug("the last messages could not be sent")
             self._coordinator.close()
-        self._servers.close()
+        if self.server_io.servers is not None:
+            self.server_io.servers.close()
         self._poller.close()
         self._memory.close()
         self._context.term()

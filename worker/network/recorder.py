@@ -8,10 +8,12 @@ events that led to the wait.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from time import monotonic
 from typing import Any, Final
 
 from gradsum.flight import Waiting
 from gradsum.proto import data, peer
+from gradsum.proto.data import Frame
 from gradsum.recorder import FlightRecorder
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import (
@@ -20,20 +22,19 @@ from gradsum.worker.protocol.events import (
     Complete,
     Connected,
     Departed,
+    Disconnected,
     Extend,
     Fail,
+    Reconnect,
     Records,
-    SendPush,
     Staged,
     Submit,
-    SumFrame,
-    Tick,
 )
 from gradsum.worker.protocol.rounds import Op
 
-RECORDS: Final = {peer.Receipt: "receipt", peer.Nack: "nack", peer.Later: "later"}
+RECORDS: Final = {peer.Stored: "stored", peer.Nack: "nack", peer.Resend: "resend"}
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}
-QUIET: Final = frozenset({Tick, Staged, Extend})
+QUIET: Final = frozenset({Staged, Extend})
 
 SHOWN: Final = 4096
 """Most open operations to list in a record, the oldest first."""
@@ -48,9 +49,8 @@ class Recorder(FlightRecorder):
         """Log an event and the core's actions. It compares types, which is faster than ``match``:
         this runs several times for each slice."""
         kind = type(event)
-        if kind is SumFrame:
-            header = event.header
-            self.note("sum", header.key, header.slice, header.version, event.server)
+        if kind is Frame:
+            self._events.append((monotonic(), "sum", *event.header[2:5], event.peer, ""))
         elif kind is Records:
             for record in event.records:
                 name = RECORDS.get(type(record))
@@ -63,25 +63,32 @@ class Recorder(FlightRecorder):
         elif kind not in QUIET:
             self._seldom(event)
         for action in actions:
-            if isinstance(action, SendPush):
-                header = action.header
-                name = PUSHES[header.kind]
-                self.note(name, header.key, header.slice, header.version, action.server)
+            if isinstance(action, Reconnect):
+                self.note("fault", peer=action.server, text=action.error.message)
             elif isinstance(action, Complete):
                 self.note("done", action.op.key, None, action.op.version)
             elif isinstance(action, Fail):
                 op = action.op
                 self.note("failed", op.key, None, op.version, None, action.error.message)
 
+    def record_frames(self, frames: Sequence[Frame]) -> None:
+        """Log frames that were sent."""
+        for frame in frames:
+            self._events.append(
+                (monotonic(), PUSHES[frame.header.kind], *frame.header[2:5], frame.peer, "")
+            )
+
     def _seldom(self, event: Any) -> None:
         match event:
             case Adopt(plan):
                 self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")
             case Connected():
-                self.note("connect", peer=event.server, text=f"generation {event.generation}")
+                self.note("connect", peer=event.server)
+            case Disconnected():
+                self.note("disconnect", peer=event.server)
             case Departed(ranks):
                 self.note("left", text=f"ranks {sorted(ranks)}")
-            case _:  # Pause, Resume, Join, Settle, FailTensor
+            case _:  # Pause, Resume, Join, FailTensor
                 self.note(type(event).__name__.lower())
 
     def dump(self, reason: str, core: Core, idle: float, step: int) -> None:

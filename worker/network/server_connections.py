@@ -1,187 +1,153 @@
-"""ServerConnections: a worker's connections to all servers of its plan, and their shared memory.
+"""ServerConnections: the connections between a protocol core and all servers of its plan.
 
-All data frames pass through this class. If a server's shared memory cannot be read, the connection
-is replaced by one over TCP. Used by the I/O thread only.
+Workers and relays use it, each from one thread.
 """
 
 from __future__ import annotations
 
-import logging
+import math
 import time
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Final
 
-from gradsum.errors import ConfigError, ProtocolError
-from gradsum.proto import data, peer
-from gradsum.proto.data import Header
-from gradsum.proto.plans import ServerInfo
+from gradsum.proto import peer
+from gradsum.proto.control import Welcome
+from gradsum.proto.data import Frame
+from gradsum.proto.machine_limits import cores
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport.keys import Keys
-from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.sockets import Context
+from gradsum.proto.transport.keys import RELAY
+from gradsum.proto.transport.pipes import Dialer
+from gradsum.scheduler.members.reachability import SILENT
+from gradsum.scheduler.plan.plan import Plan
 from gradsum.settings_table import Settings
-from gradsum.worker.network.connection import Connection, Received
-from gradsum.worker.network.warm_memory import WarmMemory
-from gradsum.worker.protocol.events import SendPush
+from gradsum.worker.network.connection import Connection
+from gradsum.worker.network.timeline import Timeline
+from gradsum.worker.protocol.core import Core
+from gradsum.worker.protocol.events import Reconnect
 
-BATCH: Final = 32
-"""Most data frames to take from one server before the others have their turn."""
-
-log = logging.getLogger("gradsum.worker")
+FLOWS: Final = 4  # data connections to all servers together: clouds limit each to 5 Gbit/s
 
 
 class ServerConnections:
-    """The connections, by the server's number in the plan."""
+    """feed: gives an event to the core and carries out its actions. record: is called with the
+    frames that are sent."""
 
     def __init__(
         self,
-        context: Context,
-        poller: Poller,
+        core: Core,
+        welcome: Welcome,
         settings: Settings,
+        dialer: Dialer,
         memory: SharedMemory,
-        keys: Keys | None,
-        names: NameLookup | None = None,
+        feed: Callable[[Any, float], None],
+        timeline: Timeline | None = None,
+        record: Callable[[Sequence[Frame]], None] | None = None,
     ) -> None:
-        self._context = context
-        self._poller = poller
+        self.by_server: dict[int, Connection] = {}
+        self._core = core
+        self._welcome = welcome
         self._settings = settings
-        self.memory = memory
-        self._keys = keys
-        self._names = names or NameLookup()
-        self.warm = WarmMemory()
-        self._connections: dict[int, Connection] = {}
-        self.last = 0
-        """The last generation, of all servers together: a lost one may return by another number."""
+        self._dialer = dialer
+        self._memory = memory
+        self._feed = feed if timeline is None else timeline.observe(core, welcome.incarnation, feed)
+        self._timeline = timeline
+        self._record = record
+        self._epoch = 0
 
-    def __iter__(self) -> Iterator[Connection]:
-        return iter(list(self._connections.values()))
+    def turn(self, events: Container[Any], now: float) -> None:
+        """Process the messages on these sockets, and the connections' timeouts."""
+        if self._epoch != self._core.operations.epoch:
+            self._follow_plan(now)
+        for connection in self.by_server.values():
+            connection.receive(events, now)
+            if now >= connection.due:
+                connection.expire(now)
 
-    def missing(self, servers: Iterable[ServerInfo], role: str = "server") -> Iterator[int]:
-        """Create a connection for each server that has none, and yield the server's number. The
-        sockets are opened by ``renew``. role: what keys say of these servers."""
-        for info in servers:
-            known = self._connections.get(info.number)
-            if known is not None and known.info.incarnation != info.incarnation:
-                self.drop(info.number)  # a relay has come between, or is gone (L4)
-            if info.number not in self._connections:
-                connection = Connection(
-                    self._context,
-                    info,
-                    self._settings.suspect,
-                    self.memory,
-                    self._keys,
-                    self._names,
-                    self._poller,
-                    self._settings.checksum,
-                    role,
+    def flush(self, now: float) -> float:
+        """Send the core's frames and records. Returns when ``turn`` and this are due again."""
+        core = self._core
+        if self._epoch != core.operations.epoch:
+            self._follow_plan(now)
+        frames = core.transmit(now)
+        for frame in frames:
+            if self._timeline is not None:
+                self._timeline.record_push(frame)
+            self.by_server[frame.peer].send_frame(frame, now)
+        if frames and self._record is not None:
+            self._record(frames)
+        for server, records in core.drain(now).items():
+            self.by_server[server].send_records(self._epoch, records, now)
+        due = core.next_deadline()
+        for connection in self.by_server.values():
+            due = min(due, connection.due)
+        return due
+
+    def reconnect(self, action: Reconnect, now: float) -> None:
+        """End the generation in which the core has found a fault."""
+        self._follow_plan(now)
+        if action.server in self.by_server:
+            self.by_server[action.server].reset(now, action.error)
+
+    def _follow_plan(self, now: float) -> None:
+        """Keep one connection for each server of the core's plan."""
+        plan = self._core.plan
+        if plan is None or plan.epoch == self._epoch:
+            return
+        self._epoch = plan.epoch
+        alive, links = {p: plan.servers[p] for p in plan.alive}, self._core.links.by_peer
+        for place, connection in list(self.by_server.items()):
+            same = place in alive and alive[place].incarnation == connection.info.incarnation
+            if not same or connection.open != links[place].connected:
+                self.by_server.pop(place).close()
+        role = RELAY if plan.relayed else "server"
+        for place, info in alive.items():
+            if place not in self.by_server:
+                attach = self._make_attach(plan, info.incarnation, len(alive))
+                self.by_server[place] = Connection(
+                    info, role, attach, self._settings, self._dialer, self._memory, self._feed, now
                 )
-                self._connections[info.number] = connection
-                yield info.number
 
-    def follow(self, silent: Container[int] = ()) -> None:
-        """Connect to the current addresses of the servers' hosts. Names of silent servers are
-        looked up again."""
-        for connection in self:
-            connection.follow(silent=connection.info.number in silent)
+    def _make_attach(self, plan: Plan, server_incarnation: int, servers: int) -> peer.Attach:
+        settings, (home, probe) = self._settings, self._memory.offer()
+        return peer.Attach(
+            job=plan.job,
+            rank=self._core.rank,
+            incarnation=self._welcome.incarnation,
+            token=self._welcome.token,
+            server_incarnation=server_incarnation,
+            generation=0,
+            connections=settings.connections or math.ceil(min(FLOWS, cores() / 2) / servers),
+            encrypt=settings.encrypt and self._dialer.keys is not None,
+            checksum=settings.checksum,
+            home=home,
+            probe=probe,
+        )
 
-    def drop(self, server: int) -> None:
-        """The server is lost. Sums received in its shared memory stay readable until they are
-        stable (E5)."""
-        self.memory.forget(_owner(server))
-        connection = self._connections.pop(server, None)
-        if connection is not None:
-            connection.close()
+    def follow_addresses(self, now: float) -> None:
+        """Look up the host names of silent servers again."""
+        self._follow_plan(now)
+        for connection in self.by_server.values():
+            connection.follow_address(now)
 
-    def renew(self, server: int, *, remote: bool = False) -> tuple[int, bool]:
-        """Close a server's sockets and open new ones.
-
-        Returns the new generation, and whether to offer shared memory to the server. remote: shared
-        memory has failed, so use TCP from now on.
-        """
-        connection = self._connections[server]
-        if remote and not connection.remote:
-            connection.remote = True
-            log.warning("cannot read shared memory of server %d: using TCP from now on", server)
-        self.last += 1
-        connection.renew(self.last)
-        return self.last, not connection.remote
-
-    def linked(self, server: int, local: bool) -> None:
-        """The server has answered. local: it can read this process's memory.
-
-        Raises ConfigError if it cannot and the setting ``transport`` requires it.
-        """
-        self._connections[server].local = local
-        if local:
-            self.memory.active = True
-        elif self._settings.transport == "shm":
-            raise ConfigError(
-                f"server {server} shares no memory with this process (transport shm)",
-                peer=f"server {server}",
-                hint="run it on this host, in the same namespaces and as the same user, or set "
-                "transport=auto, which uses TCP otherwise",
-            )
+    def discount_pause(self, seconds: float) -> None:
+        """Do not count as silence the time for which this thread was blocked."""
+        for connection in self.by_server.values():
+            connection.heard += seconds
+            connection.due += seconds if connection.open else 0.0
 
     def transports(self) -> dict[int, str]:
-        """The transport to each server: "shm" or "tcp"."""
-        return {c.info.number: "shm" if c.local else "tcp" for c in self}
+        """Return the transport to each server: "shm" or "tcp". Any thread may call it."""
+        return {place: "shm" if c.local else "tcp" for place, c in self.by_server.copy().items()}
 
-    def send(self, action: SendPush) -> None:
-        """Send a push. Pushes to lost servers are ignored."""
-        connection, flight = self._connections.get(action.server), action.flight
-        if connection is None:
-            return
-        flight.kept = connection.send(action.header, action.payload, flight.kept, action.packed)
-
-    def attach(self, server: int, header: Header) -> None:
-        """Send the first frame of a data connection, which identifies this worker."""
-        self._connections[server].send(header, None)
-
-    def tell(self, server: int, envelope: peer.Envelope) -> None:
-        """Send a control envelope. Those to lost servers are ignored."""
-        if server in self._connections:
-            self._connections[server].tell(envelope)
-
-    def incarnation(self, server: int) -> int:
-        """The incarnation of the server's process."""
-        return self._connections[server].info.incarnation
-
-    def generation(self, server: int) -> int:
-        """The generation of the connection's sockets."""
-        return self._connections[server].generation
-
-    def receive(self, connection: Connection) -> Iterator[Received | None]:
-        """Yield up to BATCH data frames. None means that the server's shared memory cannot be read:
-        call ``renew`` with ``remote``."""
-        for _ in range(BATCH):
-            received = connection.receive()
-            if received is None:
-                return
-            header, payload, _ = received
-            if header.kind != data.PLACED_SUM:
-                self.warm.hold(header, payload, time.monotonic())
-                yield received
-                continue
-            try:
-                read = self._read(connection, payload, header.length)
-                yield header._replace(kind=data.SUM), read, 0
-            except ProtocolError as error:
-                log.warning("server %d: %s", connection.info.number, error.message)
-                yield None
-                return
-
-    def _read(self, connection: Connection, place: Any, length: int) -> memoryview:
-        if place is None:
-            raise ProtocolError("a sum in shared memory without a reference to it")
-        return self.memory.read(_owner(connection.info.number), place, length)
+    def describe(self, now: float) -> dict[str, Any]:
+        """Return the counters for heartbeats, the transports, and the servers that are silent."""
+        silences = {str(place): now - c.heard for place, c in self.by_server.items()}
+        return self._core.describe(time.thread_time()) | {
+            "links": {str(place): how for place, how in self.transports().items()},
+            SILENT: {place: s for place, s in silences.items() if s > self._settings.suspect},
+        }
 
     def close(self) -> None:
         """Close all sockets."""
-        for server in list(self._connections):
-            self.drop(server)
-
-
-def _owner(server: int) -> str:
-    """What shared memory calls a server: a relay also shares memory with workers, by rank."""
-    return f"server {server}"
+        while self.by_server:
+            self.by_server.popitem()[1].close()

@@ -3,7 +3,7 @@
 It observes what passes between the sockets and the core, and changes nothing. The spans of a slice:
 
 - ``queue``: from its submission until it is sent.
-- ``push``: until the server's receipt, or until the sum if that arrives first. A slice that is sent
+- ``push``: until the server has acknowledged its bytes. A slice that is sent
   again remains one push, whose arrow starts at the first copy.
 - ``sum``: until its sum has been written.
 """
@@ -11,13 +11,16 @@ It observes what passes between the sockets and the core, and changes nothing. T
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
-from gradsum.proto import peer
+from gradsum.proto.data import Frame
+from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow
 from gradsum.worker.protocol.core import Core
-from gradsum.worker.protocol.events import SendPush, SumFrame
+from gradsum.worker.protocol.events import Connected, Records
 from gradsum.worker.protocol.handle import NOWHERE, Handle, Waited
 from gradsum.worker.protocol.rounds import Op, Outcome
 
@@ -26,7 +29,7 @@ Slice = tuple[int, int, int]
 
 
 class _Push(NamedTuple):
-    """A slice that was sent. received: when its receipt arrived."""
+    """A slice that was sent. received: when it was acknowledged."""
 
     name: str
     left: float
@@ -43,74 +46,78 @@ class Timeline:
         self.trace = trace
         self._clock = clock
         self._open: dict[Slice, _Push] = {}
+        self._sent: dict[int, int] = {}  # by server: offset of its connection
+        self._in_flight: dict[int, deque[tuple[int, Slice]]] = {}  # by server: end offset and slice
 
-    def leaves(self, push: SendPush, run: str) -> None:
-        """A push is about to be sent. run: identifies the run of the job."""
-        header, round_ = push.header, push.flight.round
-        if not round_.ops:
+    def observe(
+        self, core: Core, incarnation: int, feed: Callable[[Any, float], None]
+    ) -> Callable[[Any, float], None]:
+        """Start tracing a core. Returns a ``feed`` that also records its events."""
+        self._core, self._incarnation = core, incarnation
+        return partial(self._record_event, feed)
+
+    def record_push(self, frame: Frame) -> None:
+        """Begin the span of a frame that is about to be sent."""
+        header, server = frame.header, frame.peer
+        self._sent[server] += header.length + FRAME_COST
+        if frame.origin is None:
             return
-        tensor = round_.ops[0].name
-        sent = self.sent(push, run, tensor, reads=round_.stream.unit.policy.reads(header.rank))
-        if sent is not None:
-            since = max(op.since for op in round_.ops)
-            self.trace.add(Span("queue", tensor, since, sent.left, sent.args))
-
-    def sent(self, push: SendPush, run: str, tensor: str, *, reads: bool) -> _Push | None:
-        """Begin the span of a push; None for a repetition. reads: whether its sum will arrive."""
-        header = push.header
-        name = (header.key, header.slice, header.version)
+        name, round_ = (header.key, header.slice, header.version), frame.origin.round
+        self._in_flight[server].append((self._sent[server], name))
         if name in self._open:
-            return None
-        args = SliceArgs(
-            *name, header.rank, header.length, header.priority, push.server, header.epoch
-        )
-        ident = arrow(run, header.incarnation, args, header.rank, "push")
-        self._open[name] = _Push(tensor, self._clock(), args, ident, reads)
-        return self._open[name]
-
-    def heard(self, records: Iterable[Any]) -> None:
-        """Control records have arrived. The receipts among them end pushes."""
-        now = self._clock()
-        for record in records:
-            if isinstance(record, peer.Receipt):
-                name = (record.key, record.slice, record.version)
-                push = self._open.get(name)
-                if push is not None and push.received is None:
-                    self._pushed(push, now)
-                    self._open[name] = push._replace(received=now)
-                    if not push.reads:  # the root of a broadcast awaits no sum
-                        del self._open[name]
-
-    def _pushed(self, push: _Push, now: float) -> None:
-        flow = Flow("s", push.left, "push", push.arrow)
-        self.trace.add(Span("push", push.name, push.left, now, push.args, flow))
-
-    def takes(self, event: SumFrame, core: Core, run: str, feed: Callable[[Any], None]) -> None:
-        """Pass a sum to the core with ``feed``, and record it unless the core ignores it."""
-        arrived, ignored = self._clock(), core.counters["ignored"]
-        feed(event)
-        if core.counters["ignored"] != ignored:
             return
-        header = event.header
+        args, ident = self._identify(frame, "push")
+        tensor, now = self._core.table.name(header.key), self._clock()
+        self._open[name] = _Push(tensor, now, args, ident, round_.stream.reads)
+        if round_.ops:  # a relay has none
+            self.trace.add(Span("queue", tensor, max(op.since for op in round_.ops), now, args))
+
+    def _identify(self, frame: Frame, direction: str) -> tuple[SliceArgs, str]:
+        header, rank, plan = frame.header, self._core.rank, self._core.plan
         args = SliceArgs(
-            header.key,
-            header.slice,
-            header.version,
-            header.rank,
-            header.length,
-            header.priority,
-            event.server,
-            header.epoch,
+            *header[2:5], rank, header.length, header.priority, frame.peer, header.epoch
         )
+        run = "" if plan is None else plan.message.coordinator
+        return args, arrow(run, self._incarnation, args, rank, direction)
+
+    def _record_event(self, feed: Callable[[Any, float], None], event: Any, now: float) -> None:
+        arrived, ignored = self._clock(), self._core.counters["ignored"]
+        feed(event, now)
+        if isinstance(event, Connected):
+            self._sent[event.server], self._in_flight[event.server] = 0, deque()
+        elif isinstance(event, Records):
+            self._end_pushes(event.server, arrived)
+        elif isinstance(event, Frame):
+            self._end_pushes(event.peer, arrived)
+            if self._core.counters["ignored"] == ignored:
+                self._record_sum(event, arrived)
+
+    def _end_pushes(self, server: int, now: float) -> None:
+        in_flight, seen = self._in_flight[server], self._core.links.by_peer[server].lane.seen
+        while in_flight and in_flight[0][0] <= seen:
+            name = in_flight.popleft()[1]
+            push = self._open.get(name)
+            if push is not None and push.received is None:
+                self._pushed(push, now)
+                self._open[name] = push._replace(received=now)
+                if not push.reads:  # the root of a broadcast awaits no sum
+                    del self._open[name]
+
+    def _record_sum(self, frame: Frame, arrived: float) -> None:
+        header = frame.header
         push = self._open.pop((header.key, header.slice, header.version), None)
         start = arrived  # if nothing was pushed, as by the readers of a broadcast
         if push is not None and push.received is not None:
             start = push.received
         elif push is not None:
             self._pushed(push, arrived)
-        name = core.table[header.key].name
-        flow = Flow("f", arrived, "sum", arrow(run, header.incarnation, args, header.rank, "sum"))
+        args, ident = self._identify(frame, "sum")
+        name, flow = self._core.table.name(header.key), Flow("f", arrived, "sum", ident)
         self.trace.add(Span("sum", name, start, self._clock(), args, flow))
+
+    def _pushed(self, push: _Push, now: float) -> None:
+        flow = Flow("s", push.left, "push", push.arrow)
+        self.trace.add(Span("push", push.name, push.left, now, push.args, flow))
 
     def waited(self, op: Op, start: float) -> None:
         """A training thread has waited for an operation since ``start``. Any thread may call it."""

@@ -1,13 +1,13 @@
 """Core: the protocol of one worker, without sockets, clock, threads or torch.
 
-``step(event, now) -> actions``: operations go in, pushes and results come out. The core is made of
+``step(event, now) -> actions`` takes operations, sums and plans, and returns results. After a batch
+of events, ``transmit`` returns the pushes to send and ``drain`` the control records. The core
+handles plans, connections and the epoch of records. Its parts:
 
-- Operations: what this rank has handed over, under the present plan
-- Sender: pushes in flight, with their credit and timers
-- Receiver: sums, and what servers say
-- Failover: the same rounds under a new plan, when members are lost
-
-and this file says what events do, and how a plan comes into force.
+- Operations: what this rank has submitted
+- Sender: open rounds and their pushes
+- Receiver: sums, and what servers say about slices
+- Failover and Spares: what other processes need after the loss of a member
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from gradsum.proto import peer
+from gradsum.errors import ProtocolError
+from gradsum.proto import data, peer
+from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import Table
@@ -25,63 +27,28 @@ from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import (
     Action,
     Adopt,
-    Complete,
     Connected,
-    Deliver,
     Departed,
+    Disconnected,
     Extend,
-    Fail,
     FailTensor,
     FetchPlan,
     Join,
-    Linked,
     Pause,
     Reconnect,
     Records,
     Resume,
-    SendAttach,
-    SendPush,
-    Settle,
     Staged,
     Submit,
-    SumFrame,
-    Tick,
 )
 from gradsum.worker.protocol.failover import Failover
-from gradsum.worker.protocol.link_state import Links
 from gradsum.worker.protocol.operation_errors import gone_error
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.receiver import Receiver
-from gradsum.worker.protocol.rounds import RTO_FLOOR, Allocate, Op, Phase, private
-from gradsum.worker.protocol.sender import Sender
-
-__all__ = [
-    "Action",
-    "Adopt",
-    "Complete",
-    "Connected",
-    "Core",
-    "Deliver",
-    "Departed",
-    "Extend",
-    "Fail",
-    "FailTensor",
-    "FetchPlan",
-    "Join",
-    "Pause",
-    "Reconnect",
-    "Records",
-    "Resume",
-    "SendAttach",
-    "SendPush",
-    "Settle",
-    "Staged",
-    "Linked",
-    "Submit",
-    "SumFrame",
-    "Tick",
-]
+from gradsum.worker.protocol.rounds import Allocate, Op, private
+from gradsum.worker.protocol.sender import PULL_FIRST, Sender
+from gradsum.worker.protocol.spares import Spares
 
 
 class Core:
@@ -90,60 +57,54 @@ class Core:
     def __init__(
         self,
         rank: int,
-        incarnation: int,
-        token: bytes,
         *,
         bounds: Bounds,
         heartbeat: float,
-        home: str = "",
-        probe: bytes = b"",
         allocate: Allocate = private,
         schedule: Schedule = OURS,
         delivery: Delivery | None = None,
     ) -> None:
         """bounds: what each server may have in flight to this worker; heartbeat: in seconds;
-        home, probe: what Attach says of this process's shared memory; allocate: memory of packed
-        buffers."""
+        allocate: memory of packed buffers."""
         self.rank = rank
-        self.incarnation = incarnation
-        self.token = token
         self.counters = dict.fromkeys(
             ("pushed", "pulled", "pushes", "resends", "pulls", "ignored"), 0
         )
-        self.links = Links(peer.Attach(token, home, probe), bounds, heartbeat)
         self._actions: list[Action] = []
-        self.operations = Operations(rank, incarnation, self._actions)
-        self._sender = Sender(
-            self.operations, self.links, self.counters, self._actions, allocate, schedule
-        )
-        self.uplink = self._sender.uplink
-        self._delivery = delivery or Delivery()
-        self._failover = Failover(self.operations, self._sender, self.links, self._delivery)
+        self.operations = Operations(rank, self._actions)
+        self._sender = Sender(self.operations, self.counters, allocate, bounds, schedule)
+        self.links = self._sender.links
+        self.uplink = self.links.uplink
+        self._failover = Failover(self.operations, self._sender)
+        self._spares = Spares(self.operations, self.links)
         self._receiver = Receiver(
             self.operations,
             self._sender,
-            self._failover,
-            self.links,
+            self._spares,
             self.counters,
             self._actions,
-            self._delivery,
+            delivery or Delivery(),
         )
+        self._heartbeat = heartbeat
+        self._ping_due = self._pull_due = 0.0
         self._coming: Adopt | None = None  # a plan that names tensors which are not known here yet
+        self._early: list[Records] = []  # requests of servers that have a newer plan
+        self._standing: peer.Standing | None = None
+        self._confirmed: set[int] = set()  # servers that have confirmed it
         self._handlers: dict[type, Callable[[Any, float], None]] = {
             Submit: self._submit,
             Staged: self._staged,
-            SumFrame: self._receiver.sum,
-            Records: self._receiver.records,
+            Frame: self._receive_frame,
+            Records: self._receive_records,
             Connected: self._connected,
+            Disconnected: self._disconnected,
             Adopt: self._adopt,
             Extend: self._extend,
-            Departed: self._receiver.departed,
+            Departed: self._receiver.record_departures,
             FailTensor: self._fail_tensor,
             Pause: lambda event, now: self.operations.pause(),
             Resume: self._resume,
-            Join: lambda event, now: self.links.join(peer.Standing()),
-            Settle: self._settle,
-            Tick: self._tick,
+            Join: lambda event, now: self._declare_absent((rank,)),
         }
 
     @property
@@ -159,31 +120,42 @@ class Core:
     def step(self, event: Any, now: float) -> list[Action]:
         """Take one event; the actions are to be carried out in order."""
         self._handlers[type(event)](event, now)
-        self._sender.depart(now)
         actions = self._actions[:]
         self._actions.clear()
         return actions
 
     def describe(self, worked: float) -> dict[str, float]:
         """The counters for heartbeats; worked: processor time of this thread."""
-        return self.counters | self._sender.describe(worked)
+        return self.counters | self.links.describe(worked)
+
+    def transmit(self, now: float) -> list[Frame]:
+        """Return the frames to send now."""
+        frames = self.links.transmit(now)
+        self.counters["pushed"] = self.links.bytes_sent
+        return frames
 
     def drain(self, now: float) -> dict[int, list[Any]]:
-        """Control records per server that are to be sent now."""
+        """Return the control records to send now, by server. Call it after ``transmit``."""
+        if now >= self._pull_due:
+            self._pull_due = now + PULL_FIRST
+            self._sender.pull_stalled(now)
+        if now >= self._ping_due:
+            self._ping_due = now + self._heartbeat
+            for server in self.links.by_peer:
+                self.links.tell(server, peer.Ping())
         return self.links.drain(now)
 
     def next_deadline(self) -> float:
-        """When Tick and drain are due."""
-        return min(
-            self._sender.next_deadline(),
-            self.links.next_deadline(),
-            self._failover.due,
-            self._failover.spares.due,
-        )
+        """Return when ``transmit`` and ``drain`` are due without an event."""
+        return min(self.links.due, self._pull_due, self._ping_due)
+
+    def joined_everywhere(self) -> bool:
+        """Return whether every server knows that this rank has called ``join()``."""
+        return self._standing is not None and self._confirmed >= self.links.by_peer.keys()
 
     def settled(self) -> bool:
         """Whether no other member depends on this rank any more."""
-        return not self._failover.reporting and self.operations.settled()
+        return not self._failover.unanswered and self.operations.settled()
 
     # -- operations ---------------------------------------------------------------------------
 
@@ -194,7 +166,7 @@ class Core:
 
     def _staged(self, event: Staged, now: float) -> None:
         event.op.ready = None
-        self._sender.open(event.op.key, now)
+        self._open_round(event.op.key, now)
         for part in event.op.parts if isinstance(event.op, PackedOp) else ():
             self._staged(Staged(part), now)
 
@@ -208,14 +180,22 @@ class Core:
         if stream is not None and stream.round is not None and stream.round.error is not None:
             self.operations.fail(op, stream.round.error(op))
             return
-        if not self._hopeless(op):
-            self._sender.open(op.key, now)
-        if stream is not None and stream.early and stream.round is not None:
-            early, stream.early = stream.early, {}
-            for event in early.values():
-                self._receiver.sum(event, now)
+        if stream is not None and not (stream.broadcast and self._fail_if_root_lost(op)):
+            self._open_round(op.key, now)
 
-    def _hopeless(self, op: Op) -> bool:
+    def _open_round(self, key: int, now: float) -> None:
+        stream = self.operations.stream(key)
+        if stream is not None and self._sender.open_round(stream, now) and self._receiver.parked:
+            self._receiver.replay(stream.unit.key, now)
+
+    def _open_all(self, now: float) -> None:
+        """Start the rounds that can start, and try all parked sums again."""
+        for key in self.operations.keys():
+            self._open_round(key, now)
+        for key in list(self._receiver.parked):
+            self._receiver.replay(key, now)
+
+    def _fail_if_root_lost(self, op: Op) -> bool:
         """Fail a broadcast whose root is gone (E3), unless its turn is now: the servers may have
         what the root has pushed before."""
         plan, stream = self.plan, self.operations.stream(op.key)
@@ -235,28 +215,50 @@ class Core:
     # -- plan and table -----------------------------------------------------------------------
 
     def _adopt(self, event: Adopt, now: float) -> None:
-        """Clocks start at the fence's versions; what is open is pushed again under the new plan."""
-        plan, operations = event.plan, self.operations
-        if operations.plan is not None and plan.epoch <= operations.plan.epoch:
+        """Put a plan in force. Open rounds continue in a forced epoch, and restart at a fence."""
+        plan, operations, before = event.plan, self.operations, self.operations.plan
+        if plan.epoch <= operations.epoch:
             return  # repeated; an aborted fence ends by Resume
         if plan.message.packed > len(operations.table):  # its packing names keys not known here
             self._coming = event
             self._actions.append(FetchPlan(len(operations.table)))
             return
-        if plan.follows(operations.plan):
-            self._failover.succeed(plan, now)
-            return
-        operations.plan = plan
-        operations.layout = plan.layout(operations.table)
-        operations.streams.clear()
-        self._sender.clear()
-        self._failover.clear()
-        self.links.adopt(plan, now)
-        self._failover.meet(plan)
-        self._failover.move(now)
-        for op in operations.waiting():
-            self._hopeless(op)
-        self._resume(Resume(), now)
+        operations.plan, operations.epoch = plan, plan.epoch
+        self._update_links(plan, before)
+        if before is not None and plan.follows(before):
+            if before.message.lost != plan.message.lost:
+                operations.layout = plan.layout(operations.table)
+                self._failover.redirect()
+            self._recover(set(plan.alive))
+            self._failover.report_all()
+            self._spares.guard(before.members.keys() - plan.members.keys(), frozenset())
+            self._open_all(now)
+        else:
+            operations.layout = plan.layout(operations.table)
+            operations.streams.clear()
+            self._failover.clear()
+            self._recover(set(plan.alive))
+            self._failover.report_all()
+            for op in operations.waiting():
+                self._fail_if_root_lost(op)
+            self._resume(Resume(), now)
+        early, self._early = self._early, []
+        for records in early:
+            self._receive_records(records, now)
+
+    def _update_links(self, plan: Plan, before: Plan | None) -> None:
+        """Keep one link for each server of the plan."""
+        links, alive = self.links, {place: plan.servers[place] for place in plan.alive}
+        for place, info in enumerate(() if before is None else before.servers):
+            if place not in alive or alive[place].incarnation != info.incarnation:
+                links.remove(place)
+        links.clear()
+        links.resize(plan.message.slice_bytes, plan.message.window)
+        equal = not any(info.weight for info in alive.values())
+        for place, info in alive.items():
+            if place not in links.by_peer:
+                links.restart(place, connected=False)
+            links.by_peer[place].lane.share = 1.0 if equal else info.weight
 
     def _extend(self, event: Extend, now: float) -> None:
         operations = self.operations
@@ -269,39 +271,83 @@ class Core:
         coming, self._coming = self._coming, None
         if coming is not None:
             self._adopt(coming, now)
-        self._failover.move(now)
-        self._sender.open_all(now)
+        self._failover.report_all()
+        self._open_all(now)
 
     def _resume(self, event: Resume, now: float) -> None:
         for op in self.operations.resume():
             self._take(op, now)
-        self._sender.open_all(now)
+        self._open_all(now)
 
-    # -- connections and time -----------------------------------------------------------------
+    # -- connections --------------------------------------------------------------------------
 
     def _connected(self, event: Connected, now: float) -> None:
-        """A new connection: what was in flight on the old one is lost (F1)."""
-        server = event.server
-        if self.plan is not None and server in self.plan.dead:
-            return
-        for flight in self.links.connected(server, event.generation, event.local, now):
-            if flight.phase is Phase.SENT and self._sender.current(flight):
-                self._sender.enqueue(flight)
-        self._failover.connected(server)
-        self._sender.connect(server, event.generation)
-        self._actions.append(SendAttach(server, event.generation))
-        for flight in self.operations.flights():
-            if flight.phase is Phase.AWAIT and flight.slice.server == server:
-                self._sender.timers.arm(flight, now, RTO_FLOOR)
+        self.links.restart(event.server, connected=True, local=event.local)
+        self.links.by_peer[event.server].lane.heap.clear()
+        self._recover({event.server})
 
-    def _settle(self, event: Settle, now: float) -> None:
-        for stream in self.operations.streams.values():
-            if stream.last is not None:
-                stream.ack_rto = RTO_FLOOR
-                self._sender.acknowledge(stream, now)
+    def _disconnected(self, event: Disconnected, now: float) -> None:
+        self.links.restart(event.server, connected=False)
 
-    def _tick(self, event: Tick, now: float) -> None:
-        self._failover.repeat(now)
-        for server in self.links.stale(now):
-            self._actions.append(SendAttach(server, self.links.generation(server)))
-        self._sender.tick(now)
+    def _recover(self, servers: set[int]) -> None:
+        """Repeat everything that these servers have not answered, on a new connection or in a new
+        epoch (C5)."""
+        self._sender.recover(servers)
+        self._failover.recover(servers)
+        self._spares.request(servers)
+        self._send_standing(servers)
+
+    def _declare_absent(self, ranks: tuple[int, ...]) -> None:
+        self._standing = peer.Standing(ranks)
+        self._send_standing(set(self.links.by_peer))
+
+    def _send_standing(self, servers: set[int]) -> None:
+        self._confirmed -= servers
+        for server in servers if self._standing is not None else ():
+            self.links.tell(server, self._standing)
+
+    # -- messages -----------------------------------------------------------------------------
+
+    def _receive_frame(self, frame: Frame, now: float) -> None:
+        try:
+            if frame.header.kind != data.SUM:
+                raise ProtocolError(f"an unexpected frame: {frame.header}")
+            self.links.receive(frame, now)
+            if frame.releases and frame.header.epoch == self.operations.epoch:
+                self._receiver.mark_stable(frame.releases, now)
+            self._receiver.receive_sum(frame, now)
+        except ProtocolError as error:
+            self._actions.append(Reconnect(frame.peer, error))
+
+    def _receive_records(self, event: Records, now: float) -> None:
+        """Handle a control message. Answers of another epoch are dropped, since this worker asks
+        again in the next one (C5); only Fetch is a server's own request."""
+        server, epoch = event.server, self.operations.epoch
+        try:
+            for record in event.records:
+                if type(record) is peer.Credit:
+                    self.links.apply_grant(server, record)
+                elif type(record) is peer.Ping:
+                    self.links.check_progress(server, now)
+                elif event.epoch == epoch:
+                    self._receive_record(server, record, now)
+                elif event.epoch > epoch and type(record) is peer.Fetch:
+                    self._early.append(Records(server, event.epoch, (record,)))
+        except ProtocolError as error:
+            self._actions.append(Reconnect(server, error))
+
+    def _receive_record(self, server: int, record: Any, now: float) -> None:
+        match record:
+            case peer.Release():
+                self._receiver.mark_stable(record.entries, now)
+            case peer.Stored() | peer.Open() | peer.Resend() | peer.Nack():
+                self._receiver.receive_record(server, record)
+            case peer.Reported():
+                self._failover.confirm_report(server, record)
+            case peer.Fetch():
+                self._failover.answer_fetch(server, record)
+            case peer.Standing():
+                if record == self._standing:
+                    self._confirmed.add(server)
+            case _:
+                raise ProtocolError(f"an unexpected {type(record).__name__} record")

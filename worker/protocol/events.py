@@ -5,66 +5,58 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from gradsum.errors import GradsumError
-from gradsum.proto.data import Header
+from gradsum.errors import GradsumError, ProtocolError
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol.rounds import Flight, Op, Sink
+from gradsum.worker.protocol.rounds import Op, Sink
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Submit:
     """Event: the training thread hands over a tensor."""
 
     op: Op
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Staged:
     """Event: what an operation pushes is in host memory now."""
 
     op: Op
 
 
-@dataclass(frozen=True, slots=True)
-class SumFrame:
-    """Event: a data frame from the server at ``server`` in the plan. zeros: bytes of its payload
-    that did not travel."""
-
-    server: int
-    header: Header
-    payload: memoryview | None
-    zeros: int = 0
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Records:
     """Event: control records from a server."""
 
     server: int
     epoch: int
-    incarnation: int
     records: tuple[Any, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Connected:
-    """Event: sockets to a server exist, as connection ``generation``."""
+    """Event: a new generation of the connections to a server is open. local: it shares memory."""
 
     server: int
-    generation: int
-    local: bool
-    """Whether shared memory is offered to the server."""
+    local: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
+class Disconnected:
+    """Event: the current generation of the connections to a server has ended."""
+
+    server: int
+
+
+@dataclass(slots=True)
 class Adopt:
     """Event: a plan is in force here."""
 
     plan: Plan
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Extend:
     """Event: table entries from ``start`` on."""
 
@@ -72,7 +64,7 @@ class Extend:
     specs: tuple[TensorSpec, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Departed:
     """Event: ranks that have left the job; rounds that miss them will never complete. least: the
     members that a job needs which may go on without some; it has fewer."""
@@ -81,7 +73,7 @@ class Departed:
     least: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FailTensor:
     """Event: operations on this tensor fail (its registration was refused)."""
 
@@ -89,63 +81,22 @@ class FailTensor:
     error: GradsumError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pause:
     """Event: at a fence; what is submitted from now on waits for the next plan, or for Resume."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Resume:
     """Event: the fence was aborted."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Join:
     """Event: ABSENT from here on (E7); legal when nothing is in flight."""
 
 
-@dataclass(frozen=True, slots=True)
-class Settle:
-    """Event: acknowledge everything now; this rank is about to leave (E6)."""
-
-
-@dataclass(frozen=True, slots=True)
-class Tick:
-    """Event: a deadline may have passed."""
-
-
-@dataclass(frozen=True, slots=True)
-class SendPush:
-    """Action: a PUSH or ABSENT leaves; payload None is header-only. packed: the payload without its
-    zeros, if that is to be sent.
-
-    What the shell needs to keep until the sum is in, it keeps in ``flight.kept``.
-    """
-
-    server: int
-    header: Header
-    payload: memoryview | None
-    flight: Flight
-    packed: bytes | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SendAttach:
-    """Action: bind the data connection of this generation."""
-
-    server: int
-    generation: int
-
-
-@dataclass(frozen=True, slots=True)
-class Linked:
-    """Action: the connection works; ``local``: pushes may be placed in shared memory."""
-
-    server: int
-    local: bool
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Deliver:
     """Action: write a piece of a sum; before the Complete of its op."""
 
@@ -156,14 +107,14 @@ class Deliver:
     exponent: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Complete:
     """Action: the op is done; its outcome is in the op."""
 
     op: Op
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Fail:
     """Action: the op will not be done."""
 
@@ -171,22 +122,19 @@ class Fail:
     error: GradsumError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reconnect:
-    """Action: close the sockets of a server and open new ones (F6).
-
-    ``remote``: the server cannot read our shared memory, never offer it again.
-    """
+    """Action: end the generation of a server's connections, and open the next one (F6)."""
 
     server: int
-    remote: bool = False
+    error: ProtocolError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FetchPlan:
     """Action: ask the coordinator for its plan and the table from ``start`` on."""
 
     start: int
 
 
-Action = SendPush | SendAttach | Linked | Deliver | Complete | Fail | Reconnect | FetchPlan
+Action = Deliver | Complete | Fail | Reconnect | FetchPlan

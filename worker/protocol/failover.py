@@ -1,169 +1,102 @@
-"""Failover: a new plan after the loss of members, and the same rounds (E2, E4, E5).
+"""Failover: helps the new owners of a lost server's slices to open them (E4, E5).
 
-- What was in flight is sent again under the new plan; servers know what they have counted.
-- The new server of a slice is told how far this rank is, until it answers.
-- It gets back a sum that other ranks lack, as it came. Of a running value, that is the newest that
-  any rank has (R3).
+The new owner is told how far this rank is, and gets back a sum that other ranks lack, as it was
+received. Of a running value, that is the newest one that any rank has (R3).
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Container
 
 from gradsum.proto import peer
-from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE
-from gradsum.scheduler.plan.slicing import Slice, Unit
-from gradsum.worker.protocol.delivery import Delivery
-from gradsum.worker.protocol.link_state import Links
+from gradsum.scheduler.plan.slicing import Unit
 from gradsum.worker.protocol.operations import Operations
-from gradsum.worker.protocol.rounds import RTO_FLOOR, Gift, Phase, Stream
+from gradsum.worker.protocol.phases import Phase
 from gradsum.worker.protocol.sender import Sender
-from gradsum.worker.protocol.spares import Spares, newest
-
-REPORT_AGAIN: Final = 0.5
-"""Seconds until a report without an answer is sent again (E4)."""
+from gradsum.worker.protocol.spares import newest
 
 
 class Failover:
-    """Forced epochs, as a worker goes through them."""
+    """unanswered: the reports that no server has confirmed, by slice."""
 
-    def __init__(
-        self, operations: Operations, sender: Sender, links: Links, delivery: Delivery
-    ) -> None:
+    def __init__(self, operations: Operations, sender: Sender) -> None:
+        self.unanswered: dict[tuple[int, int], peer.Report] = {}
         self._operations = operations
-        self._delivery = delivery
         self._sender = sender
-        self._links = links
-        self.spares = Spares(operations, links)
-        self._reports: dict[tuple[int, int], Any] = {}  # by slice: not answered yet
-        self._reported: dict[tuple[int, int], int] = {}  # by slice: the new server that was told
-        self.due = float("inf")
-        """When ``repeat`` is due."""
-
-    @property
-    def reporting(self) -> bool:
-        """Whether a server has not answered yet."""
-        return bool(self._reports)
+        self._owners: dict[tuple[int, int], int] = {}  # by slice: the new owner that was told
 
     def clear(self) -> None:
-        """A plan that begins at a fence: servers need no reports."""
-        self._reports.clear()
-        self._reported.clear()
+        """Forget all reports, as a plan begins at a fence."""
+        self.unanswered.clear()
+        self._owners.clear()
 
-    def succeed(self, plan: Plan, now: float) -> None:
-        """A forced epoch: rounds continue, and what was in flight under the old plan is sent again,
-        since the servers know what they have counted (E2)."""
-        operations = self._operations
-        before, operations.plan = operations.plan, plan
-        self._links.succeed(plan, now)
-        if before is not None:
-            self.spares.guard(before.members.keys() - plan.members.keys(), frozenset(), now)
-        if before is None or before.message.lost != plan.message.lost:
-            operations.layout = plan.layout(operations.table)
-            self.meet(plan)
-            self.move(now)
-        for flight in operations.flights():
-            if flight.phase in (Phase.SENT, Phase.LATER):
-                self._sender.enqueue(flight)
-            elif flight.phase is Phase.AWAIT:
-                self._sender.timers.arm(flight, now, RTO_FLOOR)
+    def redirect(self) -> None:
+        """Give all streams the slices of the current layout, after the loss of a server."""
+        layout = self._operations.layout
+        if layout is None:
+            return
+        for key, stream in self._operations.streams.items():
+            stream.unit = layout.units[key]
+            for round_ in filter(None, (stream.last, stream.spare, stream.round)):
+                for flight, slice_ in zip(round_.flights, stream.unit.slices, strict=True):
+                    flight.slice = slice_
 
-    def meet(self, plan: Plan) -> None:
-        """The servers of a plan: connections to lost ones are closed."""
-        self._sender.share(plan)
-        dead = plan.dead
-        for server in dead:
-            self._links.close(server)
-        for place in [place for place in self._reports if self._reported[place] in dead]:
-            del self._reports[place]
-
-    def move(self, now: float) -> None:
-        """Slices that lost servers had are others' now: say how far we are (E4), and hand over
-        again what is under way."""
+    def report_all(self) -> None:
+        """Report every moved slice that its owner has not been told about."""
         plan, layout = self._operations.plan, self._operations.layout
         if plan is None or layout is None or not plan.message.lost:
             return
         for unit in layout.units.values():
-            stream = self._operations.streams.get(unit.key)
-            if stream is not None:
-                self._redirect(stream, unit)
-            for slice_ in unit.slices if self._operations.concerns(unit.policy) else ():
-                place = (unit.key, slice_.number)
-                sure = slice_.moved and place not in self._operations.unsure
-                if sure and self._reported.get(place) != slice_.server:
-                    self._report(stream, unit, slice_, now)
+            for slice_ in unit.slices:
+                if slice_.moved:
+                    self.report(unit, slice_.number)
 
-    def _redirect(self, stream: Stream, unit: Unit) -> None:
-        """What is under way to lost servers goes to the others."""
-        before, stream.unit = stream.unit, unit
-        for old, new in zip(before.slices, unit.slices, strict=True):
-            if old.server == new.server:
-                continue
-            for round_ in filter(None, (stream.last, stream.spare, stream.round)):
-                flight = round_.flights[new.number]
-                flight.slice = new
-                waits = flight.open and flight.phase is not Phase.HELD
-                if round_ is stream.round and waits and round_.writes:
-                    self._sender.enqueue(flight)
-
-    def _report(self, stream: Stream | None, unit: Unit, slice_: Slice, now: float) -> None:
-        version = self._operations.base(unit.key)
-        round_ = None if stream is None else stream.last
-        if stream is not None and stream.round is not None:
-            done = not stream.round.flights[slice_.number].open and not stream.round.abandoned
-            if done:
-                round_, version = stream.round, stream.round.version
+    def report(self, unit: Unit, index: int) -> None:
+        """Report one slice, if it has moved and this process knows how far it is."""
+        operations, slice_, place = self._operations, unit.slices[index], (unit.key, index)
+        if not slice_.moved or self._owners.get(place) == slice_.server:
+            return
+        self.unanswered.pop(place, None)  # to a server that has been lost, too
+        if place in operations.unsure or not operations.concerns(unit.policy):
+            return
+        stream = operations.streams.get(unit.key)
+        version = used = operations.base(unit.key)
+        for round_ in filter(None, (stream.last, stream.round) if stream else ()):
+            phase = round_.flights[index].phase
+            if phase >= Phase.RECEIVED and not round_.abandoned:
+                version, used = round_.version, round_.version - (phase is Phase.RECEIVED)
         if unit.policy.op == STATE:
-            _, version = newest(stream, slice_.number)
-        place = (unit.key, slice_.number)
-        self._reported[place] = slice_.server
-        self._reports[place] = self._delivery.report(round_, *place, version)
-        self._links.tell(slice_.server, self._reports[place])
-        self.due = min(self.due, now + REPORT_AGAIN)
+            version = used = newest(stream, index)[1]
+        self._owners[place] = slice_.server
+        self.unanswered[place] = peer.Report(*place, version, used)
+        self._sender.links.tell(slice_.server, self.unanswered[place])
 
-    def connected(self, server: int) -> None:
-        """A server has a new connection, as the next relay of a machine always has: what was to be
-        told on the old one is lost."""
-        for place, report in self._reports.items():
-            if self._reported[place] == server:
-                self._links.tell(server, report)
+    def recover(self, servers: Container[int]) -> None:
+        """Repeat the reports that these servers have not confirmed (C5)."""
+        for place, report in self.unanswered.items():
+            if self._owners[place] in servers:
+                self._sender.links.tell(self._owners[place], report)
 
-    def answered(self, server: int, record: peer.Reported) -> None:
-        """A new server has heard how far this rank is."""
-        if self._reported.get((record.key, record.slice)) == server:
-            self._reports.pop((record.key, record.slice), None)
+    def confirm_report(self, server: int, record: peer.Reported) -> None:
+        """Stop tracking a report that has reached the slice's owner."""
+        if self._owners.get((record.key, record.slice)) == server:
+            self.unanswered.pop((record.key, record.slice), None)
 
-    def repeat(self, now: float) -> None:
-        """Send the reports again that have no answer."""
-        self.spares.repeat(now)
-        if now < self.due:
+    def answer_fetch(self, server: int, record: peer.Fetch) -> None:
+        """Return a sum that other ranks lack; it is kept until all have it (E5)."""
+        key, index, version = record
+        stream = self._operations.stream(key)
+        if stream is None or self._owners.get((key, index)) != server:
+            return  # meant for a lost relay: the server asks again after this one's report
+        if stream.running:
+            flight, count = newest(stream, index)
+            if flight is not None and count == version:
+                self._sender.return_sum(flight)
             return
-        self.due = now + REPORT_AGAIN if self._reports else float("inf")
-        for place, report in self._reports.items():
-            self._links.tell(self._reported[place], report)
-
-    def _released(self, stream: Stream, record: peer.Fetch) -> bool:
-        """Whether a sum that was here is stable, and therefore not kept."""
-        if stream.last is None or record.version < stream.last.version:
-            return record.version <= stream.base
-        flight = stream.last.flights[record.slice]
-        return record.version == stream.last.version and flight.stable and flight.sum is None
-
-    def give(self, server: int, record: peer.Fetch) -> None:
-        """A server asks for a sum that others lack; it is here until all have it (E5)."""
-        stream = self._operations.stream(record.key)
-        if stream is not None and stream.unit.policy.op == STATE:
-            flight, count = newest(stream, record.slice)
-            if flight is not None and count == record.version and flight.slice.server == server:
-                self._sender.give(server, Gift(flight), flight.slice.length)
-            return
-        if stream is not None and self._released(stream, record):
-            self._links.tell(server, peer.Released(*record))
-        for round_ in (stream.last, stream.round) if stream is not None else ():
-            if round_ is None or round_.version != record.version:
-                continue
-            flight = round_.flights[record.slice]
-            if flight.slice.server == server and flight.sum is not None:
-                header, _ = flight.sum
-                self._sender.give(server, Gift(flight), header.length)
+        rounds = (r for r in (stream.last, stream.round) if r and r.version == version)
+        flight = next((round_.flights[index] for round_ in rounds), None)
+        if flight is not None and flight.sum is not None:
+            self._sender.return_sum(flight)
+        elif version <= stream.base or (flight is not None and flight.phase is Phase.STABLE):
+            self._sender.links.tell(server, peer.Dropped(*record))

@@ -7,7 +7,7 @@ record ask their questions here.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final, NamedTuple
 
 from gradsum.errors import GradsumError
@@ -15,9 +15,10 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table
-from gradsum.worker.protocol.events import Action, Complete, Fail, SumFrame
+from gradsum.worker.protocol.events import Action, Complete, Fail
 from gradsum.worker.protocol.packed_op import PackedOp, PartOp
-from gradsum.worker.protocol.rounds import Flight, Op, Phase, Progress, Stream, UnitRound
+from gradsum.worker.protocol.phases import Phase, Trigger
+from gradsum.worker.protocol.rounds import Op, Progress, Stream, UnitRound
 
 LONG: Final = 1.0
 """Seconds after which an open operation is reported as a wait. Shorter ones are part of a step."""
@@ -38,16 +39,16 @@ class LongestWait(NamedTuple):
 class Operations:
     """Operations by key and version, and the streams of their units."""
 
-    def __init__(self, rank: int, incarnation: int, actions: list[Action]) -> None:
+    def __init__(self, rank: int, actions: list[Action]) -> None:
         """actions: where results and errors go."""
         self.rank = rank
         self.ranks: tuple[int, ...] = (rank,)  # that this process speaks for; a relay: several
         self.lost: tuple[int, ...] = ()  # of these
         self.unsure: Container[tuple[int, int]] = ()
         """Slices of which a relay does not know yet how far its ranks are."""
-        self.incarnation = incarnation
         self.table = Table()
         self.plan: Plan | None = None
+        self.epoch = 0  # of the plan
         self.layout: Layout | None = None
         self.streams: dict[int, Stream] = {}  # by the key of the unit
         self._ops: dict[int, dict[int, Op]] = {}
@@ -119,8 +120,7 @@ class Operations:
         self.fail_round(round_, error)
         round_.abandoned = True
         for flight in round_.flights:
-            flight.phase = Phase.DONE
-            flight.due = float("inf")
+            flight.advance(Trigger.FAIL)
 
     # -- questions ---------------------------------------------------------------------------
 
@@ -220,7 +220,10 @@ class Operations:
             return Progress(op.key, {}, ())
         unit, round_ = stream.unit, stream.round
         if round_ is not None and round_.version == op.version:
-            phases = Counter(flight.phase.name.lower() for flight in round_.flights)
+            phases = Counter(
+                "done" if flight.phase >= Phase.RECEIVED else flight.phase.name.lower()
+                for flight in round_.flights
+            )
             return Progress(unit.key, dict(phases), ())
         if round_ is not None or self._ops.get(op.key, {}).get(op.version) is not op:
             return Progress(unit.key, {"held": len(unit.slices)}, ())
@@ -242,14 +245,21 @@ class Operations:
             return None
         stream = self.streams.get(unit.key)
         if stream is None:
-            stream = Stream(unit, self.plan.base(unit.key, self.table))
+            stream = Stream(
+                unit,
+                self.plan.base(unit.key, self.table),
+                writes=self.writes(unit.policy),
+                reads=self.reads(unit.policy),
+            )
             self.streams[unit.key] = stream
         return stream
 
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
         """The operations of a unit's version; none before all of its tensors are handed over."""
         first = self._ops.get(stream.unit.key, {}).get(version)
-        if first is not None and first.mask:
+        if first is None:
+            return ()
+        if first.mask or len(stream.unit.members) == 1:
             return (first,) if first.ready is None else ()
         if not stream.gather(lambda key: self._handed_over(key, version)):
             return ()
@@ -258,20 +268,3 @@ class Operations:
     def _handed_over(self, key: int, version: int) -> bool:
         op = self._ops.get(key, {}).get(version)
         return op is not None and op.ready is None
-
-    def is_early(self, event: SumFrame) -> bool:
-        """Keep the sum of a broadcast whose root is ahead of this rank: it would come again only
-        when asked for. The root cannot begin another one before this one is used."""
-        header, stream = event.header, self.stream(event.header.key)
-        if stream is None or stream.round is not None or stream.unit.policy.kind == SUM:
-            return False
-        if header.version != stream.base + 1 or header.slice >= len(stream.unit.slices):
-            return False
-        stream.early[header.slice] = event
-        return True
-
-    def flights(self) -> Iterator[Flight]:
-        """The slices of all open rounds."""
-        for stream in self.streams.values():
-            if stream.round is not None:
-                yield from stream.round.flights

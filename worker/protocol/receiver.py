@@ -1,300 +1,234 @@
-"""Receiver: the receiving half of a worker - sums, and what servers say of slices (I5, S4, S5).
+"""Receiver: handles sums, and what servers say about slices (I5, S4, S5).
 
-Rules: a sum is taken only from the owner and epoch of the plan and for the version awaited; so are
-receipts, questions and refusals. Stable is taken from anybody: it is a fact. A broadcast has one
-writer, its root, which awaits no sum: it is done when the servers have everything.
+A server sends a sum once for each connection and epoch. So a sum is dropped only if it is a
+duplicate or of an older epoch; one that cannot be used yet is parked (C4).
 """
 
 from __future__ import annotations
 
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from gradsum.errors import ProtocolError
-from gradsum.proto import data, peer
-from gradsum.proto.data import Header
+from gradsum.proto import peer
+from gradsum.proto.data import RELEASE, Frame
 from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.levels import speaks_for
-from gradsum.scheduler.plan.policy import SUM
-from gradsum.scheduler.transfer.credit import FRAME_COST, SHORT
 from gradsum.worker.protocol.delivery import Delivery
-from gradsum.worker.protocol.events import (
-    Action,
-    Departed,
-    FetchPlan,
-    Linked,
-    Reconnect,
-    Records,
-    SumFrame,
-)
-from gradsum.worker.protocol.failover import Failover
-from gradsum.worker.protocol.link_state import Links
+from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
 from gradsum.worker.protocol.operation_errors import gone_error, refusal_error
 from gradsum.worker.protocol.operations import Operations
-from gradsum.worker.protocol.rounds import RTO_CEILING, RTO_FLOOR, Flight, Phase, UnitRound
-from gradsum.worker.protocol.sender import PULL_FIRST, Sender
+from gradsum.worker.protocol.phases import Phase, Trigger
+from gradsum.worker.protocol.rounds import Flight, UnitRound
+from gradsum.worker.protocol.sender import Sender
+from gradsum.worker.protocol.spares import Spares, tidy
 
-ACK_FIRST: Final = 0.1
-"""Seconds that an acknowledgement waits for the next push to make it unnecessary (S4)."""
+_EMPTY: Final = memoryview(b"")
 
 
 class Receiver:
-    """What comes from servers, and what it changes."""
+    """The receiving half of a worker. parked: sums by key, then by epoch, version and slice."""
 
     def __init__(
         self,
         operations: Operations,
         sender: Sender,
-        failover: Failover,
-        links: Links,
+        spares: Spares,
         counters: dict[str, int],
         actions: list[Action],
         delivery: Delivery,
     ) -> None:
+        self.parked: dict[int, dict[tuple[int, int, int], Frame]] = {}
         self._operations = operations
         self._sender = sender
-        self._timers = sender.timers
-        self._failover = failover
-        self._spares = failover.spares
-        self._links = links
+        self._spares = spares
         self._counters = counters
         self._actions = actions
         self._delivery = delivery
         self._left: frozenset[int] = frozenset()  # ranks that have left the job
         self._least = 0  # workers without which the job does not continue
 
-    def departed(self, event: Departed, now: float) -> None:
-        """Ask about every open round at once: those that miss a rank that left will fail."""
-        self._spares.guard(event.ranks - self._left, event.ranks, now)
+    def record_departures(self, event: Departed, now: float) -> None:
+        """Ask about every open round soon: those that lack a rank that has left will fail."""
+        self._spares.guard(event.ranks - self._left, event.ranks)
         self._left, self._least = event.ranks, event.least
-        for flight in self._operations.flights():
-            if flight.phase is Phase.AWAIT:
-                self._timers.arm(flight, now, RTO_FLOOR)
+        for stream in self._operations.streams.values():
+            if stream.round is not None:
+                stream.round.pull_due = stream.round.pull_wait = 0.0
 
     # -- sums ---------------------------------------------------------------------------------
 
-    def sum(self, event: SumFrame, now: float) -> None:
-        """A slice of a sum has come."""
-        header = event.header
-        start = header.offset - header.length - FRAME_COST
-        if not self._links.arrived(event.server, header.generation, header.offset, now, start):
+    def receive_sum(self, frame: Frame, now: float) -> None:
+        """Deliver one slice of a sum. Raises ProtocolError if it does not match the plan."""
+        header, operations = frame.header, self._operations
+        if header.epoch < operations.epoch:  # the server sends it again under the new plan (C5)
             self._counters["ignored"] += 1
             return
-        flight = self._awaited(event.server, header)
-        if flight is None:
-            if not (self._spares.keep(event) or self._operations.is_early(event)):
-                self._counters["ignored"] += 1
+        stream = None
+        if header.epoch == operations.epoch:
+            stream = operations.streams.get(header.key) or operations.stream(header.key)
+        if stream is None:
+            self._actions.append(FetchPlan(len(operations.table)))
+            self._park(frame)
             return
-        held = 0 if event.payload is None else event.payload.nbytes
-        unit, length = flight.round.stream.unit, flight.slice.length
-        fitting = held == length or not header.present or fits(unit.wire, event.payload, length)
-        if held != header.length or not fitting:
-            raise ProtocolError(f"server {event.server} sent {header} with {held} bytes")
-        if flight.phase is Phase.SENT and flight.once and header.length <= SHORT:
-            self._sender.reached(event.server, flight.seq, now)
-            self._reached(event.server, flight.seq, now)
-        round_ = flight.round
-        self._links.settle(event.server, flight.seq)
-        self._actions += self._delivery.sum(flight, header, event.payload)
-        self._counters["pulled"] += held - event.zeros
-        flight.sum = (header, event.payload)
-        if round_.stream.last is not None:  # all have used the one before, or could not push this
-            round_.stream.last.flights[flight.slice.number].sum = None
-        flight.phase = Phase.DONE
-        flight.due = float("inf")
-        flight.kept = None
+        unit, index = stream.unit, header.slice
+        if (
+            unit.key != header.key
+            or index >= len(unit.slices)
+            or unit.slices[index].server != frame.peer
+            or not stream.reads
+        ):
+            raise ProtocolError(f"{header} is not a sum that this server owes")
+        payload, length = (
+            frame.payload or _EMPTY if header.present else None,
+            unit.slices[index].length,
+        )
+        if header.present and header.length != length and not fits(unit.wire, payload, length):
+            raise ProtocolError(
+                f"{header}, expected {length} bytes", tensor=operations.table.name(unit.key)
+            )
+        if stream.running and not header.version:
+            self._spares.keep(stream, header, payload)
+            return
+        if header.version <= stream.base:
+            self._counters["ignored"] += 1
+            return
+        unsure = (unit.key, index) in operations.unsure
+        if stream.round is None and not unsure:
+            self._delivery.unasked(header)
+        round_ = stream.round
+        if unsure or round_ is None or round_.version != header.version:
+            self._park(frame)
+            return
+        flight = round_.flights[index]
+        if not flight.advance(Trigger.SUM):
+            self._counters["ignored"] += 1
+            return
+        self._actions += self._delivery.sum(flight, header, payload)
+        self._counters["pulled"] += header.length if frame.packed is None else len(frame.packed)
+        flight.sum, flight.kept = (header, payload), None
+        if stream.last is not None:  # all ranks have used the previous sum to push this one
+            self.drop_sum(stream.last.flights[index])
+        # A running value is never acknowledged: each rank keeps its last one (R3).
+        if self._delivery.immediate and not stream.running and flight.advance(Trigger.USE):
+            self._sender.acknowledge(flight)
         round_.left -= 1
-        if round_.left == 0:
+        if not round_.left:
             self.finish(round_, now)
 
-    def _awaited(self, server: int, header: Header) -> Flight | None:
-        """The flight that a sum is for, if it comes from the owner in this epoch (I5)."""
-        plan = self._operations.plan
-        if (
-            plan is None
-            or header.kind != data.SUM
-            or header.epoch != plan.epoch
-            or header.server_incarnation != plan.servers[server].incarnation
-            or (header.key, header.slice) in self._operations.unsure
-        ):
-            return None
-        stream = self._operations.streams.get(header.key)
-        if stream is None or stream.round is None:
-            self._delivery.unasked(header)
-        return self._flight(server, header.key, header.slice, header.version)
+    def _park(self, frame: Frame) -> None:
+        header = frame.header
+        self.parked.setdefault(header.key, {})[header.epoch, header.version, header.slice] = frame
+
+    def replay(self, key: int, now: float) -> None:
+        """Try the parked sums of a unit again."""
+        for _, frame in sorted(self.parked.pop(key, {}).items()):
+            try:
+                self.receive_sum(frame, now)
+            except ProtocolError as error:
+                self._actions.append(Reconnect(frame.peer, error))
 
     def finish(self, round_: UnitRound, now: float) -> None:
-        """All slices of a sum are here."""
+        """Complete the operations of a round, and start the next one."""
         stream = round_.stream
-        stream.base, stream.round, stream.last = round_.version, None, round_
+        stream.base, stream.round = round_.version, None
+        stream.last = round_ if round_.unstable and stream.reads else None
         for op in round_.ops:
             self._operations.complete(op)
         round_.give_back()
-        eager = stream.unit.policy.kind != SUM
-        self._timers.arm(stream, now, 0.0 if eager else ACK_FIRST)
-        if eager:
-            self._sender.acknowledge(stream, now)
-        self._sender.open(stream.unit.key, now)
+        if stream.running:
+            tidy(stream)
+        self._sender.open_round(stream, now)
+        if self.parked:
+            self.replay(stream.unit.key, now)
 
-    def _flight(self, server: int, key: int, index: int, version: int) -> Flight | None:
-        stream = self._operations.streams.get(key)
-        round_ = None if stream is None else stream.round
-        if round_ is None or round_.version != version or index >= len(round_.flights):
-            return None
-        flight = round_.flights[index]
-        if flight.slice.server != server or flight.phase is Phase.DONE:
-            return None
-        return flight
+    # -- stable sums --------------------------------------------------------------------------
 
-    # -- records ------------------------------------------------------------------------------
+    def mark_stable(self, entries: bytes, now: float) -> None:
+        """Drop the sums in these RELEASE entries, which all readers have used."""
+        streams = self._operations.streams
+        for key, index, version in RELEASE.iter_unpack(entries):
+            stream = streams.get(key)
+            if stream is None or index >= len(stream.unit.slices):
+                continue
+            round_ = stream.round if version > stream.base else stream.last
+            if round_ is None or round_.version != version:
+                continue
+            flight = round_.flights[index]
+            if stream.reads:
+                if self.drop_sum(flight):
+                    self._actions += self._delivery.stable(flight)
+            elif flight.advance(Trigger.DELIVERED):
+                self._actions += self._delivery.stable(flight)
+                flight.kept = None
+                round_.left -= 1
+                self._complete_broadcast(round_)
+                if not round_.left and round_ is stream.round:
+                    self.finish(round_, now)
 
-    def records(self, event: Records, now: float) -> None:
-        """A control message of a server has come."""
-        server = event.server
-        if self._links.closed(server):
-            return
-        self._links.heard(server, now)
-        self._sender.heard(server, event.records, now)
-        for record in event.records:
-            match record:
-                case peer.Attached():
-                    if self._links.attached(server, record.generation):
-                        self._actions.append(Linked(server, record.local))
-                case peer.Unmapped():
-                    if self._links.strange(server):
-                        self._actions.append(Reconnect(server, remote=True))
-                case peer.Stranger():
-                    if self._links.strange(server):
-                        self._actions.append(Reconnect(server))
-                case peer.StandingSeen():
-                    self._links.standing_seen(server)
-                case peer.AbsentFromSeen():
-                    self._links.standing_seen(server, record.ranks)
-                case peer.Unpacks():
-                    self._links.packed(server)
-                case peer.Ping() | peer.Credit():
-                    pass
-                case peer.Reported():
-                    self._failover.answered(server, record)
-                case peer.Fetch():
-                    self._failover.give(server, record)
-                case peer.Stable():
-                    self._stable(server, record, now)
-                case _:
-                    self._about_slice(event, record, now)
+    @staticmethod
+    def drop_sum(flight: Flight) -> bool:
+        """Drop a sum that no process can need again. Returns False if none was kept."""
+        if not flight.advance(Trigger.STABLE):
+            return False
+        round_, flight.sum = flight.round, None
+        round_.unstable -= 1
+        if not round_.unstable and round_.stream.last is round_:
+            round_.stream.last = None
+            round_.flights.clear()  # a reference cycle would wait for the garbage collector
+        return True
 
-    def _about_slice(self, event: Records, record: Any, now: float) -> None:
-        """Receipt, Open, Nack, Queued, Later, Resend: only from the owner in this epoch (I5)."""
-        if isinstance(record, peer.Nack) and record.reason == "epoch":
-            if self._operations.plan is not None and record.epoch > self._operations.plan.epoch:
-                self._actions.append(FetchPlan(len(self._operations.table)))
-            return
-        if self._operations.plan is None or event.epoch != self._operations.plan.epoch:
-            self._counters["ignored"] += 1
-            return
-        flight = self._flight(event.server, record.key, record.slice, record.version)
-        if flight is None:
-            return
-        match record:
-            case peer.Receipt():
-                self._receipt(flight, record.seq, now)
-            case peer.Open():
-                self._still_open(flight, record.missing, now)
-            case peer.Later():
-                if flight.phase is Phase.SENT:
-                    self._links.settle(event.server, flight.seq)
-                    flight.phase = Phase.LATER
-                    self._timers.arm(flight, now, RTO_CEILING)
-            case peer.Resend():
-                if flight.phase in (Phase.LATER, Phase.SENT):
-                    self._links.settle(event.server, flight.seq)
-                    self._sender.enqueue(flight)
-            case peer.Nack(reason="gone"):
-                round_, policy = flight.round, flight.round.stream.unit.policy
-                self._actions += self._delivery.gone(flight)
-                self._operations.abandon(round_, lambda op: gone_error(op, (policy.root,), policy))
-            case peer.Nack():
-                self._operations.fail_round(
-                    flight.round, lambda op: refusal_error(op, event.server, record)
-                )
-
-    def _receipt(self, flight: Flight, seq: int, now: float) -> None:
-        server = flight.slice.server
-        self._reached(server, seq, now)
-        if flight.phase not in (Phase.SENT, Phase.QUEUED, Phase.LATER):
-            return
-        self._links.settle(server, flight.seq)
-        if self._operations.reads(flight.round.stream.unit.policy):
-            flight.phase = Phase.AWAIT
-            self._timers.arm(flight, now, PULL_FIRST)
-        else:
-            flight.phase = Phase.ACKING
-            self._timers.arm(flight, now, ACK_FIRST)
-            self._written(flight.round)
-
-    def _reached(self, server: int, seq: int, now: float) -> None:
-        """A server has a push: what was sent long before it is lost."""
-        self._links.measured(server, seq, now)
-        for lost in self._links.overtaken(server, seq):
-            if lost.phase is Phase.SENT and self._sender.current(lost):
-                self._timers.hasten(lost, max(now, lost.sent + RTO_FLOOR))
-
-    def _written(self, round_: UnitRound) -> None:
-        """The root of a broadcast is done for its caller when the servers have everything."""
-        if all(f.phase in (Phase.ACKING, Phase.DONE) for f in round_.flights):
+    def _complete_broadcast(self, round_: UnitRound) -> None:
+        """Complete the root's operations once the servers have counted all slices."""
+        if (
+            round_.ops
+            and not round_.copied
+            and all(f.phase in (Phase.STORED, Phase.STABLE) for f in reversed(round_.flights))
+        ):
             for op in round_.ops:
                 op.present, op.members = True, 1
                 self._operations.complete(op)
-            round_.keep_source()
+            if round_.left:
+                round_.keep_source()
 
-    def _still_open(self, flight: Flight, missing: tuple[int, ...], now: float) -> None:
+    # -- records ------------------------------------------------------------------------------
+
+    def receive_record(
+        self, server: int, record: peer.Stored | peer.Open | peer.Resend | peer.Nack
+    ) -> None:
+        """Handle a record about a slice of an open round, if it comes from the owner (I5)."""
+        stream = self._operations.streams.get(record.key)
+        round_ = None if stream is None else stream.round
+        if (
+            round_ is None
+            or round_.version != record.version
+            or not 0 <= record.slice < len(round_.flights)
+        ):
+            return
+        flight, policy = round_.flights[record.slice], round_.stream.unit.policy
+        if flight.slice.server != server or flight.phase >= Phase.RECEIVED:
+            return
+        match record:
+            case peer.Stored():
+                if not round_.stream.reads and flight.advance(Trigger.STORE):
+                    self._complete_broadcast(round_)
+            case peer.Resend():
+                self._sender.enqueue(flight, Trigger.RECOVER)
+            case peer.Open():
+                self._record_missing(flight, record.missing)
+            case peer.Nack(reason="gone"):
+                self._actions += self._delivery.gone(flight)
+                self._operations.abandon(round_, lambda op: gone_error(op, (policy.root,), policy))
+            case peer.Nack() as nack:
+                self._operations.abandon(round_, lambda op: refusal_error(op, server, nack))
+
+    def _record_missing(self, flight: Flight, missing: tuple[int, ...]) -> None:
         plan = self._operations.plan
-        ranks = [speaks_for(plan.message, peer_) for peer_ in missing] if plan is not None else []
+        if plan is None or self._operations.rank in missing:  # the question has overtaken the push
+            return
+        ranks = [speaks_for(plan.message, peer_) for peer_ in missing]
         self._actions += self._delivery.missing(flight, tuple(chain.from_iterable(ranks)))
         gone = {rank for group in ranks if self._left.issuperset(group) for rank in group}
-        why = gone, flight.round.stream.unit.policy, self._least
         if gone:
+            why = gone, flight.round.stream.unit.policy, self._least
             self._operations.fail_round(flight.round, lambda op: gone_error(op, *why))
-        elif (
-            flight.phase is Phase.AWAIT
-            and flight.round.writes
-            and (not missing or self._operations.rank in missing)
-        ):
-            self._sender.enqueue(flight)
-
-    def _stable(self, server: int, record: peer.Stable, now: float) -> None:
-        stream = self._operations.streams.get(record.key)
-        if stream is None:
-            return
-        for round_ in (stream.last, stream.round):
-            if (
-                round_ is None
-                or round_.version != record.version
-                or record.slice >= len(round_.flights)
-            ):
-                continue
-            flight = round_.flights[record.slice]
-            flight.stable = True
-            self._actions += self._delivery.stable(flight)
-            if flight.phase in (Phase.ACKING, Phase.SENT, Phase.QUEUED) and round_ is stream.round:
-                self._root_stable(flight, now)
-            elif round_ is stream.last and all(f.stable for f in round_.flights):
-                round_.release()
-                stream.last = None
-                stream.ack_due = float("inf")
-
-    def _root_stable(self, flight: Flight, now: float) -> None:
-        """Everybody has this slice of a broadcast that we wrote."""
-        round_, stream = flight.round, flight.round.stream
-        if self._operations.reads(stream.unit.policy):
-            return
-        flight.phase = Phase.DONE
-        flight.due = float("inf")
-        flight.kept = None
-        round_.left -= 1
-        self._written(round_)
-        if round_.left == 0:
-            stream.base, stream.round = round_.version, None
-            round_.give_back()
-            for member in stream.unit.members:
-                self._sender.open(member.key, now)

@@ -7,15 +7,16 @@ is in (V2). A Flight is one slice of the open round on its way.
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
-from gradsum.proto.data import Header
+from gradsum.proto import data
+from gradsum.proto.data import Frame, Header
 from gradsum.proto.dtypes import CODES, code_of, dense
-from gradsum.scheduler.plan.plan import Plan
+from gradsum.scheduler.plan.policy import STATE, SUM
 from gradsum.scheduler.plan.slicing import Slice, Unit
+from gradsum.worker.protocol.phases import TRANSITIONS, Phase, Trigger
 
 Allocate = Callable[[int], memoryview]
 """Writable memory of so many bytes."""
@@ -44,7 +45,7 @@ class Progress(NamedTuple):
 
 
 class Ready(Protocol):
-    """A point that a device comes to."""
+    """A device event, such as a CUDA event."""
 
     def done(self) -> bool:
         """Whether it has passed it."""
@@ -128,55 +129,30 @@ class Op:
         self.handle = self.sink = self.source = None
 
 
-class Phase(enum.IntEnum):
-    """Where a flight is."""
-
-    HELD = 0  # a relay: not all of its ranks have pushed
-    QUEUED = 1
-    SENT = 2  # waits for the receipt
-    LATER = 3  # the server had no room to park it (S6)
-    AWAIT = 4  # waits for the sum
-    ACKING = 5  # the root of a broadcast waits until all have it (S4)
-    DONE = 6
-
-
 class Flight:
-    """One slice of the open round. once: it was pushed once, so its sum answers that push."""
+    """One slice of a round. pushed: it has been sent before. kept: its copy in shared memory. sum:
+    as it was received, until it is stable."""
 
-    __slots__ = (
-        "due",
-        "kept",
-        "once",
-        "phase",
-        "round",
-        "rto",
-        "sent",
-        "seq",
-        "slice",
-        "stable",
-        "sum",
-    )
+    __slots__ = ("kept", "phase", "pushed", "round", "slice", "sum")
 
     def __init__(self, round_: UnitRound, slice_: Slice) -> None:
         self.round = round_
         self.slice = slice_
-        self.phase = Phase.QUEUED
-        self.due = float("inf")
-        self.rto = 0.0
-        self.sent = 0.0
-        self.once = False
-        self.seq = 0
-        self.stable = False
+        self.phase = Phase.HELD
+        self.pushed = False
         self.kept: Any = None
-        self.sum: tuple[Header, memoryview | None] | None = None  # as it came, until it is stable
+        self.sum: tuple[Header, memoryview | None] | None = None
 
-    @property
-    def open(self) -> bool:
-        """Whether the sum is still to come, or to be known by all."""
-        return self.phase is not Phase.DONE
+    def advance(self, trigger: Trigger) -> bool:
+        """Make the transition for ``trigger``. Returns False if this phase has none."""
+        sources, target = TRANSITIONS[trigger]
+        if self.phase not in sources:
+            return False
+        self.phase = target
+        return True
 
 
-class Gift:
+class ReturnedSum:
     """A sum on its way back to a server that has taken over the slice of a lost one (E4)."""
 
     __slots__ = ("flight",)
@@ -186,8 +162,11 @@ class Gift:
 
 
 class UnitRound:
-    """The open version of a unit, or the last one while its sum is retained (E5). unused: slices of
-    its sum that somebody still needs for whom this process speaks; a worker uses them at once."""
+    """The open version of a unit, or the last one while its sum is retained (E5).
+
+    left: slices whose sum has not arrived; unstable: those that are not stable. pull_due: when to
+    ask which ranks are missing.
+    """
 
     __slots__ = (
         "abandoned",
@@ -197,53 +176,65 @@ class UnitRound:
         "error",
         "flights",
         "left",
+        "left_at_pull",
         "mask",
         "ops",
         "priority",
+        "pull_due",
+        "pull_wait",
         "source",
         "stream",
-        "unused",
+        "unstable",
         "version",
-        "writes",
     )
 
-    def __init__(self, stream: Stream, version: int, ops: tuple[Op, ...], writes: bool) -> None:
+    def __init__(self, stream: Stream, version: int, ops: tuple[Op, ...]) -> None:
         self.stream = stream
         self.version = version
         self.ops = ops
-        self.writes = writes
-        self.priority = min((op.priority for op in ops), default=0)
-        self.average = all(op.sink is None or op.sink.average for op in ops)
+        self.priority, self.average = ops[0].priority if ops else 0, True
+        for op in ops:
+            self.priority = min(self.priority, op.priority)
+            self.average &= op.sink is None or bool(op.sink.average)
         self.mask = b""
         self.source: memoryview | None = None
-        self.flights = tuple(Flight(self, slice_) for slice_ in stream.unit.slices)
-        self.left = len(self.flights)
+        self.flights = [Flight(self, slice_) for slice_ in stream.unit.slices]
+        self.left = self.left_at_pull = self.unstable = len(self.flights)
         self.error: Callable[[Op], GradsumError] | None = None
         self.abandoned = False
         self.copied = False
         self.dense = False  # a coded tensor is pushed as float32: a relay codes the machine's sum
-        self.unused: set[int] = set()
+        self.pull_due = self.pull_wait = 0.0
 
-    def payload(self, slice_: Slice) -> memoryview | None:
-        """The bytes to push of a slice; None for ABSENT."""
-        if self.source is None:
-            return None
-        start, length = slice_.offset, slice_.length
+    def build_push(self, slice_: Slice, epoch: int) -> Frame:
+        """Return the frame that pushes a slice."""
+        stream, (index, start, length, server, _) = self.stream, slice_
+        kind, encoding, payload = data.PUSH, stream.encoding, None
         if self.dense:
-            wire = self.stream.unit.wire
-            start, length = dense(wire, start), dense(wire, length)
-        return self.source[start : start + length]
-
-    def describe(self, slice_: Slice, plan: Plan) -> tuple[int, int, int, bytes]:
-        """What the push's header says: encoding, members, present, mask."""
-        unit = self.stream.unit
-        members = len(unit.policy.domain(plan.members)) if self.average else 0
-        encoding = CODES["float32"] if self.dense else code_of(unit.wire)
-        return encoding, members, int(self.source is not None), self.mask
+            start, length = dense(stream.unit.wire, start), dense(stream.unit.wire, length)
+            encoding = CODES["float32"]
+        if self.source is None:
+            kind, length = data.ABSENT, 0
+        else:
+            payload = self.source[start : start + length]
+        header = Header(
+            kind,
+            epoch,
+            stream.unit.key,
+            index,
+            self.version,
+            self.priority,
+            encoding,
+            0,
+            length,
+            int(self.average),
+            int(payload is not None),
+            self.mask,
+        )
+        return Frame(server, header, payload)
 
     def give_back(self) -> None:
-        """The sum is in: what was pushed is the caller's again (E5). Void timers may refer to this
-        round for a while, so references end here and in ``release``."""
+        """Drop the references to the caller's memory, since the sum is complete (E5)."""
         self.ops = ()
         self.source = None
 
@@ -252,11 +243,6 @@ class UnitRound:
         read it, it must be pushed again: keep a copy."""
         if self.source is not None and not self.copied:
             self.source, self.copied = memoryview(bytes(self.source)), True
-
-    def release(self) -> None:
-        """Nobody can ask for the retained sum again."""
-        for flight in self.flights:
-            flight.sum = None
 
     def pack(self, allocate: Allocate) -> None:
         """Collect the members' bytes: one tensor as it lies, several in the stream's buffer."""
@@ -283,30 +269,35 @@ class UnitRound:
 
 
 class Stream:
-    """The versions of one unit."""
+    """The versions of one unit, and what the plan says about it. writes, reads: whether this
+    process pushes it, and receives its sums."""
 
     __slots__ = (
         "_buffer",
         "_given",
-        "ack_due",
-        "ack_rto",
         "base",
-        "early",
+        "broadcast",
+        "encoding",
         "last",
+        "reads",
         "round",
+        "running",
         "spare",
         "unit",
+        "writes",
     )
 
-    def __init__(self, unit: Unit, base: int) -> None:
+    def __init__(self, unit: Unit, base: int, *, writes: bool, reads: bool) -> None:
         self.unit = unit
+        self.writes = writes
+        self.reads = reads
+        self.encoding = code_of(unit.wire)
+        self.broadcast = unit.policy.kind != SUM
+        self.running = unit.policy.op == STATE
         self.base = base
         self.round: UnitRound | None = None
         self.last: UnitRound | None = None
         self.spare: UnitRound | None = None  # a running value that is kept for others (R3)
-        self.early: dict[int, Any] = {}  # a broadcast's slices that came before their round
-        self.ack_due = float("inf")
-        self.ack_rto = 0.0
         self._buffer: memoryview | None = None
         self._given = 0
 
@@ -325,35 +316,3 @@ class Stream:
         if self._buffer is None:
             self._buffer = allocate(self.unit.nbytes)
         return self._buffer
-
-
-RTO_FLOOR: Final = 0.1
-RTO_FIRST: Final = 1.0
-RTO_CEILING: Final = 2.0
-RTT_CEILING: Final = 30.0
-"""Seconds to wait for a receipt where links are so slow that round trips take as long."""
-
-
-class RoundTrip:
-    """Smoothed time from push to receipt of one server, and the timeout it gives (RFC 6298)."""
-
-    __slots__ = ("_mean", "_spread")
-
-    def __init__(self) -> None:
-        self._mean: float | None = None
-        self._spread = 0.0
-
-    def sample(self, seconds: float) -> None:
-        """A measurement of one transmission, never from one copy to another's receipt (Karn)."""
-        if self._mean is None:
-            self._mean, self._spread = seconds, seconds / 2
-            return
-        self._spread += (abs(self._mean - seconds) - self._spread) / 4
-        self._mean += (seconds - self._mean) / 8
-
-    @property
-    def timeout(self) -> float:
-        """Seconds after which a push without receipt is sent again."""
-        if self._mean is None:
-            return RTO_FIRST
-        return min(max(self._mean + 4 * self._spread, RTO_FLOOR), RTT_CEILING)

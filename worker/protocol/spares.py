@@ -2,36 +2,31 @@
 
 Each rank keeps the last answer that it has had. With a rank goes its answer, which may have been
 the only one with what it pushed last. So the lowest rank that is left asks the servers for the
-values as they are now, until it has them. If a server is lost later, no push is.
+values as they are now. If a server is lost later, no push is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Set
-from typing import Final
+from collections.abc import Container, Set
+from typing import Any
 
-from gradsum.proto import data, peer
+from gradsum.proto import peer
+from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import STATE
-from gradsum.worker.protocol.events import SumFrame
-from gradsum.worker.protocol.link_state import Links
+from gradsum.scheduler.transfer.links import Links
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
-
-ASK_AGAIN: Final = 0.5
-"""Seconds until a value that has not come is asked for again."""
 
 
 class Spares:
     """The values that this rank still has to get."""
 
-    def __init__(self, operations: Operations, links: Links) -> None:
+    def __init__(self, operations: Operations, links: Links[Any]) -> None:
         self._operations = operations
         self._links = links
         self._wanted: dict[tuple[int, int], None] = {}  # by slice, in order
-        self.due = float("inf")
-        """When ``repeat`` is due."""
 
-    def guard(self, gone: Set[int], left: Set[int], now: float) -> None:
+    def guard(self, gone: Set[int], left: Set[int]) -> None:
         """Ranks are gone. left: all that the plan names although they have left."""
         plan, layout = self._operations.plan, self._operations.layout
         if not gone or plan is None or layout is None or not self._operations.table.running:
@@ -42,35 +37,21 @@ class Spares:
                 continue
             if min(set(policy.domain(plan.members)) - left, default=-1) == self._operations.rank:
                 self._wanted |= dict.fromkeys((unit.key, each.number) for each in unit.slices)
-        self.due = min(self.due, now)
+        self.request(plan.alive)
 
-    def repeat(self, now: float) -> None:
-        """Ask for the values that have not come."""
-        if now < self.due:
-            return
-        self.due = now + ASK_AGAIN if self._wanted else float("inf")
+    def request(self, servers: Container[int]) -> None:
+        """Ask these servers for the values that have not arrived."""
         for key, number in self._wanted:
             stream = self._operations.stream(key)
-            if stream is not None:
-                server, (_, known) = stream.unit.slices[number].server, newest(stream, number)
-                self._links.tell(server, peer.Pull(key, number, -known))
+            if stream is not None and (server := stream.unit.slices[number].server) in servers:
+                self._links.tell(server, peer.Spare(key, number, newest(stream, number)[1]))
 
-    def keep(self, event: SumFrame) -> bool:
-        """Keep a value that was asked for; False if this is another sum."""
-        header, plan = event.header, self._operations.plan
-        stream = self._operations.stream(header.key)
-        if header.version or header.kind != data.SUM or stream is None or plan is None:
-            return False
-        place, server = (header.key, header.slice), plan.servers[event.server]
-        known = header.epoch == plan.epoch and header.server_incarnation == server.incarnation
-        if place in self._wanted and known:
-            del self._wanted[place]
-            held = 0 if event.payload is None else event.payload.nbytes
-            whole = held == stream.unit.slices[header.slice].length
-            if whole and header.present > newest(stream, header.slice)[1]:
-                stream.spare = stream.spare or UnitRound(stream, 0, (), writes=False)
-                stream.spare.flights[header.slice].sum = header, event.payload
-        return True
+    def keep(self, stream: Stream, header: Header, payload: memoryview | None) -> None:
+        """Keep a requested value, unless this rank has a newer one."""
+        self._wanted.pop((header.key, header.slice), None)
+        if header.present > newest(stream, header.slice)[1]:
+            stream.spare = stream.spare or UnitRound(stream, 0, ())
+            stream.spare.flights[header.slice].sum = header, payload
 
 
 def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:

@@ -25,7 +25,6 @@ from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
-from gradsum.worker.protocol.events import Settle
 from gradsum.worker.protocol.handle import Ticket
 
 SETTLE: Final = 2.0
@@ -158,7 +157,6 @@ class Member:
     def _leave(self) -> None:
         if self.protocol.gone:  # at a fence, with all sums in
             return
-        self.io_thread.post(lambda now: self.io_thread.server_io.feed(Settle(), now))
         try:
             self.wait_until(lambda core: core.settled(), SETTLE, "the last sums")
         except GradsumError as error:

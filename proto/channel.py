@@ -1,0 +1,155 @@
+"""Channel: one generation of the connections between a worker and a server (C1). No I/O.
+
+It encodes and decodes the messages of both ends, and presents them as two ordered streams: records
+on the control connection, and frames, which are striped over the data connections. A message that
+is malformed, altered, missing or repeated raises ProtocolError, which ends the generation.
+"""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from gradsum.errors import ProtocolError
+from gradsum.proto.codings.blocks import unpack
+from gradsum.proto.data import ABSENT, KINDS, PACKED, PLACED, PLAIN, RELEASE, Frame, Header
+from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE, PROTOCOL
+from gradsum.proto.peer import Accept, Envelope, encode_envelope
+from gradsum.proto.sealing import Checksum, Cipher, Protection, make_proof
+
+HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
+"""The Header without its mask; the grant; sequence number, form and length of the mask. The mask
+and the releases follow."""
+
+ReadPlace = Callable[[memoryview, int], memoryview]
+"""Returns a payload in the peer's shared memory, given its encoded place and its length."""
+
+
+class UnreadableMemory(ProtocolError):
+    """The peer's shared memory cannot be read: the next generation has to use TCP."""
+
+
+class Channel:
+    """The end at a worker, or with ``server`` the one at a server. ``peer`` labels received
+    frames."""
+
+    def __init__(self, peer: int, accept: Accept, read: ReadPlace, *, server: bool) -> None:
+        self.peer = peer
+        self.local = accept.local
+        self._read = read
+        ends = [(t.ticket, *((t.down, t.up) if server else (t.up, t.down))) for t in accept.tickets]
+        self.proofs = [make_proof(ticket, own) for ticket, own, _ in ends]
+        """The first message to send on each data connection."""
+        self.unproven = {index: make_proof(end[0], end[2]) for index, end in enumerate(ends)}
+        """The proofs that have not arrived, by data connection."""
+        self._outgoing = [_protection(accept, own) for _, own, _ in ends]
+        self._incoming = [_protection(accept, other) for _, _, other in ends]
+        self._loads = [0] * len(ends)  # bytes sent on each data connection
+        self._latest = [0] * len(ends)  # number of the last frame received on each
+        self._overtaking: dict[int, Frame] = {}  # frames that wait for those of other connections
+        self._frames_out = self._frames_in = 0
+        self._envelopes_out = self._envelopes_in = 0
+
+    def verify_proof(self, index: int, proof: bytes) -> None:
+        """Check the first message of data connection ``index``."""
+        if index not in self.unproven or not hmac.compare_digest(self.unproven[index], proof):
+            raise ProtocolError("a data connection has not proved its key")
+        del self.unproven[index]
+
+    def encode_records(self, epoch: int, records: Sequence[Any]) -> bytes:
+        """Return the next control message."""
+        self._envelopes_out += 1
+        return encode_envelope(Envelope(PROTOCOL, self._envelopes_out, epoch, tuple(records)))
+
+    def check_sequence(self, envelope: Envelope) -> None:
+        """Check that a received control message is the next one."""
+        self._envelopes_in += 1
+        if envelope.seq != self._envelopes_in:
+            raise ProtocolError(f"control message {envelope.seq}, expected {self._envelopes_in}")
+
+    def encode(
+        self, frame: Frame, place: bytes | None = None
+    ) -> tuple[int, bytes, memoryview | None]:
+        """Return the data connection, head and body of the next frame. place: a reference to its
+        payload in shared memory."""
+        header, form, body = frame.header, PLAIN, frame.payload or None
+        if place is not None:
+            form, body = PLACED, memoryview(place)
+        elif frame.packed is not None:
+            form, body = PACKED, frame.packed
+        self._frames_out += 1
+        head = HEAD.pack(*header[:-1], *frame.grant, self._frames_out, form, len(header.mask))
+        head += header.mask + frame.releases
+        index, loads = 0, self._loads
+        if len(loads) > 1:
+            index = loads.index(min(loads))
+            loads[index] += len(head) + len(body or b"")
+        protection = self._outgoing[index]
+        if protection is not None:
+            head, body = protection.seal(head, body)
+        return index, head, body
+
+    def decode(self, index: int, head: bytes, body: memoryview | None) -> list[Frame]:
+        """Decode a message of data connection ``index``. Returns the frames that are next in
+        order."""
+        if len(head) > MAX_HEADER:
+            raise ProtocolError(f"a data header of {len(head)} bytes, limit {MAX_HEADER}")
+        protection = self._incoming[index]
+        if protection is not None:
+            head, body = protection.unseal(head, body)
+        if len(head) < HEAD.size:
+            raise ProtocolError(f"a data header of {len(head)} bytes, at least {HEAD.size}")
+        fields = HEAD.unpack_from(head)
+        seq, form, mask_bytes = fields[14:]
+        end = HEAD.size + mask_bytes
+        header = tuple.__new__(Header, (*fields[:11], head[HEAD.size : end]))
+        if (
+            header.kind not in KINDS
+            or header.length > MAX_SLICE
+            or (header.members < 0 and header.kind > ABSENT)
+            or end > len(head)
+            or (len(head) - end) % RELEASE.size
+        ):
+            raise ProtocolError(f"an invalid data header: {header}")
+        frame = Frame(self.peer, header, body, fields[11:14], head[end:])
+        if form != PLAIN or len(body or b"") != header.length:
+            self._expand(frame, form)
+        if seq != self._frames_in + 1 or self._overtaking:
+            return self._reorder(index, seq, frame)
+        self._frames_in = self._latest[index] = seq
+        return [frame]
+
+    def _expand(self, frame: Frame, form: int) -> None:
+        """Replace a body that is not the payload itself."""
+        header, body = frame.header, frame.payload
+        if body is not None and form == PACKED:
+            frame.packed, frame.payload = body, unpack(body, header.length)
+        elif body is not None and form == PLACED and self.local:
+            try:
+                frame.payload = self._read(body, header.length)
+            except ProtocolError as error:
+                raise UnreadableMemory(error.message) from None
+        else:
+            raise ProtocolError(f"{header} with {len(body or b'')} bytes in form {form}")
+
+    def _reorder(self, index: int, seq: int, frame: Frame) -> list[Frame]:
+        expected = self._frames_in + 1
+        repeated = seq <= self._latest[index] or seq in self._overtaking
+        self._latest[index] = seq
+        skipped = min(self._latest) > expected  # no connection can deliver it any more
+        if repeated or skipped or not expected <= seq < expected + MAX_IN_FLIGHT:
+            raise ProtocolError(f"data frame {seq} ({frame.header}), expected {expected}")
+        self._overtaking[seq] = frame
+        ready = []
+        while self._frames_in + 1 in self._overtaking:
+            self._frames_in += 1
+            ready.append(self._overtaking.pop(self._frames_in))
+        return ready
+
+
+def _protection(accept: Accept, secret: bytes) -> Protection | None:
+    if accept.encrypt:
+        return Cipher(secret)
+    return Checksum() if accept.checksum else None

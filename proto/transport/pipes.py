@@ -1,0 +1,156 @@
+"""The sockets between workers and servers, which deliver in order or fail (C1).
+
+A message has a head and an optional body. Sending never blocks and never drops silently. This
+module calls pyzmq's compiled methods directly, since their Python wrappers cost as much as they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import zmq
+import zmq.backend
+
+from gradsum.proto.address import Address, parse_address
+from gradsum.proto.transport.keys import Keys
+from gradsum.proto.transport.name_lookup import NameLookup
+from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.sockets import (
+    CONTROL_LIMIT,
+    DATA_LIMIT,
+    MORE,
+    NOW,
+    Context,
+    Socket,
+    connect,
+    new_dealer,
+)
+
+BATCH: Final = 32  # messages taken from one socket before the others have their turn
+BATCH_BYTES: Final = 1 << 20  # likewise
+
+Received = tuple[bytes, bytes, memoryview | None]
+"""Routing id (empty on a DEALER), head and body. The head is empty if there were further parts."""
+
+_send: Final[Any] = zmq.backend.Socket.send
+_recv: Final[Any] = zmq.backend.Socket.recv
+
+
+class Pipe:
+    """A polled DEALER or ROUTER. address: where a DEALER is connected."""
+
+    def __init__(self, socket: Socket, poller: Poller, address: Address | None = None) -> None:
+        self.socket = socket
+        self.address = address
+        self._poller = poller
+        poller.register(socket, hangup=address is not None)
+
+    def send(self, head: bytes, body: memoryview | None = None, route: bytes = b"") -> bool:
+        """Queue a message, a large body without a copy. Returns False if the connection is closed
+        or its queue is full."""
+        socket = self.socket
+        self._poller.used.add(socket)
+        try:
+            if route:
+                _send(socket, route, MORE)
+            if body is None:
+                _send(socket, head, NOW)
+            else:
+                _send(socket, head, MORE)
+                owner: Any = body.obj  # ZeroMQ shares a frame of its own by a reference count
+                whole = type(owner) is zmq.Frame and len(owner) == body.nbytes
+                _send(socket, owner if whole else body, NOW, False)
+        except zmq.ZMQError:
+            return False
+        return True
+
+    def receive(self) -> list[Received]:
+        """Return a batch of the messages that have arrived."""
+        socket, nbytes = self.socket, 0
+        messages: list[Received] = []
+        try:
+            while len(messages) < BATCH and nbytes < BATCH_BYTES:
+                route = b"" if self.address else _recv(socket, NOW)
+                part = _recv(socket, NOW, False)
+                head, body = part.bytes, None
+                if part.more:
+                    part = _recv(socket, NOW, False)
+                    body = memoryview(part)
+                    while part.more:
+                        head, part = b"", _recv(socket, NOW, False)
+                nbytes += len(part)
+                messages.append((route, head, body))
+        except zmq.Again:
+            self._poller.used.discard(socket)
+        return messages
+
+    @property
+    def broken(self) -> bool:
+        """Whether the connection of a DEALER has closed: without reconnects, it is then not
+        writable."""
+        return not int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT
+
+    def close(self) -> None:
+        """Close the socket and discard unsent messages."""
+        self._poller.unregister(self.socket)
+        self.socket.close(0)
+
+
+class Dialer:
+    """Opens the pipes of a worker or relay."""
+
+    def __init__(
+        self, context: Context, poller: Poller, keys: Keys | None, names: NameLookup
+    ) -> None:
+        self.keys = keys
+        self._context = context
+        self._poller = poller
+        self._names = names
+
+    def resolve(self, endpoint: str, *, refresh: bool = False) -> Address | None:
+        """Return the numeric address, or None while it is looked up. refresh: look it up again."""
+        host, port = parse_address(endpoint)
+        if refresh or not self._names.where(host):
+            self._names.look_up(host)
+        found = self._names.where(host)
+        return Address(found, port) if found else None
+
+    def dial_control(self, address: Address, role: str) -> Pipe:
+        """Open a control connection; with keys, to a process that has the key of ``role``."""
+        socket = new_dealer(
+            self._context, max_message=CONTROL_LIMIT, heartbeat=0, keys=self.keys, to=role
+        )
+        return self._connect(socket, address)
+
+    def dial_data(self, address: Address, ticket: bytes) -> Pipe:
+        """Open a data connection, which ``ticket`` admits."""
+        socket = new_dealer(self._context, max_message=DATA_LIMIT, heartbeat=0)
+        socket.setsockopt(zmq.PLAIN_USERNAME, b"ticket")
+        socket.setsockopt(zmq.PLAIN_PASSWORD, ticket)
+        return self._connect(socket, address)
+
+    def _connect(self, socket: Socket, address: Address) -> Pipe:
+        socket.setsockopt(zmq.RECONNECT_IVL, -1)
+        connect(socket, address)
+        return Pipe(socket, self._poller, address)
+
+
+class TicketGate:
+    """Answers the authentication requests (ZAP, RFC 27) of the context that holds a data port."""
+
+    def __init__(self, context: Context) -> None:
+        self.socket = context.socket(zmq.ROUTER)
+        self.socket.bind("inproc://zeromq.zap.01")
+
+    def answer(self, redeem: Callable[[bytes, str], bool]) -> None:
+        """Admit the waiting connections for which ``redeem(ticket, host)`` is true."""
+        for _ in range(BATCH):
+            try:
+                request = self.socket.recv_multipart(NOW)
+            except zmq.Again:
+                return
+            host, mechanism, ticket = request[5], request[7], request[-1]
+            admitted = mechanism == b"PLAIN" and redeem(ticket, host.decode("ascii", "replace"))
+            status = b"200" if admitted else b"400"
+            self.socket.send_multipart([*request[:4], status, b"", b"", b""], NOW)

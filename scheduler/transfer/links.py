@@ -1,0 +1,251 @@
+"""Links: flow control and feedback between one process and its peers (F1 to F4, C2). No I/O.
+
+Workers, relays and servers use the same class. ``transmit`` returns the data frames to send, with
+grants and releases attached; ``drain`` then returns the control records, which include the feedback
+that no frame has carried in time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Final, Generic, TypeVar
+
+from gradsum.errors import ProtocolError
+from gradsum.proto import peer
+from gradsum.proto.codings.blocks import pack
+from gradsum.proto.data import Frame, Grant
+from gradsum.scheduler.transfer.bandwidth import Uplink
+from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
+from gradsum.scheduler.transfer.queue_presets import Schedule
+from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
+
+T = TypeVar("T")
+
+GRANT_DELAY: Final = 0.002  # s that a grant waits for a data frame to carry it
+RELEASE_DELAY: Final = 0.05  # s that releases wait for one
+RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
+RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
+BURST: Final = 4 << 20  # bytes after which ``transmit`` returns, so that arrivals are processed
+PING_GAP: Final = 1.0  # s between two pings beyond which one end was busy, not the link stalled
+
+
+class Link(Generic[T]):
+    """The state of the current connection to one peer. local: it shares memory."""
+
+    def __init__(self, lane: Lane[T], *, connected: bool, local: bool) -> None:
+        self.lane = lane
+        self.connected = connected
+        self.local = local
+        self.inflow = Inflow()
+        self.records: list[Any] = []
+        self.releases: list[bytes] = []
+        self.grant_due = math.inf
+        self.release_due = math.inf
+        self.stalled_at = -1  # the acknowledged offset at the last ping, if bytes were in flight
+        self.stalled_for = 0.0
+        self.pinged = 0.0
+
+
+class Links(Generic[T]):
+    """All links of a process, by peer.
+
+    build: returns the frame of a queued item when it is sent, None if it is obsolete. urgent: send
+    by priority. skew: hold fast senders close to the slowest one.
+    """
+
+    def __init__(
+        self,
+        build: Callable[[int, T], Frame | None],
+        bounds: Bounds,
+        schedule: Schedule,
+        *,
+        urgent: bool,
+        skew: bool,
+    ) -> None:
+        self.by_peer: dict[int, Link[T]] = {}
+        self.queue: TransferQueue[T] = TransferQueue(urgent=urgent)
+        self.uplink = Uplink()
+        self.bytes_sent = 0
+        self.due = math.inf
+        """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
+        self._build = build
+        self._bounds = bounds
+        self._schedule = schedule
+        self._skewed = skew
+        self._inflows: dict[int, Inflow] = {}
+        self._pending: dict[int, Link[T]] = {}  # links that may have something to drain
+        self._timeouts: dict[int, int] = {}  # by peer: progress timeouts in a row
+        self._measured = 0  # acknowledged bytes that the uplink has been told of
+        self._more = False
+        self.resize(0)
+
+    def resize(self, slice_bytes: int, slices: int = 0) -> None:
+        """Size the windows for a plan. slices: its window, 0 to follow the settings."""
+        self._slice_bytes = slice_bytes
+        self._window = self._bounds.window(slice_bytes, slices)
+        self._skew = Skew(self._bounds.slack(slice_bytes))
+        self._pending |= self.by_peer
+
+    def describe(self, worked: float) -> dict[str, float]:
+        """Return the measurements for heartbeats. worked: processor time of this thread."""
+        return self.uplink.describe(worked) | self.queue.describe()
+
+    # -- connections ---------------------------------------------------------------------------
+
+    def restart(self, number: int, *, connected: bool, local: bool = False) -> None:
+        """Discard the state of a peer's connection, and begin that of the next one. Items can be
+        queued for a peer that is not connected; records to it are dropped."""
+        link = Link(self.queue.open(number), connected=connected, local=local)
+        link.inflow.progress = min((each.progress for each in self._inflows.values()), default=0)
+        self.by_peer[number] = self._pending[number] = link
+        self._inflows[number] = link.inflow
+        self.uplink.interrupt(self.queue.in_flight)
+
+    def remove(self, number: int) -> None:
+        """Forget a peer and the items queued for it."""
+        if number in self.by_peer:
+            del self.by_peer[number], self._inflows[number]
+            self._pending.pop(number, None)
+            self.queue.close(number)
+            self.uplink.interrupt(self.queue.in_flight)
+
+    def clear(self) -> None:
+        """Drop queued items, records and releases, which belong to the previous epoch."""
+        for link in self.by_peer.values():
+            link.lane.heap.clear()
+            link.records = [each for each in link.records if type(each) is peer.Ping]
+            link.releases.clear()
+
+    def check_progress(self, number: int, now: float) -> None:
+        """Advance the progress timer when a peer's ping arrives (C2). Raises ProtocolError if the
+        peer is responsive but has acknowledged none of the bytes in flight for too long."""
+        link = self.by_peer[number]
+        lane, elapsed, link.pinged = link.lane, now - link.pinged, now
+        if lane.seen != link.stalled_at:
+            link.stalled_at, link.stalled_for = lane.seen if lane.frames else -1, 0.0
+            if lane.seen and not lane.frames:
+                self._timeouts.pop(number, None)
+            return
+        link.stalled_for += min(elapsed, PING_GAP)
+        timeouts = self._timeouts.get(number, 0)
+        if link.stalled_for > self.uplink.timeout(self.queue.in_flight) * (1 + timeouts):
+            self._timeouts[number] = timeouts + 1
+            raise ProtocolError(f"no data has been acknowledged for {link.stalled_for:.1f} s")
+
+    # -- receiving -----------------------------------------------------------------------------
+
+    def receive(self, frame: Frame, now: float) -> None:
+        """Count an arrived frame and apply its grant. Raises ProtocolError if it had no credit."""
+        link = self._pending[frame.peer] = self.by_peer[frame.peer]
+        inflow = link.inflow
+        if inflow.seen >= inflow.granted or frame.grant[0] > link.lane.sent:
+            raise ProtocolError(f"{frame.header} violates flow control")
+        inflow.seen += frame.header.length + FRAME_COST
+        inflow.last = now
+        self.queue.grant(link.lane, *frame.grant)
+
+    def apply_grant(self, number: int, grant: Grant) -> None:
+        """Apply a grant that has arrived on the control connection."""
+        lane = self.by_peer[number].lane
+        if grant[0] > lane.sent:
+            raise ProtocolError(f"{grant[0]} bytes are acknowledged, but {lane.sent} were sent")
+        self.queue.grant(lane, *grant)
+
+    # -- sending -------------------------------------------------------------------------------
+
+    def tell(self, number: int, record: Any) -> None:
+        """Queue a control record."""
+        link = self.by_peer.get(number)
+        if link is not None and link.connected:
+            link.records.append(record)
+            self._pending[number] = link
+
+    def release(self, numbers: tuple[int, ...], entry: bytes, urgent: bool) -> None:
+        """Queue a RELEASE entry for these peers. urgent: do not wait for a data frame."""
+        for number in numbers:
+            link = self.by_peer.get(number)
+            if link is not None and link.connected:
+                link.releases.append(entry)
+                self._pending[number] = link
+                if urgent:
+                    link.release_due = 0.0
+
+    def transmit(self, now: float, paused: bool = False) -> list[Frame]:
+        """Return the frames that credit allows, the most urgent first; none if ``paused``."""
+        queue, uplink = self.queue, self.uplink
+        if queue.arrived != self._measured:
+            uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
+            self._measured = queue.arrived
+            queue.bound = self._schedule.bound(uplink.bound, self._slice_bytes)
+        if self._skewed:
+            self._skew.update(self._inflows.values(), now)
+        frames: list[Frame] = []
+        nbytes = omitted = 0
+        scanned = packed = None  # the readers of a sum follow each other, and share one scan
+        for lane, priority, item in () if paused else queue.departures():
+            frame = self._build(lane.number, item)
+            if frame is None:
+                continue
+            link, length, zeros = self.by_peer[lane.number], frame.header.length, 0
+            if frame.payload is not None and not link.local:
+                if frame.payload is not scanned:
+                    scanned, packed = frame.payload, pack(frame.payload, uplink.rate)
+                if packed is not None:
+                    frame.packed, zeros = memoryview(packed), length - len(packed)
+            queue.charge(lane, priority, length + FRAME_COST, zeros)
+            frame.grant = link.inflow.told = link.inflow.grant(self._window, self._skew)
+            link.grant_due = math.inf
+            if link.releases:
+                frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
+                del link.releases[:RELEASES_PER_FRAME]
+            self._pending[lane.number] = link
+            frames.append(frame)
+            nbytes += length
+            omitted += zeros
+            if nbytes >= BURST:
+                break
+        self._more = nbytes >= BURST
+        if frames:
+            self.bytes_sent += nbytes - omitted
+            uplink.departed(now, len(frames), sparse=2 * omitted > nbytes)
+        return frames
+
+    def drain(self, now: float) -> dict[int, list[Any]]:
+        """Return the records to send now, by peer, and update ``due``."""
+        envelopes: dict[int, list[Any]] = {}
+        self.due = now if self._more else math.inf
+        pending, self._pending = self._pending, {}
+        for number, link in pending.items():
+            if not link.connected:
+                continue
+            inflow = link.inflow
+            seen, hold, limit = grant = inflow.grant(self._window, self._skew)
+            told_seen, told_hold, _ = inflow.told
+            if 2 * max(told_hold - seen, 0) < hold - seen:  # the sender is running out of credit
+                link.grant_due = now
+            elif seen > told_seen and link.grant_due == math.inf:
+                link.grant_due = now + GRANT_DELAY
+            if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
+                envelopes[number] = self._fill_envelope(link, grant)
+            if not link.releases:
+                link.release_due = math.inf
+            elif link.release_due == math.inf:
+                link.release_due = now + RELEASE_DELAY
+            due = now if link.records else min(link.grant_due, link.release_due)
+            if hold < limit:  # the hold expires without any event (F2)
+                due = min(due, now + ACTIVE)
+            if due < math.inf:
+                self._pending[number] = link
+                self.due = min(self.due, due)
+        return envelopes
+
+    @staticmethod
+    def _fill_envelope(link: Link[T], grant: Grant) -> list[Any]:
+        link.inflow.told, link.grant_due = grant, math.inf
+        records: list[Any] = [peer.Credit(*grant)]
+        if link.releases:
+            records.append(peer.Release(b"".join(link.releases[:RECORDS_PER_ENVELOPE])))
+        records += link.records[:RECORDS_PER_ENVELOPE]
+        del link.records[:RECORDS_PER_ENVELOPE], link.releases[:RECORDS_PER_ENVELOPE]
+        return records

@@ -1,0 +1,50 @@
+"""Backlog: messages that have arrived before their plan or table entry (C4). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from gradsum.errors import ProtocolError
+from gradsum.proto.data import Frame
+from gradsum.server.protocol.events import Records
+from gradsum.server.protocol.slot import Parking
+
+MAX_MESSAGES: Final = 1 << 17  # of one peer
+TIMEOUT: Final = 10.0  # s after which a message that still fits no plan ends its generation
+
+
+class Backlog:
+    """Parked messages by peer, in order of arrival. fetch: requests the plan and the table."""
+
+    def __init__(self, parking: Parking, fetch: Callable[[], None]) -> None:
+        self.messages: dict[int, list[Frame | Records]] = {}
+        self._parking = parking
+        self._fetch = fetch
+        self._since: dict[int, float] = {}
+
+    def park(self, rank: int, message: Frame | Records) -> None:
+        """Keep a message. Beyond the byte budget, only a frame's header is kept."""
+        parked = self.messages.setdefault(rank, [])
+        if len(parked) >= MAX_MESSAGES:
+            raise ProtocolError(f"more than {MAX_MESSAGES} messages for an unknown plan or tensor")
+        if isinstance(message, Frame) and not self._parking.take(len(message.payload or b"")):
+            message = replace(message, payload=None, packed=None)
+        parked.append(message)
+        self._fetch()
+
+    def pop(self, rank: int) -> list[Frame | Records]:
+        """Remove and return the messages of a peer."""
+        self._since.pop(rank, None)
+        parked = self.messages.pop(rank, [])
+        self._parking.give(sum(len(m.payload or b"") for m in parked if isinstance(m, Frame)))
+        return parked
+
+    def check_deadline(self, rank: int, now: float) -> None:
+        """Request the plan again if a peer has parked messages; raise ProtocolError after
+        TIMEOUT."""
+        if rank in self.messages:
+            self._fetch()
+            if now - self._since.setdefault(rank, now) > TIMEOUT:
+                raise ProtocolError(f"its plan or tensor is still unknown after {TIMEOUT:g} s")

@@ -1,0 +1,126 @@
+"""ZeroMQ's sockets and shared memory, as proto/transport/pipes.py uses them.
+
+- A connection is two ordered streams. Different connections overtake each other freely.
+- A DEALER does not reconnect, and notices a closed connection some time later.
+- A ROUTER cannot close a connection, and notices a closed one only when it sends.
+- Payloads are not copied when they are sent: the receiver gets the sender's memory as it is at
+  delivery, so memory that is overwritten too early shows as a wrong sum.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from tests.sim.network import Stream
+
+
+class Inbox:
+    def __init__(self, port):
+        self.port = port
+        self._messages = []
+
+    def deliver(self, route, head, body):
+        if not self.port.killed:
+            self._messages.append((route, head, body and memoryview(bytearray(body))))
+            self.port.poll(self)
+
+    def receive(self):
+        messages, self._messages = self._messages, []
+        return messages
+
+
+class Router(Inbox):
+    def __init__(self, port):
+        super().__init__(port)
+        self.routes = {}
+
+    def send(self, head, body=None, route=b""):
+        if route in self.routes:
+            self.routes[route].send(head, body)
+        return route in self.routes
+
+
+class Dealer(Inbox):
+    """ticket: of a data connection."""
+
+    def __init__(self, port, address, ticket=None):
+        super().__init__(port)
+        self.address = address
+        self.socket = self
+        self.broken = False
+        self._server = server = port.network.hosts[address]
+        self._router = server.control if ticket is None else server.data
+        self._route = b"%d" % next(port.network.routes)
+        up, down = ("up", "down") if ticket is None else ("pushes", "sums")
+        self._up = Stream(port.network, up, partial(self._router.deliver, self._route), self.cut)
+        self._down = Stream(port.network, down, partial(self.deliver, b""), self.cut)
+        port.sockets.append(self)
+        server.sockets.append(self)
+        self._router.routes[self._route] = self._down
+        if server.killed or not (ticket is None or server.workers.redeem_ticket(ticket, "sim")):
+            self._up.dead = True
+
+    def send(self, head, body=None):
+        self._up.send(head, body)
+        return not self.broken
+
+    def cut(self):
+        """Break the connection: each direction delivers some more of its messages."""
+        if self not in self.port.sockets:
+            return
+        self.port.sockets.remove(self)
+        self._server.sockets.remove(self)
+        self._up.truncate()
+        self._down.truncate()
+        after, rng = self.port.clock.after, self.port.rng
+        after(rng.expovariate(50), partial(self._router.routes.pop, self._route))
+        after(rng.expovariate(50), self._notice)
+
+    def _notice(self):
+        self.broken = True
+        if not self.port.killed:
+            self.port.poll(self)
+
+    close = cut
+
+
+class Dialer:
+    def __init__(self, port):
+        self._port = port
+        self.keys = "keys" if port.network.sealed else None
+
+    def resolve(self, endpoint, refresh=False):
+        return endpoint
+
+    def dial_control(self, address, role):
+        return Dealer(self._port, address)
+
+    def dial_data(self, address, ticket):
+        return Dealer(self._port, address, ticket)
+
+
+class Memory:
+    """reader(payload) returns a function that reads the payload's memory later."""
+
+    active = False
+
+    def __init__(self, network, shared, reader):
+        self._places = network.places
+        self._shared = shared
+        self._reader = reader
+
+    def offer(self):
+        return "home" if self._shared else "", b""
+
+    def accept(self, peer, home, probe):
+        return 1 if home and self._shared else None
+
+    def lay(self, payload):
+        self._places.append(self._reader(payload))
+        return b"%d" % (len(self._places) - 1)
+
+    def read(self, peer, place, length, pid=None):
+        return memoryview(self._places[int(bytes(place))]())
+
+    def forget(self, peer):
+        pass
