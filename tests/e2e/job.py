@@ -1,29 +1,25 @@
-"""Starts services and a crew of worker processes for scenarios, and reads what came of them.
+"""The services that scenarios run on.
 
-Importing torch takes seconds, so one crew plays all scenarios: each as a job of its own, on the
-service that it names. Services stand while the crew plays; at the end they must be alive, have
-logged no error, and end with 0 when told to.
+A service outlives its jobs. It must stay alive, log no error, and exit with 0 when told to.
 """
 
 from __future__ import annotations
 
-import json
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from tests.e2e.stage import Place, Scenario
+from tests.e2e.stage import Place
 from tests.warm import commands
 
 ROOT = Path(__file__).resolve().parents[2]
-PLAY = Path(__file__).with_name("play.py")
 START_LIMIT = 120.0
 END_LIMIT = 60.0
 _FOREIGN = (
@@ -70,14 +66,14 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
 )
 
 
-def _environment(settings: Mapping[str, Any]) -> dict[str, str]:
+def environment(settings: Mapping[str, Any]) -> dict[str, str]:
     """This process's environment without what could change a job, plus settings."""
     clean = {k: v for k, v in os.environ.items() if not k.startswith(_FOREIGN)}
     clean["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(ROOT / "src")])
     return clean | {f"GRADSUM_{name.upper()}": str(value) for name, value in settings.items()}
 
 
-def _tail(path: Path) -> str:
+def tail(path: Path) -> str:
     return path.read_text(errors="replace")[-6000:] if path.exists() else ""
 
 
@@ -101,20 +97,19 @@ class Process:
             self.child.wait(END_LIMIT)
             return -signal.SIGKILL
 
-
-@dataclass
-class Outcome:
-    """What a crew reported: by scenario and rank, and what was wrong around it."""
-
-    records: dict[tuple[str, int], dict[str, Any]] = field(default_factory=dict)
-    complaints: list[str] = field(default_factory=list)
-    logs: dict[int, str] = field(default_factory=dict)  # of the workers
+    def kill(self) -> None:
+        """Kill the process and the process group that it leads."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.child.pid, signal.SIGKILL)
+        self.child.kill()
+        self.child.wait(END_LIMIT)
 
 
 class Daemons:
     """The services of one crew."""
 
     def __init__(self, folder: Path) -> None:
+        self.expected_errors: list[str] = []  # parts of log lines that are no complaint
         self._folder = folder
         self._processes: dict[str, Process] = {}
         self._files: dict[tuple[str, int], Path] = {}
@@ -125,16 +120,27 @@ class Daemons:
         for name, ranks in sorted(wanted):
             if SERVICES[name].servers:
                 self._coordinator(name, ranks)
+        self._wait(lambda: all(file.exists() for file in self._files.values()))
+        places = {place: self._place(*place) for place in sorted(wanted)}
+        servers = [p for label, p in self._processes.items() if not label.startswith("coordinator")]
+        self._wait(lambda: all(" ready on " in tail(server.log) for server in servers))
+        return places
+
+    @property
+    def alive(self) -> bool:
+        """Whether every daemon is running."""
+        return all(process.child.poll() is None for process in self._processes.values())
+
+    def _wait(self, started: Callable[[], bool]) -> None:
         deadline = time.monotonic() + START_LIMIT
-        while not all(file.exists() for file in self._files.values()):
-            assert time.monotonic() < deadline, f"coordinators did not start: {self.complaints()}"
+        while not started():
+            assert self.alive and time.monotonic() < deadline, f"no start: {self.complaints()}"
             time.sleep(0.02)
-        return {place: self._place(*place) for place in sorted(wanted)}
 
     def _run(self, label: str, words: list[str], settings: Mapping[str, Any]) -> Process:
         log = self._folder / f"{label}.log".replace(" ", "-")
         command = [sys.executable, "-m", "gradsum", *words]
-        process = Process(command, log, _environment(settings))
+        process = Process(command, log, environment(settings))
         self._processes[label] = process
         return process
 
@@ -168,10 +174,11 @@ class Daemons:
         """Daemons that have ended, or logged an error."""
         found = []
         for label, process in self._processes.items():
-            text = _tail(process.log)
+            text = tail(process.log)
+            errors = [line for line in text.splitlines() if "ERROR" in line or "Traceback" in line]
             if process.child.poll() is not None:
                 found.append(f"{label} ended with {process.child.returncode}: {text}")
-            elif "ERROR" in text or "Traceback" in text:
+            elif any(all(known not in line for known in self.expected_errors) for line in errors):
                 found.append(f"{label} logged an error: {text}")
         return found
 
@@ -181,57 +188,7 @@ class Daemons:
         codes = {label: self._processes[label].end() for label in order}
         return [f"{label} ended with {code}" for label, code in codes.items() if code]
 
-
-def run(scenarios: list[Scenario], folder: Path, limit: float) -> Outcome:
-    """Play scenarios by as many processes as the largest of them needs; ``limit`` in seconds."""
-    (folder / "meetings").mkdir(parents=True)
-    daemons = Daemons(folder)
-    crew: list[Process] = []
-    try:
-        places = daemons.start({(s.service, s.ranks) for s in scenarios})
-        task = folder / "task.json"
-        order = sorted(scenarios, key=lambda s: s.ranks)  # few ranks first: the others wait once
-        tasks = [(s.name, places[s.service, s.ranks]) for s in order]
-        _write(task, folder, limit, tasks)
-        crew = [_worker(rank, task, folder) for rank in range(max(s.ranks for s in scenarios))]
-        outcome = _watch(crew, folder, limit)
-        outcome.complaints += daemons.complaints()
-    finally:
-        for worker in crew:
-            worker.end()
-        ends = daemons.end()
-    outcome.complaints += ends
-    return outcome
-
-
-def _write(task: Path, folder: Path, limit: float, tasks: list[tuple[str, Place]]) -> None:
-    content = {"folder": str(folder), "limit": limit, "scenarios": tasks}
-    task.write_text(json.dumps(content))
-
-
-def _worker(rank: int, task: Path, folder: Path) -> Process:
-    env = _environment({}) | {
-        "RANK": str(rank),
-        "PYTHONHASHSEED": str(rank + 1),  # ranks whose hashes differ must agree all the same (C46)
-        "OMP_NUM_THREADS": "1",
-    }
-    return Process([sys.executable, str(PLAY), str(task)], folder / f"worker.{rank}.log", env)
-
-
-def _watch(crew: list[Process], folder: Path, limit: float) -> Outcome:
-    deadline = time.monotonic() + limit
-    outcome = Outcome()
-    while any(worker.child.poll() is None for worker in crew):
-        if time.monotonic() > deadline:
-            outcome.complaints.append(f"the crew was not done after {limit} s")
-            break
-        time.sleep(0.05)
-    for number, child in enumerate(crew):
-        outcome.logs[number] = _tail(child.log)
-        if child.child.poll() not in (0, None):
-            outcome.complaints.append(f"{child.log.stem} ended with {child.child.returncode}")
-    for results in folder.glob("results.*"):
-        for line in results.read_text().splitlines():
-            record = json.loads(line)
-            outcome.records[record["name"], int(results.suffix[1:])] = record
-    return outcome
+    def kill(self) -> None:
+        """Kill all daemons, whatever their state."""
+        for process in self._processes.values():
+            process.kill()

@@ -1,18 +1,20 @@
-"""One worker process of a crew: plays the scenarios that its task file names, one after the other.
+"""One worker process of a crew (``crew.py``): plays the scenarios that it is given.
 
-Each is a job of its own on a service that stands. A scenario that fails ends its job by an error,
-so the other ranks fail at once; one that hangs ends this process after its limit. One line of JSON
-per scenario goes to the rank's result file.
+A scenario arrives as the file ``task.RANK`` and is answered by ``result.RANK``. This
+process has no time limits: the crew reads ``progress.RANK`` and kills it when the scenario stalls.
 """
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import json
 import os
 import sys
+import threading
 import time
 import traceback
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -20,48 +22,52 @@ import torch
 
 import gradsum
 from gradsum.worker.session.global_session import default
-from tests.e2e.scenarios import collect
-from tests.e2e.stage import Meeting, Place, Scenario, Stage
-
-GRACE = 15.0  # seconds beyond a scenario's limit, in which gradsum's own deadlines pass
+from tests.e2e.stage import DUMP_STACKS, Meeting, Place, Stage, publish, read_counters
 
 
-def play(what: Scenario, rank: int, place: Place, meeting: Meeting) -> dict[str, Any]:
-    """Run one scenario; what came of it."""
-    stage = Stage(what, rank, place, meeting, 0)
-    record: dict[str, Any] = {"name": what.name, "ok": True, "value": None, "error": ""}
-    start = time.monotonic()
-    faulthandler.dump_traceback_later(what.limit + GRACE, exit=True)
-    try:
-        stage.enter()
-        record["value"] = what.act(stage)
-    except Exception:
-        record |= {"ok": False, "error": traceback.format_exc()}
-        if default.client is not None:
-            default.client.session.abort("the scenario failed")
-    finally:
-        gradsum.shutdown()
-        faulthandler.cancel_dump_traceback_later()
-    record["seconds"] = round(time.monotonic() - start, 3)
-    return record
+def report_progress(file: int, parent: int) -> None:
+    """Keep the bytes of sums received so far in a file. Exit if the test process has died."""
+    while os.getppid() == parent:
+        with contextlib.suppress(AttributeError):  # between jobs, or in local mode
+            os.pwrite(file, b"%20d" % read_counters(default.client.session)["pulled"], 0)
+        time.sleep(0.2)
+    os._exit(1)
 
 
-def main() -> None:
-    """Play what belongs to this rank."""
-    task = json.loads(Path(sys.argv[1]).read_text())
-    rank = int(os.environ["RANK"])
+def play(task: dict[str, Any], rank: int, meeting: Meeting) -> Any:
+    """Run one scenario as a job of its own, and return its value."""
+    acts = vars(import_module(task["module"])).values()
+    known = {each.name: each for act in acts for each in getattr(act, "scenarios", ())}
+    what = known[task["name"]]
+    stage = Stage(what, rank, Place(*task["place"]), meeting, 0)
+    stage.meet()
+    stage.enter()
+    value = what.act(stage)
+    gradsum.shutdown()
+    return value
+
+
+def main(folder: Path, rank: int, parent: int) -> None:
+    """Play this rank's tasks until the file ``end`` exists or a scenario fails."""
     torch.set_num_threads(1)
-    folder = Path(task["folder"])
-    meeting = Meeting(folder / "meetings", rank)
-    known = collect()
-    with (folder / f"results.{rank}").open("w") as results:
-        for turn, (name, place) in enumerate(task["scenarios"]):
-            if rank < known[name].ranks:
-                meeting.wait(f"begin {turn}", known[name].ranks, task["limit"])
-                record = play(known[name], rank, Place(*place), meeting)
-                results.write(json.dumps(record) + "\n")
-                results.flush()
+    faulthandler.enable()
+    faulthandler.register(DUMP_STACKS, chain=True)
+    progress = os.open(folder / f"progress.{rank}", os.O_WRONLY | os.O_CREAT, 0o644)
+    threading.Thread(target=report_progress, args=(progress, parent), daemon=True).start()
+    inbox, outbox = folder / f"task.{rank}", folder / f"result.{rank}"
+    while not (folder / "end").exists():
+        if not inbox.exists():
+            time.sleep(0.01)
+            continue
+        task = json.loads(inbox.read_text())
+        inbox.unlink()
+        try:
+            publish(outbox, play(task, rank, Meeting(Path(task["folder"]), rank)))
+        except BaseException:
+            traceback.print_exc()
+            sys.stdout.flush()
+            os._exit(1)  # an orderly exit could wait for the other ranks
 
 
 if __name__ == "__main__":
-    main()
+    main(Path(sys.argv[1]), int(os.environ["RANK"]), int(sys.argv[2]))

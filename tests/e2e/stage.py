@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import logging
 import os
 import signal
@@ -27,6 +28,12 @@ from gradsum.worker.session.global_session import default
 T = TypeVar("T")
 Act = Callable[["Stage"], Any]
 
+DUMP_STACKS = signal.SIGRTMIN
+"""Makes a worker log its stacks and exit."""
+PATIENCE = 600.0
+"""Seconds for a rank's own waits, during which other ranks may be working. A scenario in which no
+rank makes progress is ended much earlier, by the crew."""
+
 
 class Scenario(NamedTuple):
     """One function with the number of ranks and the service that it runs on."""
@@ -35,8 +42,9 @@ class Scenario(NamedTuple):
     act: Act
     ranks: int
     service: str
-    limit: float  # seconds
+    limit: float  # seconds without progress
     long: bool
+    fails_job: bool
 
 
 def scenario(
@@ -45,18 +53,26 @@ def scenario(
     services: Sequence[str] = ("plain",),
     limit: float = 20.0,
     long: bool = False,
+    fails_job: bool = False,
 ) -> Callable[[Act], Act]:
     """Mark a function as a scenario for each of these numbers of ranks and services.
 
-    limit: seconds until gradsum's own waits end. long: only with ``-m long``, as is every number of
-    ranks but the largest. May be used twice.
+    limit: seconds without progress on any rank after which it fails. long: only with ``-m long``,
+    as is every number of ranks but the largest. fails_job: the coordinator is expected to log that
+    the job failed. May be used twice.
     """
 
     def mark(act: Act) -> Act:
         name = act.__name__
         act.scenarios = getattr(act, "scenarios", []) + [  # type: ignore[attr-defined]
             Scenario(
-                f"{name}[{count}-{service}]", act, count, service, limit, long or count < max(ranks)
+                f"{name}[{count}-{service}]",
+                act,
+                count,
+                service,
+                limit,
+                long or count < max(ranks),
+                fails_job,
             )
             for count in ranks
             for service in services
@@ -102,7 +118,6 @@ class Stage:
         self.rank = rank
         self.size = what.ranks
         self.place = place
-        self.limit = what.limit
         self.folder = meeting.folder
         self.notices: list[str] = []
         self.name = what.name
@@ -120,8 +135,8 @@ class Stage:
             "rank": self.rank,
             "world_size": self.size,
             "job": f"{self.name} {self._jobs}",
-            "stall_timeout": self.limit,
-            "start_timeout": self.limit,
+            "stall_timeout": PATIENCE,
+            "start_timeout": PATIENCE,
         }
         gradsum.init(**(given | self.place.settings | settings))
 
@@ -134,7 +149,7 @@ class Stage:
     def meet(self) -> None:
         """Wait for all ranks without any help of gradsum."""
         self._turn += 1
-        self._meeting.wait(f"{self._turn} {self.name}", self.size, self.limit)
+        self._meeting.wait(f"{self._turn} {self.name}", self.size, PATIENCE)
 
     @property
     def session(self) -> Any:
@@ -173,7 +188,7 @@ class Stage:
 
     def counters(self) -> dict[str, int]:
         """What this rank has sent and received so far."""
-        return dict(self.session.member.io_thread.core.counters)
+        return read_counters(self.session)
 
     def pushes(self) -> int:
         """Pushes and ABSENTs so far, without repeats."""
@@ -217,6 +232,18 @@ class Stage:
     def _signal(self, number: signal.Signals) -> None:
         for pid in self.place.servers:
             os.kill(pid, number)
+
+
+def read_counters(session: Any) -> dict[str, int]:
+    """Return what a session has sent and received so far."""
+    return dict(session.member.io_thread.core.counters)
+
+
+def publish(file: Path, value: Any) -> None:
+    """Write a value as JSON, atomically."""
+    partial = file.with_name(f"{file.name}.partial")
+    partial.write_text(json.dumps(value))
+    partial.rename(file)
 
 
 def digest(tensor: torch.Tensor) -> str:

@@ -89,7 +89,7 @@ def a_root_may_be_far_ahead_of_its_readers(stage: Stage) -> None:
     gradsum.barrier()
 
 
-@scenario()
+@scenario(fails_job=True)
 def a_root_that_is_ahead_hears_of_a_difference_later(stage: Stage) -> None:
     named = {name: torch.zeros(2) for name in stage.mine("ab", "a")}
     if stage.rank == 0:

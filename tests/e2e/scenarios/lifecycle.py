@@ -18,7 +18,7 @@ import gradsum
 from gradsum.errors import Refused, UsageError
 from tests.e2e.models import mlp, parameter, push, seeded, sgd, square_loss, train, wrapped
 from tests.e2e.scenarios.api_semantics import raises
-from tests.e2e.stage import Stage, close, equal, scenario, until, within
+from tests.e2e.stage import PATIENCE, Stage, close, equal, scenario, until, within
 
 
 @scenario(services=("one server",))
@@ -179,7 +179,7 @@ def _many_threads(stage: Stage, rounds: int, sizes: tuple[int, ...]) -> None:
     with within(15.0, "20 steps"):
         train(model, optimizer, square_loss, stage.rank, range(20))
     for thread in threads:
-        thread.join(stage.limit)
+        thread.join(PATIENCE)
     assert not failures, failures
     assert not any(thread.is_alive() for thread in threads)
     stage.same(*model.parameters())

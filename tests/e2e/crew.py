@@ -1,0 +1,183 @@
+"""Runs scenarios in long-lived worker processes, and supervises them.
+
+Importing torch takes seconds, so workers and services are reused while scenarios pass. A scenario
+fails as soon as a rank raises, a process dies, or no rank has made progress for the scenario's
+limit. The workers and the service are then replaced, so the next scenario is not affected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tests.e2e.job import END_LIMIT, START_LIMIT, Daemons, Process, environment, tail
+from tests.e2e.stage import DUMP_STACKS, Place, Scenario, publish
+
+PLAY = Path(__file__).with_name("play.py")
+
+
+class ScenarioFailed(AssertionError):
+    """Carries the reason, and each rank's output and stack."""
+
+
+class Worker(Process):
+    """The process of one rank."""
+
+    def __init__(self, folder: Path, rank: int) -> None:
+        self.rank = rank
+        self.task = folder / f"task.{rank}"
+        self.result = folder / f"result.{rank}"
+        self.progress = folder / f"progress.{rank}"
+        env = environment({}) | {
+            "RANK": str(rank),
+            "PYTHONHASHSEED": str(rank + 1),  # ranks must agree although hashes differ (C46)
+            "OMP_NUM_THREADS": "1",
+        }
+        words = [sys.executable, str(PLAY), str(folder), str(os.getpid())]
+        super().__init__(words, folder / f"worker.{rank}.log", env)
+
+    def read_processor_time(self) -> float:
+        """Return the processor seconds of the main thread and of child processes."""
+        total = 0.0
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process = psutil.Process(self.child.pid)
+            times = process.cpu_times()
+            total += times.children_user + times.children_system
+            total += sum(sum(each[1:]) for each in process.threads() if each.id == process.pid)
+            total += sum(sum(each.cpu_times()[:4]) for each in process.children(recursive=True))
+        return total
+
+
+class Progress:
+    """Detects a stall: no rank receives sums or computes.
+
+    Computing counts in steps of a tenth of the limit, which a polling loop does not reach in time,
+    and for five limits at most, so that a busy loop fails too.
+    """
+
+    def __init__(self, workers: list[Worker], limit: float) -> None:
+        self._workers = workers
+        self._limit = limit
+        self._start: dict[int, float] = {}
+        self._marks: list[tuple[bytes, int]] = []
+        self._sampled = self._changed = time.monotonic()
+
+    def has_stalled(self) -> bool:
+        """Sample the ranks, at most twice a second, and return whether the limit has passed."""
+        if (now := time.monotonic()) - self._sampled >= 0.5:
+            self._sampled = now
+            if (marks := list(map(self._read_mark, self._workers))) != self._marks:
+                self._marks, self._changed = marks, now
+        return self._sampled - self._changed > self._limit
+
+    def _read_mark(self, worker: Worker) -> tuple[bytes, int]:
+        used = worker.read_processor_time()
+        used -= self._start.setdefault(worker.rank, used)
+        return worker.progress.read_bytes(), min(int(10 * used / self._limit), 50)
+
+
+class Crew:
+    """Workers and services, each started when a scenario first needs it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._root = folder
+        self._folder = self._make_folder("workers")
+        self._workers: list[Worker] = []
+        self._services: dict[tuple[str, int], tuple[Daemons, Place]] = {}
+
+    def play(self, what: Scenario) -> list[Any]:
+        """Run a scenario and return each rank's value. Raises ScenarioFailed."""
+        daemons, place = self._start_service((what.service, what.ranks))
+        if what.fails_job:
+            daemons.expected_errors.append(f"ERROR coordinator: job '{what.name} ")
+        try:
+            workers = self._start_workers(what.ranks)
+            task = {"name": what.name, "module": what.act.__module__, "place": place}
+            task["folder"] = str(self._make_folder("scenario"))
+            for worker in workers:
+                worker.result.unlink(missing_ok=True)
+                publish(worker.task, task)
+            _supervise(workers, daemons, what.limit)
+        except BaseException as error:  # also pytest's timeout
+            error.add_note(self._discard(what))
+            raise
+        return [json.loads(worker.result.read_text()) for worker in workers]
+
+    def close(self) -> list[str]:
+        """End all processes; return complaints about their exit codes and logs."""
+        complaints = []
+        (self._folder / "end").touch()
+        for worker in self._workers:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                worker.child.wait(END_LIMIT)
+            if code := worker.end():
+                complaints.append(f"rank {worker.rank} ended with {code}: {tail(worker.log)}")
+        for daemons, _ in self._services.values():
+            complaints += daemons.complaints() + daemons.end()
+        self._workers, self._services, self._folder = [], {}, self._make_folder("workers")
+        return complaints
+
+    def _make_folder(self, kind: str) -> Path:
+        return Path(tempfile.mkdtemp(prefix=f"{kind}-", dir=self._root))
+
+    def _start_service(self, key: tuple[str, int]) -> tuple[Daemons, Place]:
+        if key not in self._services:
+            daemons = Daemons(self._make_folder("service"))
+            try:
+                self._services[key] = daemons, daemons.start({key})[key]
+            except BaseException:
+                daemons.kill()
+                raise
+        return self._services[key]
+
+    def _start_workers(self, ranks: int) -> list[Worker]:
+        self._workers += [Worker(self._folder, rank) for rank in range(len(self._workers), ranks)]
+        workers, deadline = self._workers[:ranks], time.monotonic() + START_LIMIT
+        while not all(worker.progress.exists() for worker in workers):
+            _require_alive(workers)
+            if time.monotonic() > deadline:
+                raise ScenarioFailed(f"the workers did not start within {START_LIMIT:g} s")
+            time.sleep(0.02)
+        return workers
+
+    def _discard(self, what: Scenario) -> str:
+        """Kill the workers and the service of a failed scenario, and return their logs."""
+        daemons, _ = self._services.pop((what.service, what.ranks))
+        complaints = daemons.complaints()
+        workers, self._workers, self._folder = self._workers, [], self._make_folder("workers")
+        for worker in workers:  # all at once, before one of them notices the loss of another
+            worker.child.send_signal(DUMP_STACKS)
+        for worker in workers:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                worker.child.wait(2.0)
+            worker.kill()
+        daemons.kill()
+        logs = [f"--- rank {each.rank}\n{tail(each.log)}" for each in workers[: what.ranks]]
+        return "\n".join(logs + complaints)
+
+
+def _supervise(workers: list[Worker], daemons: Daemons, limit: float) -> None:
+    """Wait for the results of all ranks."""
+    progress = Progress(workers, limit)
+    while daemons.alive and (late := [each.rank for each in workers if not each.result.exists()]):
+        _require_alive(workers)
+        if progress.has_stalled():
+            raise ScenarioFailed(f"no progress for {limit:g} s; ranks {late} have not finished")
+        time.sleep(0.01)
+    if daemons.complaints():
+        raise ScenarioFailed("a daemon has ended or logged an error")
+
+
+def _require_alive(workers: list[Worker]) -> None:
+    for worker in workers:
+        if (code := worker.child.poll()) is not None:
+            raise ScenarioFailed(f"rank {worker.rank} ended with {code}")
