@@ -23,6 +23,7 @@ from gradsum.errors import GradsumError, Unreachable
 from gradsum.proto.address import parse_address
 from gradsum.proto.plans import Replan
 from gradsum.proto.transport.client import request
+from gradsum.proto.transport.keys import Keys, generate
 from tests.chaos.faults import GOOD, Fault, Rule
 from tests.chaos.proxy import REAL, ROOT, TOLD, Proxy
 from tests.chaos.verdict import Life, Line, judge
@@ -81,9 +82,12 @@ class Cluster:
         least: int,
         pace: float = 1.0,
         machines: int = 0,
+        keys: bool = False,
+        proxy_host: str = TOLD,
     ) -> None:
         """pace: how long faults last that have no length of their own, as a part of the usual.
-        machines: those of the workers, each with a relay; 0: all are together, and have none."""
+        machines: those of the workers, each with a relay; 0: all are together, and have none.
+        keys: authenticate and encrypt. proxy_host: differs between concurrent clusters."""
         self.folder = folder
         self.pace = pace
         self.size = workers
@@ -93,10 +97,16 @@ class Cluster:
         self.servers: list[Member] = []
         self.relays: dict[str, Member] = {}  # by machine
         self.machines = [f"machine {number}" for number in range(machines)]
-        self.proxy = Proxy(seed)
+        self.proxy = Proxy(seed, proxy_host)
         self._wanted = servers
         (folder / "flight").mkdir()
-        self._daemons = Daemons(folder, GRADSUM_FLIGHT=str(folder / "flight"), **SETTINGS)
+        settings = SETTINGS | {"GRADSUM_FLIGHT": str(folder / "flight")}
+        self.keys: Keys | None = None
+        if keys:
+            generate(folder / "keys")
+            self.keys = Keys(folder / "keys", "admin")
+            settings["GRADSUM_KEYS"] = str(folder / "keys")
+        self._daemons = Daemons(folder, **settings)
         self._started = 0
         self._jobs = 0
         self._weather = GOOD
@@ -104,7 +114,7 @@ class Cluster:
         self.orders = 0
         self.coordinator = self.coordinate(0)
         self.proxy.listen(*self.coordinator.ports)
-        self._address = f"{TOLD}:{self.coordinator.ports[0]}"
+        self._address = f"{proxy_host}:{self.coordinator.ports[0]}"
 
     def coordinate(self, port: int) -> Member:
         """A coordinator with the journal of the one before it, if there was one."""
@@ -161,7 +171,7 @@ class Cluster:
             "--coordinator",
             self._address,
             "--advertise",
-            TOLD,
+            self.proxy.host,
         )
         self.servers.append(server)
         self._connect(server)
@@ -178,7 +188,7 @@ class Cluster:
             "--coordinator",
             self._address,
             "--advertise",
-            TOLD,
+            self.proxy.host,
             machine=machine,
         )
         self.relays[machine] = relay
@@ -264,7 +274,7 @@ class Cluster:
         self._asked += 1
         question = Replan(self._asked, slice_bytes, 0)
         with suppress(Unreachable):
-            request(parse_address(f"{REAL}:{self.coordinator.ports[0]}"), question, 2.0)
+            request(parse_address(f"{REAL}:{self.coordinator.ports[0]}"), question, 2.0, self.keys)
 
     def alive(self, members: list[Member]) -> list[Member]:
         """Those whom nobody has made fail."""
@@ -336,7 +346,7 @@ class Cluster:
         """Keep the status, and have everybody write a flight record, for whoever looks into what
         went wrong."""
         with suppress(GradsumError):
-            status = ask(f"{REAL}:{self.coordinator.ports[0]}", 5.0)
+            status = ask(f"{REAL}:{self.coordinator.ports[0]}", 5.0, self.keys)
             (self.folder / "status.json").write_text(json.dumps(status, indent=1))
         members = [*self.workers, *self.servers, *self.relays.values(), self.coordinator]
         running = [member for member in members if member.process.running]

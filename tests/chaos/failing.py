@@ -53,13 +53,15 @@ POINTS: Final = {
     "register": Point("worker", "worker.session.session", "Session.register", at="new"),
     "broadcast": Point("worker", "worker.protocol.receiver", "Receiver._root_stable", at="root"),
     "leave": Point("worker", "worker.session.member", "Member._leave", at="end"),
-    "count": Point("server", "server.slot", "Slot._count"),
-    "counted": Point("server", "server.slot", "Slot._count", after=True),
-    "sum": Point("server", "server.workers", "Workers.send"),
-    "sum.sent": Point("server", "server.workers", "Workers.send", after=True),
-    "server.plan": Point("server", "server.engine", "Engine._adopt", at="fence"),
-    "server.planned": Point("server", "server.engine", "Engine._adopt", after=True, at="fence"),
-    "takeover": Point("server", "server.takeover", "Takeover.report", at="loss"),
+    "count": Point("server", "server.protocol.slot", "Slot._count"),
+    "counted": Point("server", "server.protocol.slot", "Slot._count", after=True),
+    "sum": Point("server", "server.network.workers", "Workers.send"),
+    "sum.sent": Point("server", "server.network.workers", "Workers.send", after=True),
+    "server.plan": Point("server", "server.protocol.engine", "Engine._adopt", at="fence"),
+    "server.planned": Point(
+        "server", "server.protocol.engine", "Engine._adopt", after=True, at="fence"
+    ),
+    "takeover": Point("server", "server.protocol.takeover", "Takeover.report", at="loss"),
     "told": Point(
         "coordinator", "scheduler.changes.rollout", "Rollout.send", after=True, at="fence"
     ),
@@ -182,7 +184,7 @@ def move_to(machine: str) -> None:
     """Let this process share no memory with those of other machines, and have their relays."""
     segment = importlib.import_module("gradsum.proto.shm.segment")
     here = f"{segment.machine()}:{machine}"
-    for name in ("proto.transport.segment", "server.shard", "worker.session.member"):
+    for name in ("proto.shm.segment", "server.network.shard", "worker.session.member"):
         importlib.import_module(f"gradsum.{name}").machine = lambda: here
 
 

@@ -231,7 +231,11 @@ def linked(fault: Callable[[random.Random], Fault]) -> Do:
         worker, server = _one(cluster, rng, "worker"), _one(cluster, rng, "server")
         everywhere, way = rng.random() < 0.4, rng.choice(("", "up", "down"))
         bad, seconds = fault(rng), cluster.pace * rng.uniform(0.3, 2.0)
-        if everywhere and not bad.cut:
+        if everywhere and cluster.keys and (bad.repeat or bad.late):
+            # Not to the coordinator: libzmq does not reconnect after a replayed CURVE message.
+            servers = (*cluster.servers, *cluster.relays.values())
+            cluster.links(*(Rule(bad, "", port, way) for each in servers for port in each.ports))
+        elif everywhere and not bad.cut:
             cluster.links(Rule(bad, way=way))
         else:
             cluster.links(*(Rule(bad, worker.host, port, way) for port in server.ports))

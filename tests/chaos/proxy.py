@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import itertools
 import json
 import random
 import socket
@@ -53,6 +54,8 @@ class Pipe(asyncio.BufferedProtocol):
         self._held = 0
         self._blocked = False  # the other end takes no more
         self._free = 0.0  # when the link has carried what it was given
+        self._turn = 0.0  # never decreases, so only messages made late are reordered
+        self._order = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
 
     def look(self) -> None:
@@ -116,11 +119,12 @@ class Pipe(asyncio.BufferedProtocol):
     def _deliver(self, raw: bytes, late: float, now: float) -> None:
         if self._fault.rate:
             self._free = max(self._free, now) + len(raw) / self._fault.rate
-        due = max(now + self._fault.latency, self._free) + late
+        self._turn = max(now + self._fault.latency, self._free, self._turn)
+        due = self._turn + late
         if due <= now and not self._queue:
             self._write(raw)
             return
-        heapq.heappush(self._queue, (due, self._relay.counts["messages"], raw))
+        heapq.heappush(self._queue, (due, next(self._order), raw))
         self._held += len(raw)
         self._release()
 
@@ -161,7 +165,8 @@ def _itself(pipe: Pipe) -> Pipe:
 class Relay:
     """All connections of one proxy."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, host: str) -> None:
+        self._host = host
         self.rng = random.Random(seed)
         self.pipes: set[Pipe] = set()
         self.counts: Counter[str] = Counter()
@@ -180,7 +185,7 @@ class Relay:
             return
         self._ports.add(port)
         loop = asyncio.get_running_loop()
-        server = socket.create_server((TOLD, port), backlog=200)
+        server = socket.create_server((self._host, port), backlog=200)
         server.setblocking(False)
         while True:
             accepted, (client, _) = await loop.sock_accept(server)
@@ -215,9 +220,9 @@ class Relay:
         return dict(self.counts)
 
 
-async def serve(seed: int) -> None:
+async def serve(seed: int, host: str) -> None:
     """Orders come on stdin, until it closes."""
-    relay, loop = Relay(seed), asyncio.get_running_loop()
+    relay, loop = Relay(seed, host), asyncio.get_running_loop()
     reader = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     tasks = []
@@ -230,9 +235,10 @@ async def serve(seed: int) -> None:
 class Proxy:
     """The process, as its starter sees it."""
 
-    def __init__(self, seed: int = 0) -> None:
+    def __init__(self, seed: int = 0, host: str = TOLD) -> None:
+        self.host = host
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.chaos.proxy", str(seed)],
+            [sys.executable, "-m", "tests.chaos.proxy", str(seed), host],
             cwd=ROOT,
             text=True,
             stdin=subprocess.PIPE,
@@ -248,7 +254,7 @@ class Proxy:
         return found
 
     def listen(self, *ports: int) -> None:
-        """Carry connections to these ports of REAL; they are open at TOLD soon."""
+        """Carry connections to these ports of REAL; they are open at ``host`` soon."""
         self._order(listen=ports)
 
     def rules(self, *rules: Rule) -> None:
@@ -277,4 +283,4 @@ class Proxy:
 
 
 if __name__ == "__main__":
-    uvloop.run(serve(int(sys.argv[1])))
+    uvloop.run(serve(int(sys.argv[1]), sys.argv[2]))

@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import random
+import shlex
 import shutil
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,14 +30,19 @@ from tests.chaos.faults import GOOD, Fault
 from tests.chaos.kinds import KINDS, SLOW, leaving
 
 BAD: Final = Fault(drop=0.01, repeat=0.02, late=0.05, by=0.02)
+DISTANT: Final = Fault(latency=0.005)
+"""Replaces BAD with keys, where each repeated or reordered message ends its connection."""
 FAULTS_A_JOB: Final = 12
 JOBS_A_CLUSTER: Final = 5
+SEEDS_A_LANE: Final = 10_001  # odd, so that half of the lanes start with keys
 MOST_SERVERS: Final = 4
 
 
 class Run:
     """Counts what has happened. ``quick``: faults are short, and nobody is silent for a lease;
-    ``machines``: so many with relays, else some clusters have two; ``kinds``: no others happen."""
+    ``machines``: so many with relays, else some clusters have two; ``kinds``: no others happen;
+    ``keys``: whether clusters use keys, by default those with odd seeds; ``lane``: the number of
+    this run among concurrent ones."""
 
     def __init__(
         self,
@@ -44,7 +52,12 @@ class Run:
         quick: bool = False,
         machines: int | None = None,
         kinds: Collection[str] = KINDS,
+        keys: bool | None = None,
+        lane: int = 0,
     ) -> None:
+        self.keys = keys
+        self.lane = lane
+        self.setups: Counter[str] = Counter()  # faults by use of keys and relays
         self.machines = machines
         self.kinds = kinds
         self.seed = seed
@@ -54,6 +67,7 @@ class Run:
         self.done: dict[str, list[float]] = defaultdict(list)  # kind: seconds until all went on
         self.steps = 0
         self.trouble = ""
+        self._failed: Path | None = None
 
     @property
     def count(self) -> int:
@@ -61,13 +75,19 @@ class Run:
 
     @property
     def over(self) -> bool:
+        if self._failed is not None and self._failed.exists():
+            return True
         return bool(self.trouble) or self.count >= self.faults or time.monotonic() > self.until
 
-    def go(self, folder: Path) -> None:
-        """Clusters one after the other; stops at the first that does wrong."""
+    def go(self, folder: Path) -> Run:
+        """Run clusters one after the other, until one fails here or in another lane."""
+        self._failed = folder / "failed"
         while not self.over:
             self._cluster(folder / str(self.seed))
             self.seed += 1
+        if self.trouble:
+            self._failed.touch()
+        return self
 
     def _cluster(self, folder: Path) -> None:
         rng = random.Random(self.seed)
@@ -80,7 +100,10 @@ class Run:
             least=2,
             pace=0.25 if self.quick else 1.0,
             machines=rng.choice((0, 2)) if self.machines is None else self.machines,
+            keys=self.seed % 2 == 1 if self.keys is None else self.keys,
+            proxy_host=f"127.0.0.{2 + self.lane}",
         )
+        before = self.count
         try:
             for _ in range(JOBS_A_CLUSTER):
                 if not self.over:
@@ -91,18 +114,25 @@ class Run:
             cluster.record()
         finally:
             cluster.kill()
+        setup = f"{'' if cluster.keys else 'no '}keys, {'' if cluster.machines else 'no '}relays"
+        self.setups[setup] += self.count - before
 
     def _job(self, cluster: Cluster, rng: random.Random) -> None:
-        cluster.begin(rng.choice(("auto", "tcp")), rng.choice((GOOD, BAD)))
+        cluster.begin(
+            rng.choice(("auto", "tcp")), rng.choice((GOOD, DISTANT if cluster.keys else BAD))
+        )
         for _ in range(FAULTS_A_JOB):
             if self.over:
                 break
             name = rng.choices(*self._possible(cluster))[0]
-            print(f"{self.count + 1}: {name}: ", end="", flush=True)
-            print(KINDS[name].do(cluster, rng), end="; ", flush=True)
-            seconds = cluster.require_progress()
+            line = f"seed {self.seed}, fault {self.count + 1}: {name}: "
+            try:
+                line += KINDS[name].do(cluster, rng)
+                seconds = cluster.require_progress()
+                line += f"; all went on in {seconds:.2f} s"
+            finally:
+                print(line, flush=True)
             self.done[name].append(seconds)
-            print(f"all went on in {seconds:.2f} s", flush=True)
         spare = len(cluster.alive(cluster.workers)) > cluster.least
         if spare and rng.random() < 0.3 and not self.over:
             leaving(cluster, rng)
@@ -128,10 +158,26 @@ class Run:
         }
         return list(kinds), list(kinds.values())
 
-    def report(self) -> dict[str, Any]:
-        """Figures, by kind: how many, and the longest time until all went on."""
-        kinds = {name: (len(s), round(max(s), 2)) for name, s in sorted(self.done.items())}
-        return {"faults": self.count, "steps": self.steps, "kinds": kinds, "trouble": self.trouble}
+
+def run_lanes(runs: list[Run], folder: Path) -> list[Run]:
+    """Execute runs concurrently, each in a process of its own, and return them when finished."""
+    with ProcessPoolExecutor(len(runs), multiprocessing.get_context("spawn")) as pool:
+        return list(pool.map(Run.go, runs, [folder] * len(runs)))
+
+
+def build_report(runs: list[Run]) -> dict[str, Any]:
+    """Add up the runs. Each kind of fault has its count and its longest recovery time."""
+    done = defaultdict(list)
+    for run in runs:
+        for name, seconds in run.done.items():
+            done[name] += seconds
+    return {
+        "faults": sum(run.count for run in runs),
+        "steps": sum(run.steps for run in runs),
+        "setups": dict(sum((run.setups for run in runs), Counter())),
+        "kinds": {name: (len(s), round(max(s), 2)) for name, s in sorted(done.items())},
+        "trouble": "\n".join(run.trouble for run in runs if run.trouble),
+    }
 
 
 def main(words: list[str]) -> int:
@@ -143,27 +189,42 @@ def main(words: list[str]) -> int:
     parser.add_argument("--json", type=Path, help="a file for the figures")
     parser.add_argument("--machines", type=int, help="machines with relays, else 0 or 2")
     parser.add_argument("--kind", action="append", choices=KINDS, help="of faults, else all")
-    options = parser.parse_args(words)
-    run = Run(
-        options.seed,
-        options.faults,
-        60 * options.minutes,
-        options.quick,
-        options.machines,
-        options.kind or KINDS,
+    parser.add_argument(
+        "--keys", action=argparse.BooleanOptionalAction, help="default: in every second cluster"
     )
+    parser.add_argument("--parallel", type=int, default=1, help="clusters that run side by side")
+    options = parser.parse_args(words)
+    if not 1 <= options.parallel <= 250:
+        parser.error("--parallel must be between 1 and 250")
+    runs = [
+        Run(
+            options.seed + lane * SEEDS_A_LANE,
+            len(range(lane, options.faults, options.parallel)),
+            60 * options.minutes,
+            options.quick,
+            options.machines,
+            options.kind or list(KINDS),
+            options.keys,
+            lane,
+        )
+        for lane in range(options.parallel)
+    ]
     folder = Path(tempfile.mkdtemp(prefix="gradsum-chaos-"))
-    run.go(folder)
-    for name, value in run.report().items():
+    runs = run_lanes(runs, folder)
+    report = build_report(runs)
+    for name, value in report.items():
         print(f"{name}: {value}")
     if options.json:
-        options.json.write_text(json.dumps(run.report()))
-    if run.trouble:
-        quick = " --quick" * options.quick
-        print(f"logs: {folder}\nagain: python -m tests.chaos.run --seed {run.seed - 1}{quick}")
-    else:
+        options.json.write_text(json.dumps(report))
+    if not report["trouble"]:
         shutil.rmtree(folder)
-    return int(bool(run.trouble))
+        return 0
+    print(f"logs: {folder}")
+    for run in runs:
+        if run.trouble:
+            again = shlex.join([*words, "--parallel", "1", "--seed", str(run.seed - 1)])
+            print(f"again: python -m tests.chaos.run {again}")
+    return 1
 
 
 if __name__ == "__main__":
