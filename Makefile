@@ -14,13 +14,14 @@ FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-long test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint wheel clean
+.PHONY: help install demo test test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint wheel clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       install, then train a model by 2 workers and 2 summation servers"
 	@echo "make test       install, check types and imports, run the tests, try the built wheel"
 	@echo "make test-long  the tests that take minutes"
+	@echo "make test-finetune  distilgpt2 over TCP with keys, against DDP: downloads 350 MB"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-asan  the C kernels under AddressSanitizer; needs gcc"
@@ -46,7 +47,10 @@ test: $(VENV)/.installed-test
 	  -m "not long and not alone and not deploy"
 
 test-long: $(VENV)/.installed-test
-	$(BIN)/python -m pytest -q -m long
+	$(BIN)/python -m pytest -q -m "long and not download"
+
+test-finetune: $(VENV)/.installed-test
+	$(BIN)/python -m pytest -q -m download tests/e2e/test_finetune.py
 
 test-torch: .venv-torch-oldest .venv-torch-newest
 
@@ -58,7 +62,7 @@ test-asan: $(VENV)/.installed-test
 	$(BIN)/python tests/kernels/sanitize.py
 
 chaos: $(VENV)/.installed-test
-	$(BIN)/python -m tests.chaos.run
+	$(BIN)/python -m tests.chaos.run $(ARGS)
 
 oracle: $(VENV)/.installed-test
 	$(BIN)/python -m tests.oracle.run

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,12 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     text = capsys.readouterr().out
     assert cli.main(["version", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["gradsum"] in text
+
+
+def test_version_is_that_of_the_package(capsys, repository):
+    project = tomllib.loads((repository / "pyproject.toml").read_text())["project"]
+    cli.main(["version"])
+    assert capsys.readouterr().out.split() == ["gradsum", project["version"]]
 
 
 def test_version_is_also_an_option(capsys: pytest.CaptureFixture[str]) -> None:

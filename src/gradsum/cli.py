@@ -9,7 +9,6 @@ The exit codes are those of exit_codes.py. ``launch`` returns the code of the ch
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
 import json
 import os
 import sys
@@ -17,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 
-from gradsum import log
+from gradsum import __version__, log
 from gradsum.arguments import DEFAULT_PORT, every_parser, parse
 from gradsum.config import CONFIG_VARIABLE, load
 from gradsum.errors import ConfigError, GradsumError
@@ -267,7 +266,7 @@ def _describe(args: argparse.Namespace) -> int:
     """``completion`` and ``man``, which are made from the options of all commands."""
     from gradsum.deploy import command_tree, completion, man_page
 
-    commands, version = command_tree.tree(every_parser()), importlib.metadata.version("gradsum")
+    commands, version = command_tree.tree(every_parser()), __version__
     if args.command == "man":
         print(man_page.page(commands, version, MEANINGS), end="")
     else:
@@ -282,7 +281,7 @@ def _files(args: argparse.Namespace) -> int:
 
 
 def _version(args: argparse.Namespace) -> int:
-    version = importlib.metadata.version("gradsum")
+    version = __version__
     print(json.dumps({"gradsum": version}) if args.json else f"gradsum {version}")
     return 0
 

@@ -140,7 +140,7 @@ SHOWN: Final = {
 
 FAILURES: Final = {
     "messages are lost, repeated, delayed or reordered": "sim/test_safety.py::test_seeds "
-    "chaos/test_chaos.py::test_twenty_faults_lose_nothing_and_stop_nobody",
+    "chaos/test_chaos.py::test_faults_with_and_without_keys_lose_nothing_and_stop_nobody",
     "a server fails": "e2e/test_lost_members.py::"
     "test_c20_others_take_over_from_a_killed_server_and_a_new_one_from_the_last",
     "a server does not acknowledge the plan": "scheduler/test_core_joining.py::"

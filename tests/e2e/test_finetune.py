@@ -1,0 +1,27 @@
+"""``make test-finetune``: a pretrained language model, trained over TCP with keys."""
+
+from pathlib import Path
+
+import pytest
+
+from gradsum.proto.transport.keys import generate
+from tests.e2e.test_examples import launch, result_of
+
+WORKER = str(Path(__file__).with_name("finetune_worker.py"))
+
+
+@pytest.mark.long
+@pytest.mark.download
+@pytest.mark.parametrize("precision", ["float32", "bf16"])
+def test_distilgpt2_gets_the_weights_of_ddp_over_gloo(precision, tmp_path):
+    generate(tmp_path / "keys")
+    settings = {"GRADSUM_KEYS": str(tmp_path / "keys"), "GRADSUM_TRANSPORT": "tcp"}
+    done = launch(2, WORKER, precision, GRADSUM_LOCAL="off", **settings)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = result_of(done)
+    assert len(result["ranks"]) == 2
+    for distances, member in zip(result["ranks"], result["members"], strict=True):
+        assert distances.pop("pretrained") > 1e-4, "training has moved the weights"
+        assert distances == {"attach": 0.0, "optimizer": 0.0}
+        assert list(member["info"]["links"].values()) == ["tcp", "tcp"]
+        assert member["info"]["pushed"] > result["bytes_per_style"], "both styles used the servers"
