@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,10 +34,18 @@ class BrokenCore:
         return float("inf")
 
 
+@pytest.fixture
+def unanswered():
+    """A reserved address at which nobody listens."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
 @pytest.mark.slow
-def test_an_error_inside_the_core_settles_the_operation_that_met_it() -> None:
-    session = Session(load({"coordinator": "127.0.0.1:9"}, {}, None))
-    session._specs[0] = SPEC
+def test_an_error_inside_the_core_settles_the_operation_that_met_it(unanswered) -> None:
+    session = Session(load({"coordinator": unanswered}, {}, None))
+    session._specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
     session.member.io_thread.server_io.core = BrokenCore()  # type: ignore[assignment]
     session.member.io_thread.start()
     handle = session.submit(0, 1, memoryview(bytes(8)), None)
