@@ -1,66 +1,104 @@
-"""``python -m benchmarks costs``: the processor time that slices cost a worker and a server.
+"""``python -m benchmarks costs``: the processor time of workers and servers per frame and byte.
 
-Each row is a job of its own, over TCP. Counters are read before and after some rounds.
+Jobs with different slice sizes, with and without keys, take turns over loopback TCP. A line through
+their times gives the costs that ``gradsum plan`` charges. ``--out deploy/plan_costs.json`` replaces
+the built-in ones.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
-import subprocess
-import sys
-from typing import Any, Final
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import linear_regression
 
 from benchmarks.place import Failed
+from benchmarks.turns.spec import Spec
+from benchmarks.turns.timing import Timing, time_in_turns
 from gradsum.setting_values import size
-
-SIZES: Final = "16KiB,64KiB,256KiB,1MiB,4MiB,16MiB"
-WITHIN: Final = 300  # seconds for a row
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The arguments of ``python -m benchmarks costs``."""
-    parser.add_argument("--slices", default=SIZES, help="sizes, each a row")
-    parser.add_argument("--workers", default="2", help="numbers of workers, each with all rows")
+    """Add the arguments of ``python -m benchmarks costs``."""
+    parser.description = __doc__
+    parser.add_argument("--slices", default="64KiB,1MiB", help="sizes, each a row")
+    parser.add_argument("--workers", default="4", help="numbers of workers, each with all rows")
+    parser.add_argument("--servers", type=int, default=4)
     parser.add_argument("--tensors", type=int, default=1)
     parser.add_argument("--mb", type=float, default=32.0, help="of all tensors together")
-    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--out", type=Path, metavar="FILE", help="write the costs as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure, and print a table."""
-    print(f"{args.mb:g} MB in {args.tensors} tensors, one server; us per slice, s per GB")
-    print("workers   slices   worker us    s/GB   server us    s/GB")
-    for workers in args.workers.split(","):
-        for slices in args.slices.split(","):
-            row = _row(int(workers), slices, args)
-            each = -(-row["nbytes"] // args.tensors // size(1).read(slices))
-            count = args.rounds * args.tensors * each
-            cells = [f"{workers:>7}{slices:>9}"]
-            for who in ("worker", "server"):
-                seconds = row[who]
-                gigabytes = args.rounds * row["nbytes"] / 1e9
-                cells.append(f"{1e6 * seconds / count:12.0f}{seconds / gigabytes:8.2f}")
-            print("".join(cells), flush=True)
+    """Print the measurements and the costs that fit them."""
+    sizes = sorted({size(1).read(text) for text in args.slices.split(",")})
+    print("Processor time for sending or receiving: us per frame, s per GB")
+    print("keys  workers  slices KiB   worker us    s/GB   server us    s/GB")
+    costs = {}
+    for name, keys in (("plain", False), ("encrypted", True)):
+        specs = [
+            Spec(
+                int(args.mb * 1e6) // 4 * 4,
+                tensors=args.tensors,
+                workers=int(workers),
+                servers=args.servers,
+                slice_bytes=each,
+                keys=keys,
+            )
+            for workers in args.workers.split(",")
+            for each in sizes
+        ]
+        timings = list(time_in_turns(specs, args.rounds, io_threads=True).values())
+        print("\n".join(map(_describe_timing, timings)), flush=True)
+        if len(set(map(_frames_per_gb, timings))) > 1:
+            costs[name] = fit_costs(timings)
+    for name, roles in costs.items():
+        for role, threads in roles.items():
+            cells = (
+                f"{thread} {cost['us_per_frame']:6.1f} us + {cost['s_per_gb']:.3f} s/GB"
+                for thread, cost in threads.items()
+            )
+            print(f"{name:10}{role:8}{'   '.join(cells)}")
+    if args.out:
+        if not costs:
+            raise Failed("--out needs two slice sizes that give different numbers of frames")
+        args.out.write_text(json.dumps(costs, indent=2) + "\n", encoding="utf-8")
     return 0
 
 
-def _row(workers: int, slices: str, args: argparse.Namespace) -> dict[str, Any]:
-    words = [sys.executable, "-m", "gradsum", "launch", "--standalone", "--servers", "1"]
-    words += ["--nproc-per-node", str(workers), "--log-level", "WARNING", "--"]
-    words += [sys.executable, "-m", "benchmarks.cost_rank", str(args.mb), str(args.tensors)]
-    env = os.environ | {"GRADSUM_SLICE_BYTES": slices, "GRADSUM_TRANSPORT": "tcp"}
-    try:
-        done = subprocess.run(
-            [*words, str(args.rounds)],
-            stdout=subprocess.PIPE,
-            text=True,
-            env=env,
-            timeout=WITHIN,
-            check=True,
-        )
-        found: dict[str, Any] = json.loads(done.stdout[done.stdout.index("{") :])
-    except (OSError, subprocess.SubprocessError, ValueError) as error:
-        raise Failed(f"{workers} workers, {slices}: {error}") from None
-    return found
+def fit_costs(timings: Sequence[Timing]) -> dict[str, dict[str, dict[str, float]]]:
+    """Return the costs per frame and byte, by role and thread."""
+
+    def fit(seconds: Sequence[float]) -> dict[str, float]:
+        per_gb = [used / each.wire_gb for used, each in zip(seconds, timings, strict=True)]
+        frame, byte = linear_regression(list(map(_frames_per_gb, timings)), per_gb)
+        return {"us_per_frame": round(max(frame, 0) * 1e6, 1), "s_per_gb": round(max(byte, 0), 3)}
+
+    rounds = [each.median for each in timings]
+    return {
+        "worker": {
+            "protocol": fit([each.workers - each.workers_io for each in rounds]),
+            "io": fit([each.workers_io for each in rounds]),
+        },
+        "server": {
+            "protocol": fit([each.servers - each.servers_io for each in rounds]),
+            "io": fit([each.servers_io for each in rounds]),
+        },
+    }
+
+
+def _frames_per_gb(timing: Timing) -> float:
+    tensor = timing.nbytes / timing.spec.tensors
+    return math.ceil(tensor / timing.slice_bytes) / tensor * 1e9
+
+
+def _describe_timing(timing: Timing) -> str:
+    spec = timing.spec
+    line = f"{'yes' if spec.keys else 'no':4}{spec.workers:9}{spec.slice_bytes >> 10:12}"
+    for seconds in (timing.median.workers, timing.median.servers):
+        per_gb = seconds / timing.wire_gb
+        line += f"{1e6 * per_gb / _frames_per_gb(timing):12.0f}{per_gb:8.2f}"
+    return line

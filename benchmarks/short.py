@@ -29,6 +29,7 @@ from benchmarks.prediction import predict_round
 from benchmarks.short_rows import ROWS, Row
 from benchmarks.turns.spec import ROOT, Spec
 from benchmarks.turns.timing import Timing, time_in_turns
+from gradsum.deploy.plan_costs import MEASURED
 
 WITHIN: Final = 120  # seconds for another program
 
@@ -43,6 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--before", metavar="COMMIT", help="compare with this commit, or a checkout's folder")
     add("--peer", metavar="COMMAND", help="compare with another system")
     add("--turns", type=int, help="turns of each job (default 7; fewer on slow links)")
+    add("--costs", type=Path, default=MEASURED, metavar="FILE", help="the planner's costs")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of gradsum")
 
 
@@ -88,16 +90,18 @@ def _measure_rows(rows: Sequence[Row], before: Path | None, args: argparse.Names
             print(f"{row.name:14}{row.title:62}skipped: {why}", flush=True)
         return
     for row in rows:
-        print("\n".join(describe_row(row, timings, before)), flush=True)
+        print("\n".join(describe_row(row, timings, before, args.costs)), flush=True)
         if args.peer and row.ours == Spec(row.ours.nbytes):
             print(f"{'':14}{'peer':10}{_time_peer(args.peer, row.ours) * 1e3:9.3f} ms", flush=True)
 
 
-def describe_row(row: Row, timings: Mapping[Spec, Timing], before: Path | None) -> Iterator[str]:
+def describe_row(
+    row: Row, timings: Mapping[Spec, Timing], before: Path | None, costs: Path = MEASURED
+) -> Iterator[str]:
     """Yield a line with the row's ratio and target, then a line for each job."""
     ours = timings[row.ours]
     if row.figure == "plan":
-        predicted = predict_round(row.ours)
+        predicted = predict_round(row.ours, costs)
         ratio, compared = predicted / ours.seconds, f"{'predicted':10}{predicted * 1e3:9.3f} ms"
     else:
         other = min((timings[spec] for spec in row.others), key=lambda each: each.seconds)

@@ -12,21 +12,23 @@ import json
 import multiprocessing
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from gradsum import textfile
 from gradsum.deploy.plan_ahead import ahead
+from gradsum.deploy.plan_costs import MEASURED, count_cores, read_costs
 from gradsum.deploy.plan_report import Answer, Row, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
 from gradsum.parent_death import end_with_parent
 from gradsum.paths import typed
 from gradsum.scheduler.simulator.cluster import ADDS, Cluster
+from gradsum.scheduler.simulator.costs import Processors
 from gradsum.scheduler.simulator.fluid_model import all_reduce, fifo, optimum, service_cost
 from gradsum.scheduler.simulator.profiles import MODELS, Profile, parse, profile
 from gradsum.scheduler.simulator.run import simulate
@@ -54,7 +56,14 @@ LATENCY_US: Final = 100.0
 """Microseconds from one machine to another, as in a data centre."""
 
 FRAME_US: Final = 150.0
-"""Microseconds that sending or receiving one slice occupies a thread (docs/planning.md)."""
+"""Microseconds that sending or receiving one slice occupies a thread without measured costs."""
+
+
+class _StoreFrame(argparse.Action):
+    """Stores ``--frame-us`` and notes that it overrides the measured costs."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: Any = None) -> None:
+        namespace.frame_us, namespace.frame_given = values, True
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,7 +116,38 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_positive,
         default=FRAME_US,
         metavar="US",
-        help="time that one slice occupies a thread (default %(default)g)",
+        action=_StoreFrame,
+        help="time that one slice occupies a thread (default: as measured, or %(default)g with "
+        "--costs none)",
+    )
+    parser.set_defaults(frame_given=False)
+    parser.add_argument(
+        "--costs",
+        type=lambda text: text if text == "none" else typed(text),
+        metavar="FILE",
+        help="processor costs measured on your machines, or none to charge only --frame-us "
+        "(default: built-in measurements)",
+    )
+    parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
+    parser.add_argument(
+        "--cores",
+        type=_positive,
+        metavar="C",
+        help="cores for gradsum on each machine (default: one for each thread)",
+    )
+    parser.add_argument(
+        "--shards",
+        type=_number,
+        default=1,
+        metavar="S",
+        help="processes of each server and relay (default %(default)s)",
+    )
+    parser.add_argument(
+        "--io-threads",
+        type=_number,
+        default=1,
+        metavar="T",
+        help="I/O threads of each process (default %(default)s)",
     )
     parser.add_argument(
         "--plot", type=typed, metavar="FILE", help="write a plot to FILE (needs matplotlib)"
@@ -124,7 +164,7 @@ class Question:
     workers: int
     rate: float
     latency: float
-    frame: float
+    processors: Processors
     all_reduce: float
     per_machine: int
 
@@ -153,7 +193,7 @@ class Question:
             servers,
             self.rate,
             latency=self.latency,
-            frame=self.frame,
+            processors=self.processors,
             per_machine=self.per_machine,
             relays=relays,
         )
@@ -166,11 +206,15 @@ def answer(
     servers: tuple[int, ...],
     step: float | None,
     latency: float = LATENCY_US / 1e6,
-    frame: float = FRAME_US / 1e6,
+    costs: Mapping[bool, Processors] | None = None,
     per_machine: int = 1,
+    *,
+    encrypted: bool = False,
 ) -> Answer:
     """Compute all rows. step: seconds of computation; None assumes as long as communication takes
-    with one server per worker."""
+    with one server per worker. costs: by whether data is encrypted; None uses the built-in ones."""
+    costs = costs or {each: read_costs(encrypted=each) for each in (False, True)}
+    processors = costs[encrypted]
     rate = gbps * 1e9 / 8 * GOODPUT
     compute = step
     if compute is None:
@@ -179,17 +223,18 @@ def answer(
     ring = all_reduce(paced, workers, 0, rate)
     # A ring enters and leaves each machine once, whatever the number of its workers.
     flat_ring = all_reduce(paced, workers * per_machine if workers > 1 else 1, 0, rate)
-    question = Question(paced, workers, rate, latency, frame, ring, per_machine)
+    question = Question(paced, workers, rate, latency, processors, ring, per_machine)
     rows = list(counted(_rows(question, servers), len(servers), "simulated"))
     best = min(row.seconds for row in rows)
     knee = min(row.servers for row in rows if row.seconds <= NEAR * best)
+    size = question.cluster(knee).slice_bytes(shape.nbytes)
     return Answer(
         shape.name,
         shape.nbytes,
         workers,
         rate,
         latency,
-        frame,
+        processors.frame,
         compute,
         step is None,
         ring,
@@ -199,6 +244,10 @@ def answer(
         flat_ring,
         ADDS,
         ahead(paced, question.cluster(knee)),
+        encrypted,
+        processors,
+        size,
+        count_cores(costs, rate, size),
     )
 
 
@@ -245,13 +294,26 @@ def run(args: argparse.Namespace) -> int:
         servers,
         step,
         args.latency_us / 1e6,
-        args.frame_us / 1e6,
+        {each: _choose_processors(args, encrypted=each) for each in (False, True)},
         args.workers_per_machine,
+        encrypted=args.encrypted,
     )
     if args.plot:
         _plot(figure, found, args.plot)
     print(json.dumps(asdict(found), indent=2) if args.json else "\n".join(describe(found)))
     return 0
+
+
+def _choose_processors(args: argparse.Namespace, *, encrypted: bool) -> Processors:
+    frame = args.frame_us / 1e6
+    if args.costs == "none":
+        found = Processors.per_frame(frame)
+    else:
+        found = read_costs(args.costs or MEASURED, encrypted=encrypted)
+    roles = [found.worker, found.server]
+    if args.frame_given:
+        roles = [replace(role, protocol=replace(role.protocol, frame=frame)) for role in roles]
+    return Processors(roles[0], roles[1], args.shards, args.io_threads, args.cores)
 
 
 def _read(path: Path) -> Profile:

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 
 from gradsum.deploy import plan_ahead
 from gradsum.deploy.plan_ahead import Ahead
+from gradsum.deploy.plan_costs import Need, describe_needs
 from gradsum.deploy.status import columns
+from gradsum.scheduler.simulator.costs import Processors
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +36,8 @@ class Answer:
     """All rows, and the values that they were computed from, in bytes, seconds and bytes per
     second. assumed: ``compute`` was not given. all_reduce: seconds of a step over a perfect ring of
     machines, flat_all_reduce: of all workers. knee: the recommended number of servers. adds: what
-    a core adds to a sum. ahead: steps without a sum, with the recommended number of servers."""
+    a core adds to a sum. ahead: steps without a sum, with the recommended number of servers.
+    needs: the cores that fill a link with slices of ``slice_bytes``."""
 
     model: str
     nbytes: int
@@ -51,6 +54,10 @@ class Answer:
     flat_all_reduce: float
     adds: float
     ahead: tuple[Ahead, ...]
+    encrypted: bool
+    processors: Processors
+    slice_bytes: int
+    needs: tuple[Need, ...]
 
 
 def describe(found: Answer) -> Iterator[str]:
@@ -73,7 +80,23 @@ def describe(found: Answer) -> Iterator[str]:
     yield ""
     yield from plan_ahead.describe(found.ahead, found.knee)
     yield ""
+    yield from describe_needs(found.needs, found.rate)
+    yield ""
+    yield from _describe_processors(found)
     yield from _assumptions(found, several)
+
+
+def _describe_processors(found: Answer) -> Iterator[str]:
+    cpu = found.processors
+    cores = f"--cores {cpu.cores:g}" if cpu.cores else "a core for each thread"
+    yield (
+        f"assumed: {'encrypted' if found.encrypted else 'not encrypted'}, --shards {cpu.shards}, "
+        f"--io-threads {cpu.io_threads}, {cores}, slices of {found.slice_bytes >> 10} KiB"
+    )
+    yield "sending or receiving costs " + ", ".join(
+        f"a {role} {cost.frame * 1e6:.0f} us + {cost.byte * 1e9:.2f} s/GB"
+        for role, cost in (("worker", cpu.worker.total), ("server", cpu.server.total))
+    )
 
 
 def _table(found: Answer, several: bool) -> Iterator[str]:
@@ -108,13 +131,10 @@ def _table(found: Answer, several: bool) -> Iterator[str]:
 
 
 def _assumptions(found: Answer, several: bool) -> Iterator[str]:
-    model = (
-        f"simulated with {found.latency * 1e6:g} us between machines and "
-        f"{found.frame * 1e6:g} us of work per slice"
-    )
+    model = f"simulated with {found.latency * 1e6:g} us between machines"
     if not several:
         yield f"step: {model}; other times are lower bounds"
-        yield "more than one CPU server per worker gains nothing"
+        yield "more than one CPU server per worker gains nothing on the links"
         return
     yield f"step, local=off: {model}"
     yield f"step: a relay sums the workers of each machine first and adds {found.adds / 1e9:g} GB/s"

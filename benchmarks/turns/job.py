@@ -32,6 +32,8 @@ class Round(NamedTuple):
     workers: float
     servers: float
     coordinator: float
+    workers_io: float = 0.0  # the part of ``workers`` in ZeroMQ's threads
+    servers_io: float = 0.0
 
 
 class Job:
@@ -44,7 +46,8 @@ class Job:
         self._stack = stack
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradsum-")))
         self._env = self._create_environment()
-        self._pids: dict[str, list[int]] = {role: [] for role in Round._fields[1:]}
+        self._pids: dict[str, list[int]] = {"workers": [], "servers": [], "coordinator": []}
+        self._io_threads: list[list[Path]] = [[], []]
         self._ranks: list[Connection] = []
         if spec.system == "gradsum":
             self._start_service()
@@ -61,6 +64,18 @@ class Job:
             self._receive(rank)
         servers = self._pids["servers"]
         servers += [child.pid for pid in servers for child in psutil.Process(pid).children(True)]
+
+    def watch_io_threads(self) -> None:
+        """Measure ZeroMQ's threads separately from now on."""
+        self._io_threads = [
+            [
+                task / "schedstat"
+                for pid in self._pids[role]
+                for task in Path(f"/proc/{pid}/task").iterdir()
+                if (task / "comm").read_text().startswith("ZMQbg/IO")
+            ]
+            for role in ("workers", "servers")
+        ]
 
     def run_round(self) -> Round:
         """Run one round. Raises Failed if an element of its result is wrong."""
@@ -169,9 +184,14 @@ class Job:
 
     def _read_clocks(self) -> list[float]:
         """Read the clocks of clock_getcpuclockid(3); /proc only counts ticks of 10 ms."""
-        return [
+        processes = [
             sum(time.clock_gettime(~pid << 3 | 2) for pid in pids) for pids in self._pids.values()
         ]
+        threads = [
+            sum(int(file.read_text().split()[0]) for file in files) / 1e9
+            for files in self._io_threads
+        ]
+        return processes + threads
 
     def _failure(self, what: str) -> Failed:
         output = (self._folder / "log").read_text(errors="replace")

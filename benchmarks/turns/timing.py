@@ -33,16 +33,24 @@ class Timing(NamedTuple):
     @property
     def cpu_per_gb(self) -> float:
         """Processor seconds of all processes per GB that they send."""
-        return sum(self.median[1:]) / (self.nbytes * self.spec.wire_copies / 1e9)
+        return (self.median.workers + self.median.servers + self.median.coordinator) / self.wire_gb
+
+    @property
+    def wire_gb(self) -> float:
+        """GB that all processes send in a round."""
+        return self.nbytes * self.spec.wire_copies / 1e9
 
     def __str__(self) -> str:
         slices = f"  slices of {self.slice_bytes >> 10} KiB" if self.slice_bytes else ""
         return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}"
 
 
-def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
+def time_in_turns(
+    specs: Iterable[Spec], turns: int, *, io_threads: bool = False
+) -> dict[Spec, Timing]:
     """Run each distinct job for ``turns`` turns. All use the links and machines of the first.
 
+    io_threads: also measure ZeroMQ's threads separately.
     Raises Unavailable if links cannot be shaped here, and Failed if a job fails.
     """
     distinct = list(dict.fromkeys(specs))
@@ -55,6 +63,8 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
             job.wait_until_ready()
         for job in reversed(jobs):
             _warm_up(job)
+            if io_threads:
+                job.watch_io_threads()
         rounds: dict[Job, list[Round]] = {job: [] for job in jobs}
         for turn in range(turns):
             for job in jobs[:: -1 if turn % 2 else 1]:
@@ -80,7 +90,7 @@ def _take_turn(job: Job) -> list[Round]:
 def _warm_up(job: Job) -> None:
     """Run rounds until connections, buffers and the slice size are in their steady state."""
     spec = job.spec
-    if job.run_round().seconds < 0.5 or not spec.mbit:  # slow links hide the cost of new buffers
+    if job.run_round().seconds < 0.5:  # long rounds hide the cost of new buffers
         for _ in range(10 if spec.workload == "model" else 2):
             _take_turn(job)
     if spec.system != "gradsum" or spec.slice_bytes or not spec.mbit:

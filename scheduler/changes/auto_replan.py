@@ -96,13 +96,17 @@ class AutoReplan:
         if not self._config.auto_slices or self._fences.busy:
             return
         members = (*speakers, *self._members.servers.values())
-        if self._load.due(now, plan.slice_bytes):
-            self._load.sample(max(member.load for member in members), now, plan.slice_bytes)
+        if self._load.due(now):
+            self._load.add_sample(max(member.load for member in members), now)
         rates = [speaker.uplink for speaker in speakers]
         work = max(member.work for member in members)
-        size = slices_for(rates, plan.slice_bytes, self._load.smallest, work, self._table.nbytes)
+        size = slices_for(rates, plan.slice_bytes, work, self._table.nbytes, busy=self._load.busy)
         if size is not None:
-            self._outbox.log("info", f"slices of {size} bytes fit links of {min(rates):.3g} B/s")
+            self._outbox.log(
+                "info",
+                f"slices of {size} bytes fit links of {min(rates):.3g} B/s and "
+                f"{'busy ' if self._load.busy else ''}processors at {work * 1e6:.0f} us per frame",
+            )
             self._fences.request(Change(slice_bytes=size))
 
     def _move(self, plan: PlanMessage, speakers: list[Member], now: float) -> None:

@@ -1,9 +1,8 @@
-"""The least size of slices with which the processors keep up.
+"""Detects that a job is limited by processors, so that it should use fewer and larger slices.
 
-Each slice costs every member some processor time, whatever its size. On a slow link small slices
-fill and drain the pipeline fastest, but where a machine's processors are busy, fewer and larger
-slices are faster. The size only grows: with it processors are less busy, which is no reason to
-return to the smaller one."""
+Larger slices lower the load, which is no reason to return to smaller ones at once. That is tried
+only after a long time of low load, and twice as long before each further try.
+"""
 
 from __future__ import annotations
 
@@ -11,32 +10,41 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-from gradsum.scheduler.transfer.slice_size import SMALLEST
+from gradsum.scheduler.transfer.slice_size import BUSY
 
-BUSY: Final = 0.85  # part of a machine's processor time that is in use
+CALM: Final = 0.5  # load below which smaller slices are worth another try
+RETRY_AFTER: Final = 60.0  # s of low load before the first such try
 EVERY: Final = 0.5  # s between two samples
-SAMPLES: Final = 9  # in which the processors must be busy, by their median
-ROOMY: Final = 256 << 10  # bytes: larger slices gain nothing on busy processors
+SAMPLES: Final = 9  # latest samples, whose median counts
+MIN_SAMPLES: Final = 3
 
 
 class ProcessorLoad:
-    """Watches the busiest machine of a job."""
+    """Watches the busiest machine of a job. ``busy``: whether its processors limit the job."""
 
-    __slots__ = ("_next", "_samples", "smallest")
+    __slots__ = ("_loaded_at", "_next", "_retry_after", "_samples", "busy")
 
     def __init__(self) -> None:
-        self.smallest = 0  # nothing is known
+        self.busy = False
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._next = 0.0
+        self._loaded_at = 0.0
+        self._retry_after = RETRY_AFTER
 
-    def due(self, now: float, slice_bytes: int) -> bool:
-        """Whether a sample is wanted: this is the smallest size, and may be too small."""
-        return now >= self._next and slice_bytes <= max(self.smallest, SMALLEST) < ROOMY
+    def due(self, now: float) -> bool:
+        """Return whether it is time for a sample."""
+        return now >= self._next
 
-    def sample(self, load: float, now: float, slice_bytes: int) -> None:
-        """load: of the busiest machine, from 0 to 1."""
+    def add_sample(self, load: float, now: float) -> None:
+        """Record the load of the busiest machine, from 0 to 1."""
         self._next = now + EVERY
         self._samples.append(load)
-        if len(self._samples) == SAMPLES and median(self._samples) >= BUSY:
-            self.smallest = 2 * slice_bytes
-            self._samples.clear()
+        if len(self._samples) < MIN_SAMPLES:
+            return
+        usual = median(self._samples)
+        if usual >= CALM:
+            self._loaded_at = now
+            self.busy |= usual >= BUSY
+        elif self.busy and now >= self._loaded_at + self._retry_after:
+            self.busy = False
+            self._retry_after *= 2

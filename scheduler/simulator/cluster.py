@@ -13,7 +13,8 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.plan.placement import shares
-from gradsum.scheduler.transfer.slice_size import LOCAL, ideal_slices
+from gradsum.scheduler.simulator.costs import Processors
+from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, ideal_slices
 
 EXACT: Final = 16  # workers up to which every machine is simulated
 
@@ -37,7 +38,7 @@ class Cluster:
     runs a server, with the share that the placement gives it. latency: seconds between two
     machines; frame: seconds that a member's thread works on each frame that it sends or receives.
     per_machine: workers on each worker's machine. relays: they are summed there first, else each
-    pushes to the servers.
+    pushes to the servers. processors: costs per frame and byte, which replace ``frame``.
     """
 
     workers: tuple[float, ...]
@@ -46,6 +47,7 @@ class Cluster:
     frame: float = 0.0
     per_machine: int = 1
     relays: bool = True
+    processors: Processors | None = None
 
     @classmethod
     def equal(
@@ -58,9 +60,17 @@ class Cluster:
         frame: float = 0.0,
         per_machine: int = 1,
         relays: bool = True,
+        processors: Processors | None = None,
     ) -> Cluster:
         """A cluster with equal links."""
-        return cls((rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays)
+        return cls(
+            (rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays, processors
+        )
+
+    @property
+    def cpu(self) -> Processors:
+        """The processors to simulate."""
+        return self.processors or Processors.per_frame(self.frame)
 
     @property
     def alone(self) -> bool:
@@ -78,7 +88,17 @@ class Cluster:
         if self.alone:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
-        return ideal_slices(min(self.workers), len(self.workers) * copies, self.frame, nbytes)
+        rate, senders = min(self.workers), len(self.workers) * copies
+        size = ideal_slices(rate, senders, self.cpu.frame, nbytes)
+        load = self._estimate_load(rate, size)
+        return ideal_slices(rate / max(load, 1), senders, self.cpu.frame, nbytes, busy=load >= BUSY)
+
+    def _estimate_load(self, rate: float, size: int) -> float:
+        """Return the cores that full links need, divided by those that there are."""
+        cpu = self.cpu
+        needs = [role.total.cores(rate, size) for role in (cpu.worker, cpu.server)]
+        needed = sum(needs) * len(self.workers) if cpu.shared else max(needs)
+        return needed / (cpu.cores or math.inf)
 
     @property
     def scale(self) -> float:

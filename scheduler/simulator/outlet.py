@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from gradsum.proto.data import Grant
 from gradsum.scheduler.simulator.clock import Clock
-from gradsum.scheduler.simulator.frame_work import Hands
+from gradsum.scheduler.simulator.frame_work import Hands, Traffic
 from gradsum.scheduler.simulator.job import Job, Piece
 from gradsum.scheduler.simulator.network import Machine, Network
 from gradsum.scheduler.transfer.bandwidth import Uplink
@@ -88,8 +88,13 @@ class Outlet:
     def take(self, lane: int, piece: Piece, event: Callable[[], None], added: float = 0.0) -> None:
         """A slice has arrived from a lane's member: handle it when the thread is free. added: how
         many copies of it the thread adds."""
-        frames = self._job.frames(piece, self._lanes[lane].frames)
-        self.hands.take(frames, event, added * piece.slice.length)
+        self.hands.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
+
+    def _count_traffic(self, lane: int, piece: Piece) -> Traffic:
+        """Count a slice's frames and bytes. Within a machine, bytes stay in shared memory."""
+        receiver, _, _, copies = self._lanes[lane]
+        remote = 1 - 1 / self._machine.count if receiver.machine is self._machine else 1
+        return self._job.frames(piece, copies), remote * copies * piece.slice.length
 
     def heard(self, lane: int, grant: Grant) -> None:
         """Apply a receiver's grant."""
@@ -99,13 +104,13 @@ class Outlet:
         self._queue.bound = self._job.schedule.bound(self._uplink.bound, self._job.slice_bytes)
         self.hands.pump()
 
-    def _depart(self) -> float:
+    def _depart(self) -> Traffic | None:
         departure = next(self._queue.departures(), None)
         if departure is None:
-            return 0
+            return None
         lane, priority, piece = departure
         self._uplink.departed(self._clock.now)
-        receiver, out, into, frames = self._lanes[lane.number]
+        receiver, out, into, _ = self._lanes[lane.number]
         nbytes = piece.slice.length + FRAME_COST
         self._queue.charge(lane, priority, nbytes)
         offset = lane.sent
@@ -116,4 +121,4 @@ class Outlet:
             nbytes * into,
             lambda: receiver.arrive(self._number, piece, offset),
         )
-        return self._job.frames(piece, frames)
+        return self._count_traffic(lane.number, piece)

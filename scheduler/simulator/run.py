@@ -14,7 +14,8 @@ from typing import Final
 from gradsum.scheduler.simulator.client import Client
 from gradsum.scheduler.simulator.clock import Clock
 from gradsum.scheduler.simulator.cluster import ADDS, Cluster
-from gradsum.scheduler.simulator.frame_work import Hands, Prompt
+from gradsum.scheduler.simulator.costs import Cost
+from gradsum.scheduler.simulator.frame_work import Cores, Hands, Prompt
 from gradsum.scheduler.simulator.job import Job, describe
 from gradsum.scheduler.simulator.network import Machine, Network
 from gradsum.scheduler.simulator.profiles import Profile
@@ -85,16 +86,36 @@ def simulate(
     )
 
 
+def _create_server_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+    """Model the shards of a server as one thread that is as fast as all of them."""
+    cpu, thread = cluster.cpu, Prompt if cluster.per_machine > 1 else Hands
+    costs, shards = cpu.server, cpu.shards
+    pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
+    own = Cost(costs.protocol.frame / shards, costs.protocol.byte / shards)
+    return thread(clock, own, ADDS * shards, pools)
+
+
+def _create_worker_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+    """Model one worker of a machine, and charge the machine's cores for all of them."""
+    costs, count = cluster.cpu.worker, cluster.per_machine
+    together = Cost(count * costs.total.frame, count * costs.total.byte)
+    pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)
+    return Hands(clock, costs.protocol, pools=pools)
+
+
 def _members(
     job: Job, clock: Clock, cluster: Cluster, machines: list[Machine], workers: int
 ) -> list[Replica]:
     network = Network(clock, cluster.latency)
-    thread = Prompt if cluster.per_machine > 1 else Hands
-    servers = [thread(clock, cluster.frame, ADDS) for _ in machines]
+    cpu = cluster.cpu
+    cores = [Cores(cpu.cores or inf) for _ in machines]
+    if cpu.shared:
+        cores = [Cores((cpu.cores or inf) / cluster.scale)] * len(machines)
+    servers = [_create_server_thread(clock, cluster, each) for each in cores]
     replicas: list[Replica] = []
     clients: list[Client] = []
     for rank, machine in enumerate(machines[:workers]):
-        hands, count = Hands(clock, cluster.frame), cluster.per_machine
+        hands, count = _create_worker_thread(clock, cluster, cores[rank]), cluster.per_machine
         if cluster.relayed:
             inside = Network(clock, 0.0), Machine(inf)
             replica = Replica(0, clock, *inside, job, hands, count)

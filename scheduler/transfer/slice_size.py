@@ -1,10 +1,12 @@
-"""Chooses the slice size from measured links. No I/O.
+"""Chooses the slice size from measured rates and processor times. No I/O.
 
-- A slice is what the slowest worker's link carries in SLICE_TIME. Longer slices fill and drain the
-  pipeline slowly and cannot be overtaken; shorter ones cost a frame each.
-- A slice's server receives and sends one copy per worker, COPIES_TIME for all of them: with many
-  workers the pipeline waits for that.
-- The link needs more time for a slice than the thread that receives and sends it (slice_work.py).
+Links prefer small slices: they fill and drain the pipeline quickly, and urgent ones can overtake.
+Processors prefer large ones, since each costs a fixed time (slice_work.py).
+
+A measured rate is that of the link or of the processors, whichever is slower. Following it alone
+would shrink slices when processors are the limit, which lowers the rate further. So the fixed work
+may only take a part of a slice's time at the measured rate: THREAD_SHARE normally, and BUSY_SHARE
+when a machine has no processor time to spare (scheduler/changes/processor_load.py).
 """
 
 from __future__ import annotations
@@ -15,12 +17,19 @@ from typing import Final
 
 from gradsum.scheduler.transfer.slice_work import TYPICAL
 
-SLICE_TIME: Final = 0.0025  # s on the slowest link: target transfer time of one slice
-COPIES_TIME: Final = 0.008  # s: most for the copies of a slice, one for each worker
-FRAMES: Final = 2.2  # in which a slice comes and goes, with a tenth for what else a thread does
-LATEST: Final = 0.025  # s of a slice on the slowest link, however busy processors are
-SMALLEST: Final = 64 << 10  # bytes: lower bound of measured slice sizes
-COPIED: Final = 512 << 10  # bytes: all copies of a slice of the least size have no more
+SLICE_TIME: Final = 0.0025  # s: target transfer time of a slice on the slowest link
+COPIES_TIME: Final = 0.008  # s: limit for all workers' copies of a slice on its server's link
+MAX_SLICE_TIME: Final = 0.025  # s up to which slices grow for busy processors
+
+THREAD_SHARE: Final = 0.5
+"""Part of a thread's time for the fixed work of slices. It must be well below 1: a thread that
+limits the rate never appears more than fully busy."""
+BUSY_SHARE: Final = 0.025
+"""The same on a busy machine, where a thread gets only a fraction of a core."""
+BUSY: Final = 0.75  # load from which a machine counts as busy
+
+SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
+COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound
 TINY: Final = 4 << 10  # bytes: lower bound for any number of workers
 LARGEST: Final = 4 << 20  # bytes: upper bound of measured slice sizes
 START: Final = 4 << 20  # bytes of a slice until links are measured
@@ -30,47 +39,60 @@ LOCAL: Final = 16 << 20  # bytes of a slice in shared memory, where only the wor
 def slices_for(
     rates: Collection[float],
     current: int,
-    smallest: int = 0,
     work: float = TYPICAL,
     nbytes: float = math.inf,
+    *,
+    busy: bool = False,
 ) -> int | None:
-    """The slice size for workers with these rates. None to keep ``current``: a link is not
-    measured, or the size is too little off to be worth a fence.
+    """Return the slice size for workers with these rates; see ``ideal_slices``.
 
-    smallest: what suits the processors' load; work, nbytes: as in ``ideal_slices``.
+    Returns None to keep ``current``: a link is not measured, or the change is not worth a fence.
     """
     slowest = min(rates, default=0.0)
     if slowest <= 0:
         return None
-    fitting = max(_fitting(slowest, len(rates)), min(smallest, slowest * LATEST))
-    least = _least(slowest, len(rates), work, nbytes)
-    larger = fitting >= 2 * current or least > 1.1 * current
-    smaller = fitting <= current / 2 and least < current / 3
-    return _rounded(fitting, least) if larger or smaller else None
+    preferred = _preferred_size(slowest, len(rates), work, nbytes, busy)
+    least = _least_size(slowest, len(rates), work, nbytes)
+    # On busy processors, a slice that is too small costs more than one that is too large.
+    grow, shrink = (1.45, 2.5) if busy and preferred > SMALLEST else (2.0, 2.0)
+    larger = preferred >= grow * current or least > 1.1 * current
+    smaller = preferred <= current / shrink and least < current / 3
+    return _round_size(preferred, least) if larger or smaller else None
 
 
 def ideal_slices(
-    slowest: float, workers: int, work: float = TYPICAL, nbytes: float = math.inf
+    slowest: float,
+    workers: int,
+    work: float = TYPICAL,
+    nbytes: float = math.inf,
+    *,
+    busy: bool = False,
 ) -> int:
-    """Bytes of a slice for ``workers`` with this rate of the slowest link; work: seconds of a
-    thread for each frame; nbytes: of a round."""
-    return _rounded(_fitting(slowest, workers), _least(slowest, workers, work, nbytes))
+    """Return the slice size for ``workers`` whose lowest rate is ``slowest`` bytes/s.
+
+    work: seconds of a thread per frame. nbytes: of a round. busy: processors limit a machine.
+    """
+    preferred = _preferred_size(slowest, workers, work, nbytes, busy)
+    return _round_size(preferred, _least_size(slowest, workers, work, nbytes))
 
 
-def _fitting(slowest: float, workers: int) -> float:
-    smallest = max(TINY, min(SMALLEST, COPIED // workers))
-    return min(max(slowest * min(SLICE_TIME, COPIES_TIME / workers), smallest), LARGEST)
+def _preferred_size(rate: float, workers: int, work: float, nbytes: float, busy: bool) -> float:
+    size = rate * min(SLICE_TIME, COPIES_TIME / workers)
+    if busy:
+        amortized = rate * min(2 * work / BUSY_SHARE, MAX_SLICE_TIME)
+        size = max(size, min(amortized, nbytes / (4 * workers)))  # a round is still a pipeline
+    return min(max(size, TINY, min(SMALLEST, COPIED // workers)), LARGEST)
 
 
-def _least(slowest: float, workers: int, work: float, nbytes: float) -> float:
-    """With smaller slices the thread takes longer than the link. That is still best where the
-    pipeline would need even longer to fill and drain, as with many workers."""
-    balanced = math.sqrt(work * nbytes * slowest / workers) if work else 0.0
-    return min(slowest * FRAMES * work, balanced, LARGEST)
+def _least_size(rate: float, workers: int, work: float, nbytes: float) -> float:
+    """Return the size that a thread needs to keep up, unless filling and draining the pipeline
+    would cost even more, as with many workers."""
+    balanced = math.sqrt(work * nbytes * rate / workers) if work else 0.0
+    return min(rate * 2 * work / THREAD_SHARE, balanced, LARGEST)
 
 
-def _rounded(nbytes: float, least: float) -> int:
-    """A power of two near ``nbytes``, or if ``least`` is more, that and up to a quarter again."""
+def _round_size(nbytes: float, least: float) -> int:
+    """Return a power of two near ``nbytes``, or if ``least`` is more, at most 1.25 times that."""
     near = 1 << round(math.log2(nbytes))
     if least <= near:
         return near

@@ -1,15 +1,21 @@
-"""SliceWork: what each frame costs the thread that sends and receives it, whatever its size."""
+"""Measures the fixed processor time of a frame in the thread that sends and receives it.
+
+The thread also works on each byte, at an unknown speed that depends on encryption and the dtype.
+Every sample is therefore an upper bound, and the lowest median among the frame sizes seen counts.
+Otherwise larger slices would look more expensive, and call for still larger ones.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from statistics import median
 from typing import Final
 
 TYPICAL: Final = 0.00015  # s of a thread for a frame, until that is measured
 ENOUGH: Final = 200  # frames of a sample
-SAMPLES: Final = 9  # latest samples that are kept
-COPIES: Final = 4e9  # bytes/s that a thread copies or adds: not part of what is measured here
+SAMPLES: Final = 9  # latest samples that are kept for each frame size
+COPIES: Final = 2e10  # bytes/s that a thread copies or adds at best
 
 
 class SliceWork:
@@ -20,7 +26,7 @@ class SliceWork:
     def __init__(self) -> None:
         self.seconds = TYPICAL
         self._before: tuple[float, int, int] | None = None
-        self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._samples: dict[int, deque[float]] = {}  # by log2 of the mean frame size
 
     def look(self, worked: float, frames: int, nbytes: int) -> float:
         """The seconds per frame. worked: processor time of the thread so far; frames, nbytes: what
@@ -31,6 +37,9 @@ class SliceWork:
         if 2 * (frames - told) >= ENOUGH:
             self._before = worked, frames, nbytes
             rest = worked - before - 2 * (nbytes - sent) / COPIES
-            self._samples.append(max(rest, 0.0) / (2 * (frames - told)))
-            self.seconds = median(self._samples)
+            size = round(math.log2(max((nbytes - sent) / (frames - told), 1)))
+            if rest > 0:
+                samples = self._samples.setdefault(size, deque(maxlen=SAMPLES))
+                samples.append(rest / (2 * (frames - told)))
+                self.seconds = min(map(median, self._samples.values()))
         return self.seconds

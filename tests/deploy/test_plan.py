@@ -13,7 +13,9 @@ import pytest
 
 from gradsum import cli
 from gradsum.deploy.plan import GOODPUT, answer, spread
+from gradsum.deploy.plan_costs import read_costs
 from gradsum.scheduler.simulator.cluster import Cluster
+from gradsum.scheduler.simulator.costs import Processors
 from gradsum.scheduler.simulator.fluid_model import all_reduce, optimum
 from gradsum.scheduler.simulator.profiles import profile
 from gradsum.scheduler.simulator.run import simulate
@@ -34,7 +36,7 @@ def test_the_rows_are_the_models(capsys: pytest.CaptureFixture[str]) -> None:
     shape = profile("resnet50").paced(0.5)
     assert found["all_reduce"] == pytest.approx(all_reduce(shape, 4, 0, rate))
     for row in found["rows"]:
-        cluster = Cluster.equal(4, row["servers"], rate, latency=100e-6, frame=150e-6)
+        cluster = Cluster.equal(4, row["servers"], rate, latency=100e-6, processors=read_costs())
         assert row["seconds"] == pytest.approx(simulate(shape, cluster).seconds)
         assert row["best_seconds"] == pytest.approx(optimum(shape, 4, row["servers"], rate))
         assert row["best_seconds"] <= row["seconds"]
@@ -99,7 +101,8 @@ def test_steps_that_wait_less(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_large_job_is_planned_at_once(capsys: pytest.CaptureFixture[str]) -> None:
     found = answer(profile("gpt2"), 10_000, 1, (0, 10_000), None)
     assert found.rows[0].seconds > found.rows[-1].seconds
-    fast = answer(profile("gpt2"), 10_000, 100, (0, 10_000), None)  # threads decide, not links
+    costs = {False: Processors.per_frame(150e-6)}  # threads decide, not links
+    fast = answer(profile("gpt2"), 10_000, 100, (0, 10_000), None, costs=costs)
     assert fast.rows[0].seconds == fast.rows[-1].seconds
 
 

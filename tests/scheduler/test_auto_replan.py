@@ -10,7 +10,7 @@ import pytest
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.plans import Fence, PlanMessage
 from gradsum.scheduler.changes.auto_replan import LASTING, REST
-from gradsum.scheduler.changes.processor_load import EVERY, SAMPLES
+from gradsum.scheduler.changes.processor_load import EVERY, RETRY_AFTER, SAMPLES, ProcessorLoad
 from gradsum.scheduler.plan.placement import shares, weights
 
 from .cast import Cast, hello, spec
@@ -31,7 +31,7 @@ class Job:
             self.cast.send(peer, hello("worker", rank, host=name or host, machine=name and host))
         self.cast.acknowledge()
         for peer in self.cast.worker_peers:
-            self.cast.register(peer, 1, spec("a", 4))
+            self.cast.register(peer, 1, spec("a", 8_000_000))
         self.step = 0
         self.load = 0.2
         self.cast.clear()
@@ -118,11 +118,23 @@ def test_a_capacity_that_is_none_counts_as_not_measured(capacity: Any) -> None:
     assert job.fences() == 0
 
 
-def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_never_shrink() -> None:
+def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay_large() -> None:
     job, slow = Job(auto_slices=True), dict.fromkeys("abcxy", 20 * MB)
     sizes = []
     for load in (0.5, 1.0, 1.0, 1.0, 0.1):
         job.load = load
         job.last(SAMPLES * EVERY, **slow)
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [64 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
+    assert sizes == [64 << 10, 256 << 10, 256 << 10, 256 << 10, 256 << 10]
+
+
+def test_smaller_slices_are_tried_again_less_and_less_often():
+    load, now, waits = ProcessorLoad(), 0.0, []
+    for _ in range(3):
+        for _ in range(SAMPLES):
+            load.add_sample(1.0, now := now + EVERY)
+        start = now
+        while load.busy and now < start + 10 * RETRY_AFTER:
+            load.add_sample(0.1, now := now + EVERY)
+        waits.append(round((now - start) / RETRY_AFTER))
+    assert waits == [1, 2, 4]

@@ -11,6 +11,7 @@ from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.simulator import cluster as clusters
 from gradsum.scheduler.simulator.clock import Clock, Event, Stuck
 from gradsum.scheduler.simulator.cluster import Cluster
+from gradsum.scheduler.simulator.costs import Cost
 from gradsum.scheduler.simulator.fluid_model import optimum, service_cost
 from gradsum.scheduler.simulator.frame_work import Hands
 from gradsum.scheduler.simulator.job import Piece, describe
@@ -123,7 +124,7 @@ def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
         weights=(1.0,),
     )
     clock, readers = Clock(), [Reader(rank) for rank in range(3)]
-    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, 0.0), readers)  # type: ignore[arg-type]
+    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, Cost()), readers)  # type: ignore[arg-type]
     piece = Piece(0, job.units[0].slices[0], 1)
     for rank, reader in enumerate(readers):
         assert not any(each.sums for each in readers)
@@ -146,7 +147,7 @@ def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None
         weights=(1.0,),
     )
     clock, readers = Clock(), [Reader(rank) for rank in range(2)]
-    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, 0.0), readers)  # type: ignore[arg-type]
+    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, Cost()), readers)  # type: ignore[arg-type]
     for number, piece in enumerate(job.units[0].slices[:12]):
         for rank in (0, 1) if number < 2 else (0,):
             shard.arrive(rank, Piece(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST), 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,9 +22,29 @@ def test_slices_fit_the_slowest_member_and_stay_for_small_differences() -> None:
 
 
 def test_busy_processors_get_larger_slices_but_none_that_blocks_a_slow_link() -> None:
-    assert slices_for([25 * MB], 64 << 10, 256 << 10) == 256 << 10
-    assert slices_for([6 * MB], 64 << 10, 256 << 10) == 128 << 10
-    assert slices_for([1 * MB], 128 << 10, 256 << 10) == SMALLEST
+    assert slices_for([25 * MB], 64 << 10, busy=True) == 256 << 10
+    assert slices_for([6 * MB], 64 << 10, work=0.0005, busy=True) == 128 << 10
+    assert slices_for([1 * MB], 128 << 10, busy=True) == SMALLEST
+    assert slices_for([25 * MB], 64 << 10, work=0.00004, busy=True) is None, "slices are cheap"
+
+
+@pytest.mark.parametrize("first", [SMALLEST, 1 << 20])
+@pytest.mark.parametrize(("work", "byte"), [(150e-6, 0.6e-9), (40e-6, 0.6e-9), (120e-6, 1.3e-9)])
+def test_shared_processors_are_not_mistaken_for_a_slow_link(first, work, byte):
+    def rate(size):  # of a thread that gets a quarter of a core
+        return size / (4 * 2 * (work + byte * size))
+
+    size = first
+    for _ in range(5):
+        size = slices_for([rate(size)] * 4, size, work, 32 * MB, busy=True) or size
+    assert rate(2 << 20) < 1.1 * rate(size)
+
+
+def test_slices_grow_until_the_thread_no_longer_limits_the_measured_rate():
+    work, link, size = 0.0005, 250 * MB, 16 << 10
+    for _ in range(8):
+        size = slices_for([min(size / (2 * work), link)] * 64, size, work) or size
+    assert size == 512 << 10
 
 
 @given(st.floats(1e3, 1e12), st.floats(0.8, 1.25))
@@ -36,16 +57,17 @@ def test_what_was_chosen_is_not_changed_again_by_noise(rate: float, noise: float
 def test_with_many_workers_slices_are_smaller() -> None:
     """A server takes in and hands out one copy for each of them."""
     assert slices_for([3_125 * MB] * 4, 64 << 10) == LARGEST
-    assert slices_for([3_125 * MB] * 16, START) == 2 << 20
-    assert slices_for([3_125 * MB] * 64, START) == 1 << 20
-    assert slices_for([250 * MB] * 64, START) == 96 << 10
-    assert slices_for([25 * MB] * 64, START) == 10 << 10
+    assert slices_for([3_125 * MB] * 16, 16 << 20) == 2 << 20
+    assert slices_for([3_125 * MB] * 64, START) is None
+    assert slices_for([3_125 * MB] * 64, START, work=0.00005) == 640 << 10
+    assert slices_for([250 * MB] * 64, START) == 160 << 10
+    assert slices_for([25 * MB] * 64, START) == 16 << 10
 
 
 def test_the_thread_keeps_up_with_the_link_unless_the_pipeline_would_not_fill() -> None:
     links = [250 * MB] * 64
-    for work, size in ((0.00005, 32), (0.0005, 320)):
+    for work, size in ((0.00005, 56), (0.0005, 512)):
         assert slices_for(links, START, work=work) == size << 10
         assert slices_for(links, size << 10, work=work) is None
-    assert slices_for(links, 96 << 10, work=0.0005) == 320 << 10
+    assert slices_for(links, 96 << 10, work=0.0005) == 512 << 10
     assert slices_for([250 * MB] * 512, START, work=0.0005, nbytes=100 * MB) == 160 << 10

@@ -37,3 +37,12 @@ def test_a_thread_that_serves_another_job_is_measured_anew() -> None:
     work.look(2 * ENOUGH * 0.0001, ENOUGH, 0)
     assert work.look(5.0, 0, 0) == pytest.approx(0.0001)
     assert work.look(5.0 + 2 * ENOUGH * 0.0001, ENOUGH, 0) == pytest.approx(0.0001)
+
+
+def test_expensive_bytes_do_not_make_larger_frames_look_more_expensive():
+    work, worked, frames, nbytes = SliceWork(), 0.0, 0, 0
+    for size in [16 << 10] * 3 + [4 << 20] * 20:
+        worked += 2 * ENOUGH * (0.0001 + size / 2e9)
+        frames, nbytes = frames + ENOUGH, nbytes + ENOUGH * size
+        work.look(worked, frames, nbytes)
+    assert work.seconds == pytest.approx(0.0001, rel=0.1)

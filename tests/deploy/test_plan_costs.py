@@ -1,0 +1,74 @@
+"""``gradsum plan`` charges processor time, and says how many cores a link needs."""
+
+import json
+
+import pytest
+
+from benchmarks.costs import fit_costs
+from benchmarks.turns.job import Round
+from benchmarks.turns.spec import Spec
+from benchmarks.turns.timing import Timing
+from gradsum import cli
+from gradsum.scheduler.simulator.cluster import Cluster
+from gradsum.scheduler.simulator.costs import Cost, ProcessCosts, Processors
+from gradsum.scheduler.simulator.profiles import Layer, Profile
+from gradsum.scheduler.simulator.run import simulate
+
+FREE, PROTOCOL, IO = ProcessCosts(), ProcessCosts(Cost(0, 1e-9)), ProcessCosts(io=Cost(0, 1e-9))
+WORDS = ["plan", "--model", "resnet50", "--workers", "2", "--servers", "2", "--gbps", "25"]
+
+
+def costs(s_per_gb):
+    role = dict.fromkeys(("protocol", "io"), {"us_per_frame": 0, "s_per_gb": s_per_gb})
+    return {"worker": role, "server": role}
+
+
+@pytest.mark.parametrize(
+    ("processors", "seconds"),
+    [
+        (Processors(PROTOCOL, FREE, shards=4), 0.2),  # sends and receives 0.1 GB at 1 s/GB
+        (Processors(IO, FREE, io_threads=2), 0.1),
+        (Processors(FREE, PROTOCOL, io_threads=4), 0.2),
+        (Processors(FREE, PROTOCOL, shards=4), 0.05),
+        (Processors(FREE, PROTOCOL, shards=4, cores=2), 0.1),
+        (Processors(IO, PROTOCOL, cores=2, shared=True), 0.4),
+    ],
+)
+def test_the_scarcest_processor_sets_the_time_on_fast_links(processors, seconds):
+    shape = Profile("sum", (Layer("a", (25_000_000,), 1e-6, 1e-6),))
+    cluster = Cluster.equal(2, 2, 1e13, processors=processors)
+    found = simulate(shape, cluster, barrier=True, slice_bytes=1 << 20)
+    assert found.seconds == pytest.approx(seconds, rel=0.05)
+
+
+def test_costs_from_a_file_with_and_without_encryption(tmp_path, capsys):
+    def plan(*more):
+        assert cli.main([*WORDS, "--costs", str(file), "--step-ms", "1", *more]) == 0
+        return capsys.readouterr().out
+
+    file = tmp_path / "costs.json"
+    file.write_text(json.dumps({"plain": costs(1), "encrypted": costs(2)}))
+    plain, encrypted = json.loads(plan("--json")), json.loads(plan("--json", "--encrypted"))
+    assert encrypted["rows"][0]["seconds"] / plain["rows"][0]["seconds"] == pytest.approx(2, 0.1)
+    assert ["server", "yes", "23.9", "12", "1", "1.0"] in map(str.split, plan().splitlines())
+    assert plain["frame"] == 0
+    assert json.loads(plan("--json", "--frame-us", "150"))["frame"] == 150e-6
+    assert json.loads(plan("--json", "--costs", "none"))["frame"] == 150e-6
+
+
+@pytest.mark.parametrize("content", [[], {}, {"plain": costs(-1)}, {"plain": costs("1")}])
+def test_invalid_costs_are_refused(content, tmp_path, capsys):
+    (tmp_path / "costs.json").write_text(json.dumps(content))
+    assert cli.main([*WORDS, "--costs", str(tmp_path / "costs.json")]) == 2
+    assert "cannot read costs from" in capsys.readouterr().err
+
+
+def test_the_benchmark_recovers_known_costs():
+    def timing(size):  # 1 GB on the wire
+        io = 1e9 / size * 10e-6 + 0.5
+        return Timing(Spec(), 250_000_000, size, Round(1, 3 * io, io + 0.1, 0, io, io))
+
+    found = fit_costs([timing(50_000), timing(1_000_000)])
+    assert found["worker"]["protocol"] == {"us_per_frame": 20, "s_per_gb": 1}
+    assert found["server"]["protocol"] == {"us_per_frame": 0, "s_per_gb": 0.1}
+    assert found["server"]["io"] == {"us_per_frame": 10, "s_per_gb": 0.5}
