@@ -74,7 +74,7 @@ class Timeline:
         round_ = self._round(header, arrived)
         plan = self._engine.plan
         early = plan is None or header.epoch > plan.epoch
-        if early or header.key >= len(self._engine.table):
+        if early or self._engine.state.unit(header.key) is None:
             self._early.append((header, rank, arrived))
             return
         if rank in round_.writers:  # it came before its plan, and was repeated afterwards
