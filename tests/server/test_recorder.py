@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from gradsum.server.network.recorder import Recorder
-from gradsum.server.protocol import engine as serving
 from tests.sim.build import OneServer, array, spec
 
 
@@ -20,15 +19,15 @@ class Recorded(OneServer):
         super().__init__(spec("a"), spec("b", 512), workers=3, **changes)
         self.recorder = Recorder(str(folder), self.engine)
         self._folder = folder
-        plain = self.engine.step
 
-        def step(event: serving.Event, now: float) -> list[serving.Action]:
-            actions = plain(event, now)
-            if self.recorder is not None:
-                self.recorder.saw(event, actions)
-            return actions
+    def feed(self, event):
+        actions = super().feed(event)
+        if self.recorder is not None:
+            self.recorder.saw(event)
+        return actions
 
-        self.engine.step = step  # type: ignore[method-assign]
+    def send(self, frame):
+        self.recorder.record_frames([frame])
 
     def record(self) -> tuple[dict[str, Any], list[dict[str, Any]]]:
         """The first line of the file, and the others."""

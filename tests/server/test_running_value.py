@@ -6,19 +6,18 @@ import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import data, peer
-from gradsum.proto.data import Header
 from gradsum.proto.plans import ServerInfo
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, Policy
-from gradsum.server.protocol import engine as serving
-from tests.sim.build import OneServer, array, plan, spec, values
+from gradsum.server.protocol import events as serving
+from tests.sim.build import OneServer, array, header, plan, spec, values
 
 VALUE = spec(policy=Policy(op=STATE, root=0), elements=2)
 
 
 def answers(server: OneServer) -> list[tuple[int, int, int, list[float]]]:
     """What was sent since the last call: rank, version, pushes in the value, the value."""
-    found = [(s.rank, s.header.version, s.header.present, values(s.payload)) for s in server.sums]
+    found = [(s.peer, s.header.version, s.header.present, values(s.payload)) for s in server.sums]
     server.sums.clear()
     return found
 
@@ -57,8 +56,8 @@ def test_r1_a_lost_answer_comes_again_with_what_was_added_meanwhile() -> None:
     server.push(0, 1, array(1, 10), mean=False)
     server.push(1, 1, array(2, 20), mean=False)
     server.clear()
-    server.tick(30.0)
-    server.say(0, peer.Pull(0, 0, 1))
+    server.attach(0)
+    server.push(0, 1, array(1, 10), mean=False)
     assert answers(server) == [(0, 1, 2, [3, 30])]
 
 
@@ -92,46 +91,24 @@ def test_r2_a_root_that_is_lost_before_its_first_push_is_named() -> None:
 
 def test_r3_what_a_lost_rank_has_pushed_stays_and_can_be_kept_by_another() -> None:
     server = OneServer(VALUE, workers=3)
-    server.say(1, peer.Pull(0, 0, 0))
+    server.say(1, peer.Spare(0, 0, 0))
     assert [(s.header.version, s.header.present, s.payload) for s in server.sums] == [(0, 0, None)]
     server.push(0, 1, array(1, 10), mean=False)
     server.push(2, 1, array(4, 40), mean=False)
     server.clear()
     without(server, 2)
     server.tick(30.0)
-    server.say(1, peer.Pull(0, 0, 0))
+    server.say(1, peer.Spare(0, 0, 0))
     assert answers(server) == [(1, 0, 2, [5, 50])]
     server.tick(30.0)
-    server.say(1, peer.Pull(0, 0, -2))
+    server.say(1, peer.Spare(0, 0, 2))
     assert [(s.header.present, s.payload) for s in server.sums] == [(0, None)], "it has that"
 
 
-def given(rank: int, count: int, odd: int, payload: bytearray) -> serving.Frame:
+def given(rank: int, count: int, odd: int, payload: bytearray) -> data.Frame:
     """An answer that a rank gives back."""
-    header = Header(
-        data.GIVEN,
-        1,
-        "j",
-        2,
-        0,
-        0,
-        5,
-        rank,
-        10 + rank,
-        100,
-        1,
-        1 << 12,
-        9,
-        0,
-        2,
-        0,
-        len(payload),
-        1,
-        count,
-        bytes([odd]),
-        0,
-    )
-    return serving.Frame(rank, header, payload)
+    head = header(data.GIVEN, 2, 5, payload, present=count, mask=bytes([odd]))
+    return data.Frame(rank, head, memoryview(payload))
 
 
 def test_r3_a_new_owner_adopts_the_newest_answer_and_counts_on_from_there() -> None:
@@ -141,8 +118,8 @@ def test_r3_a_new_owner_adopts_the_newest_answer_and_counts_on_from_there() -> N
     moved = plan(3, epoch=2, fence=1).message._replace(servers=servers, lost=((0, 1, 2),))
     server.step(serving.Adopt(Plan.of(moved), 1))
     server.push(0, 3, array(9, 9), mean=False)
-    server.say(0, peer.Report(0, 0, 4))
-    server.say(1, peer.Report(0, 0, 7))
+    server.say(0, peer.Report(0, 0, 4, 4))
+    server.say(1, peer.Report(0, 0, 7, 7))
     assert not server.heard(1, peer.Fetch), "rank 2 may have a newer one"
     server.step(serving.Parted(frozenset({2})))
     assert server.heard(1, peer.Fetch) == [peer.Fetch(0, 0, 7)]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from gradsum.proto import peer
+from gradsum.proto import data, peer
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.server.network.timeline import Timeline
-from gradsum.server.protocol import engine as serving
+from gradsum.server.protocol import events as serving
 from gradsum.trace import SliceArgs, Span, Trace
 from tests.sim.build import OneServer, array, plan, spec
 
@@ -29,18 +29,13 @@ class Watched(OneServer):
         self.seconds += 1
         return self.seconds
 
-    def step(self, event: serving.Event) -> list[serving.Action]:
-        timeline = self.timeline
-        if timeline is None:
-            return super().step(event)
-        if isinstance(event, serving.Frame):
-            actions = timeline.step(event, self.now)
-        else:
-            actions = self.engine.step(event, self.now)
-        for action in actions:
-            if isinstance(action, serving.SendSum):
-                timeline.sends(action, self.sums.append)
-        return actions
+    def feed(self, event):
+        if isinstance(event, data.Frame):
+            return self.timeline.step(event, self.now)
+        return super().feed(event)
+
+    def send(self, frame):
+        self.timeline.sends(frame, super().send)
 
     @property
     def spans(self) -> list[Span]:
@@ -93,9 +88,8 @@ def test_a_repeated_reply_has_no_second_arrow(tmp_path: Path) -> None:
     server = Watched(tmp_path)
     for rank in (0, 1):
         server.push(rank, 1, array(1, 2, 3, 4))
-    server.now += 30.0
-    server.say(1, peer.Pull(0, 0, 1))
-    assert [s.rank for s in server.sums] == [0, 1, 1]
+    server.attach(1)
+    assert [s.peer for s in server.sums] == [0, 1, 1]
     kinds = [s.kind for s in server.spans]
     assert (kinds.count("reply"), kinds.count("queue")) == (3, 2)
     assert len({ident for _, _, ident in server.arrows()}) == len(server.arrows()) == 4
@@ -118,7 +112,7 @@ def test_a_push_that_comes_before_its_table_is_named_once_it_is_known(tmp_path: 
 def test_a_sum_that_a_leaving_rank_completes_is_gathered_when_it_leaves(tmp_path: Path) -> None:
     server = Watched(tmp_path)
     server.push(0, 1, array(1, 2, 3, 4))
-    server.say(1, peer.Standing())
+    server.say(1, peer.Standing((1,)))
     assert server.found() == [
         ("add", 1, 2, 0),
         ("gather", 1, 3, None),
@@ -149,7 +143,7 @@ def test_a_push_that_comes_before_its_plan_is_added_when_the_plan_comes(tmp_path
     server = Watched(tmp_path)
     server.push(0, 1, array(1, 2, 3, 4), epoch=2)
     server.push(1, 1, array(1, 2, 3, 4), epoch=2)
-    assert server.step(serving.Adopt(plan(2, epoch=2), 0))
+    server.step(serving.Adopt(plan(2, epoch=2), 0))
     (add, other, gather) = server.found()[:3]
     assert {add[3], other[3]} == {0, 1}
     assert add[2] == other[2] == gather[2]

@@ -7,17 +7,19 @@ from typing import Any
 import numpy as np
 
 from gradsum.proto import data, peer
-from gradsum.proto.data import Header
+from gradsum.proto.data import RELEASE, Frame, Header
 from gradsum.proto.dtypes import code_of
-from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import PlanMessage, ServerInfo
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.protocol import engine as serving
+from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
+from gradsum.scheduler.transfer.links import RELEASE_DELAY
+from gradsum.server.protocol import events as serving
+from gradsum.server.protocol.engine import Engine
 from gradsum.server.reduce.adder import Adder
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
+from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.oracle import Box
 
@@ -67,8 +69,25 @@ def values(payload: Any, wire: str = "float32") -> list[float]:
     return found
 
 
+def header(kind, epoch, version, payload, *, key=0, index=0, wire="float32", **fields) -> Header:
+    """Return the header of a frame with this payload."""
+    length, present = len(payload or b""), int(payload is not None)
+    plain = Header(kind, epoch, key, index, version, 0, code_of(wire), 0, length, 1, present, b"")
+    return plain._replace(**fields)
+
+
+def release(key: int, index: int, version: int) -> peer.Release:
+    """Return the record that says that a sum has been used, or that it is stable."""
+    return peer.Release(RELEASE.pack(key, index, version))
+
+
+def _entries(records: list[peer.Release]) -> list[tuple[int, int, int]]:
+    return [entry for record in records for entry in RELEASE.iter_unpack(record.entries)]
+
+
 class OneServer:
-    """An Engine with attached workers; ``sums`` and ``told`` collect what leaves."""
+    """An Engine with attached workers. ``sums`` and ``told`` collect what it sends, with releases
+    on frames as records. The error with which it disconnects a worker is raised."""
 
     def __init__(
         self,
@@ -81,106 +100,86 @@ class OneServer:
     ) -> None:
         self.now = 100.0
         self.workers = workers
-        self.engine = serving.Engine(
-            bounds=Bounds(window, skew), park_bytes=park, heartbeat=0.5, adder=Adder()
-        )
-        self.sums: list[serving.SendSum] = []
+        self.engine = Engine(bounds=Bounds(window, skew), park_bytes=park, adder=Adder())
+        self.sums: list[Frame] = []
         self.fetched = 0
         self.told: dict[int, list[Any]] = {rank: [] for rank in range(workers)}
-        self._offsets: dict[int, int] = {}
-        self._seq = 0
         self.step(serving.Extend(0, specs or (spec(),)))
         self.step(serving.Adopt(plan(workers, **changes), 0))
         for rank in range(workers):
             self.attach(rank)
         self.clear()
 
-    def step(self, event: serving.Event) -> list[serving.Action]:
-        """One event; records of its batch go to ``told``."""
-        actions = self.engine.step(event, self.now)
+    def feed(self, event: serving.Event) -> list[serving.Action]:
+        """Give the engine an event."""
+        return self.engine.step(event, self.now)
+
+    def send(self, frame: Frame) -> None:
+        """Collect a frame."""
+        self.sums.append(frame)
+        if frame.releases:
+            self.told[frame.peer].append(peer.Release(frame.releases))
+
+    def step(self, event: serving.Event) -> None:
+        """Process one event, and collect what is sent."""
+        actions = self.feed(event)
+        self.tick(0.0)
         for action in actions:
-            if isinstance(action, serving.SendSum):
-                self.sums.append(action)
-            else:
+            if isinstance(action, serving.FetchPlan):
                 self.fetched += 1
+            elif action.error is not None:
+                self.told[action.rank] += action.records
+                raise action.error
+
+    def tick(self, seconds: float) -> None:
+        """Advance the clock, and collect what is sent."""
+        self.now += seconds
+        while frames := self.engine.transmit(self.now):
+            for frame in frames:
+                self.send(frame)
         for rank, records in self.engine.drain(self.now).items():
             self.told[rank] += records
-        return actions
 
-    def attach(self, rank: int, generation: int = 1, window: int = WINDOW) -> None:
-        """A connection with credit for sums."""
-        self._offsets[rank] = 0
-        self.step(serving.Attached(rank, generation, False))
-        self.say(rank, peer.Credit(generation, 0, window, window))
+    def attach(self, rank: int, window: int = WINDOW, local: bool = False) -> None:
+        """Open a new connection with credit for sums."""
+        self.step(serving.Attached(rank, local))
+        self.say(rank, peer.Credit(0, window, window))
+
+    def admits(self, rank: int, incarnation: int, token: bytes, **changes: Any) -> bool:
+        """Return whether such a worker could attach."""
+        attach = peer.Attach("j", rank, incarnation, token, 100, 1, 1, False, False, "", b"")
+        return self.engine.admits(attach._replace(**changes))
 
     def clear(self) -> None:
-        """Forget what has left."""
+        """Forget what has been sent."""
         self.sums.clear()
         for records in self.told.values():
             records.clear()
 
-    def tick(self, seconds: float) -> None:
-        """Time passes."""
-        self.now += seconds
-        self.step(serving.Tick())
-
     def say(self, rank: int, *records: Any, epoch: int | None = None) -> None:
-        """Control records of a worker."""
-        current = self.engine.plan.epoch if self.engine.plan else 0
-        self.step(serving.Records(rank, current if epoch is None else epoch, records))
+        """Deliver control records of a worker."""
+        self.step(serving.Records(rank, self.engine.epoch if epoch is None else epoch, records))
 
-    def push(
-        self,
-        rank: int,
-        version: int,
-        payload: Any,
-        *,
-        key: int = 0,
-        index: int = 0,
-        epoch: int | None = None,
-        mask: bytes = b"",
-        generation: int = 1,
-        wire: str = "float32",
-        priority: int = 0,
-        mean: bool = True,
-    ) -> None:
-        """A PUSH, or with payload None an ABSENT."""
-        self._seq += 1
-        length = 0 if payload is None else len(payload)
-        self._offsets[rank] += length + 256
-        current = self.engine.plan.epoch if self.engine.plan else 0
-        header = Header(
-            data.ABSENT if payload is None else data.PUSH,
-            PROTOCOL,
-            "j",
-            current if epoch is None else epoch,
-            key,
-            index,
-            version,
-            rank,
-            10 + rank,
-            100,
-            generation,
-            self._offsets[rank],
-            self._seq,
-            priority,
-            code_of(wire),
-            0,
-            length,
-            self.workers if mean else 0,
-            int(payload is not None),
-            mask,
-            0,
-        )
-        self.step(serving.Frame(rank, header, payload))
+    def push(self, rank, version, payload, *, epoch=None, mean=True, **fields) -> None:
+        """Deliver a PUSH, or ABSENT if the payload is None. fields: see ``header``."""
+        kind = data.ABSENT if payload is None else data.PUSH
+        epoch = self.engine.epoch if epoch is None else epoch
+        head = header(kind, epoch, version, payload, members=self.workers * mean, **fields)
+        self.step(Frame(rank, head, memoryview(payload) if payload else None))
 
     def heard(self, rank: int, kind: type[Any]) -> list[Any]:
-        """Records of a kind that a rank was told."""
+        """Return the records of a kind that were sent to a rank."""
         return [record for record in self.told[rank] if isinstance(record, kind)]
+
+    def released(self, rank: int) -> list[tuple[int, int, int]]:
+        """Wait for pending releases, and return the sums that a rank was told are stable."""
+        self.tick(RELEASE_DELAY)
+        return _entries(self.heard(rank, peer.Release))
 
 
 class OneWorker:
-    """A Core with open connections; ``sent``, ``done``, ``failed`` and ``said`` collect."""
+    """A Core with open connections; ``sent``, ``done``, ``failed`` and ``said`` collect. The error
+    with which it ends a connection is raised."""
 
     def __init__(
         self,
@@ -190,31 +189,38 @@ class OneWorker:
         servers: int = 1,
         window: int = WINDOW,
         credit: int = WINDOW,
+        started: bool = True,
         **changes: Any,
     ) -> None:
         self.now = 100.0
-        self.core = working.Core(
-            rank, 10 + rank, b"token%d" % rank, bounds=Bounds(window), heartbeat=0.5
-        )
+        self.core = Core(rank, bounds=Bounds(window), heartbeat=0.5)
         self.specs = specs or (spec(),)
-        self.sent: list[working.SendPush] = []
+        self.sent: list[Frame] = []
         self.done: list[Op] = []
         self.failed: list[working.Fail] = []
         self.other: list[Any] = []
         self.said: dict[int, list[Any]] = {server: [] for server in range(servers)}
-        self.step(working.Extend(0, self.specs))
-        self.step(working.Adopt(plan(workers, servers, **changes)))
-        for server in range(servers):
-            self.step(working.Connected(server, 1, False))
-            self.tell(server, peer.Attached(1, False), peer.Credit(1, 0, credit, credit))
-        self.clear()
+        if started:
+            self.step(working.Extend(0, self.specs))
+            self.step(working.Adopt(plan(workers, servers, **changes)))
+            for server in range(servers):
+                self.connect(server, credit)
+            self.clear()
+
+    def feed(self, event: Any) -> list[working.Action]:
+        """Give the core an event."""
+        return self.core.step(event, self.now)
+
+    def send(self, frame: Frame) -> None:
+        """Collect a frame."""
+        self.sent.append(frame)
+        if frame.releases:
+            self.said[frame.peer].append(peer.Release(frame.releases))
 
     def step(self, event: Any) -> None:
-        """One event; actions and records are collected."""
-        for action in self.core.step(event, self.now):
+        """Process one event, and collect the actions and what is sent."""
+        for action in self.feed(event):
             match action:
-                case working.SendPush():
-                    self.sent.append(action)
                 case working.Complete():
                     self.done.append(action.op)
                 case working.Fail():
@@ -223,92 +229,70 @@ class OneWorker:
                     action.sink.write(
                         action.offset, action.payload, action.members, action.exponent
                     )
+                case working.Reconnect():
+                    self.step(working.Disconnected(action.server))
+                    raise action.error
                 case _:
                     self.other.append(action)
+        self._flush()
+
+    def _flush(self) -> None:
+        while frames := self.core.transmit(self.now):
+            for frame in frames:
+                self.send(frame)
         for server, records in self.core.drain(self.now).items():
             self.said[server] += records
 
+    def connect(self, server: int = 0, credit: int = WINDOW, local: bool = False) -> None:
+        """Open a new connection with credit for pushes."""
+        self.step(working.Connected(server, local))
+        self.tell(server, peer.Credit(0, credit, credit))
+
     def clear(self) -> None:
-        """Forget what has left."""
+        """Forget what has been collected."""
         for collected in (self.sent, self.done, self.failed, self.other, *self.said.values()):
-            collected.clear()  # type: ignore[attr-defined]
+            collected.clear()
 
     def tick(self, seconds: float) -> None:
-        """Time passes, every deadline on the way is kept."""
+        """Advance the clock, keeping every deadline on the way."""
         end = self.now + seconds
         while (due := self.core.next_deadline()) <= end:
             self.now = max(due, self.now)
-            self.step(working.Tick())
+            self._flush()
         self.now = end
 
     def tell(self, server: int, *records: Any, epoch: int | None = None) -> None:
-        """Control records of a server."""
-        current = self.core.plan.epoch if self.core.plan else 0
-        self.step(
-            working.Records(server, current if epoch is None else epoch, 100 + server, records)
-        )
+        """Deliver control records of a server."""
+        epoch = self.core.operations.epoch if epoch is None else epoch
+        self.step(working.Records(server, epoch, records))
 
     def submit(
         self, version: int, payload: Any, *, key: int = 0, priority: int = 0, sink: bool = True
     ) -> Op:
-        """Hand over an operation; payload None is ABSENT, or a reader."""
+        """Submit an operation; payload None is ABSENT, or a reader."""
         one = self.core.table[key]
         source = None if payload is None else memoryview(payload)
         op = Op(key, one.name, version, source, Box(one) if sink else None, priority)
         self.step(working.Submit(op))
         return op
 
-    def sum(
-        self,
-        version: int,
-        payload: Any,
-        *,
-        key: int = 0,
-        index: int = 0,
-        server: int = 0,
-        present: int | None = None,
-        epoch: int | None = None,
-        incarnation: int | None = None,
-        mask: bytes = b"",
-        offset: int = 0,
-        generation: int = 1,
-        members: int = 2,
-        exponent: int = 0,
-    ) -> None:
-        """A sum arrives."""
-        length = 0 if payload is None else len(payload)
-        current = self.core.plan.epoch if self.core.plan else 0
-        header = Header(
-            data.SUM,
-            PROTOCOL,
-            "j",
-            current if epoch is None else epoch,
-            key,
-            index,
-            version,
-            self.core.rank,
-            self.core.incarnation,
-            100 + server if incarnation is None else incarnation,
-            generation,
-            offset,
-            1,
-            0,
-            1,
-            exponent,
-            length,
-            members,
-            (2 if payload is not None else 0) if present is None else present,
-            mask,
-            0,
-        )
+    def sum(self, version, payload, *, server=0, epoch=None, **fields) -> None:
+        """Deliver a sum, by default of two ranks. fields: see ``header``."""
+        epoch = self.core.operations.epoch if epoch is None else epoch
+        fields = {"members": 2, "present": 0 if payload is None else 2} | fields
         view = None if payload is None else memoryview(payload)
-        self.step(working.SumFrame(server, header, view))
+        self.step(Frame(server, header(data.SUM, epoch, version, payload, **fields), view))
+
+    def acknowledge(self, sent: Frame) -> None:
+        """Acknowledge as many more bytes as this frame has."""
+        seen = self.core.links.by_peer[sent.peer].lane.seen + sent.header.length + FRAME_COST
+        self.tell(sent.peer, peer.Credit(seen, seen + WINDOW, seen + WINDOW))
 
     def heard(self, kind: type[Any], server: int = 0) -> list[Any]:
-        """Records of a kind that a server was told."""
+        """Return the records of a kind that were sent to a server."""
         return [record for record in self.said[server] if isinstance(record, kind)]
 
-    def receipt(self, sent: working.SendPush) -> None:
-        """The receipt of a push."""
-        h = sent.header
-        self.tell(sent.server, peer.Receipt(h.key, h.slice, h.version, h.seq))
+    def released(self, server: int = 0) -> list[tuple[int, int, int]]:
+        """Wait for pending releases, and return the sums that a server was told have been used."""
+        self.tick(RELEASE_DELAY)
+        return _entries(self.heard(peer.Release, server))

@@ -41,7 +41,7 @@ def summed(order: tuple[int, ...], park: int, deterministic: bool = True) -> tup
         server.push(rank, 1, bytearray(payloads[rank]))
     for _ in range(RANKS):
         for rank in range(RANKS):
-            put_off += len(server.heard(rank, peer.Later))
+            put_off += len(server.heard(rank, peer.Resend))
             again = server.heard(rank, peer.Resend)
             server.told[rank].clear()
             for _ in again:
@@ -117,7 +117,7 @@ def bits(job: Job, network: int, patch: pytest.MonkeyPatch) -> dict[tuple[int, i
 
 @pytest.mark.parametrize("seed", [3, 8, 21])
 def test_s6_same_bits_over_any_network(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lost, repeated and late messages, small budgets: the same bits on every rank of every run."""
+    """Broken and stalled connections, small budgets: the same bits on every rank of every run."""
     job = dataclasses.replace(
         draw(seed),
         workers=4,

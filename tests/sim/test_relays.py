@@ -5,16 +5,14 @@ from __future__ import annotations
 import pytest
 
 from gradsum.proto import data, peer
-from gradsum.proto.data import Header
-from gradsum.proto.dtypes import CODES
-from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.data import Frame
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Adopt, Attached, Extend, Frame, Records
+from gradsum.server.protocol.events import Adopt, Attached, Extend, Records
 from gradsum.server.reduce.adder import Adder
-from tests.sim.build import array, plan, spec, values
+from tests.sim.build import array, header, plan, spec, values
 from tests.sim.cluster import Cluster, run
 from tests.sim.machines import settle, shard
 from tests.sim.workload import draw
@@ -91,13 +89,13 @@ SUM = 3.0
 def taken_over() -> Engine:
     """A server that has taken over all slices of a lost one. Ranks 0 and 1 push through a relay,
     rank 2 by itself."""
-    engine = Engine(bounds=Bounds(1 << 20), park_bytes=1 << 20, heartbeat=0.5, adder=Adder())
+    engine = Engine(bounds=Bounds(1 << 20), park_bytes=1 << 20, adder=Adder())
     engine.step(Extend(0, (spec(elements=1),)), 1.0)
     described = plan(3, 2, lost=((0, 1, 2),), machines=(RELAY,))
     engine.step(Adopt(described, 1), 1.0)
     for peer_ in (RELAY.peer, 2):
-        engine.step(Attached(peer_, 1, False), 1.0)
-        engine.step(Records(peer_, 1, (peer.Credit(1, 0, 1 << 20, 1 << 20),)), 1.0)
+        engine.step(Attached(peer_), 1.0)
+        engine.step(Records(peer_, 1, (peer.Credit(0, 1 << 20, 1 << 20),)), 1.0)
     engine.drain(1.0)
     return engine
 
@@ -106,36 +104,15 @@ def taken_over() -> Engine:
 def test_l2_a_relay_is_owed_what_some_of_its_ranks_lack(used: int, owed: set[int]) -> None:
     """It has version 3 itself, but would be gone with it."""
     engine = taken_over()
-    engine.step(Records(RELAY.peer, 1, (peer.RelayReport(0, 0, 3, used),)), 1.0)
-    engine.step(Records(2, 1, (peer.Report(0, 0, 3),)), 1.0)
+    engine.step(Records(RELAY.peer, 1, (peer.Report(0, 0, 3, used),)), 1.0)
+    engine.step(Records(2, 1, (peer.Report(0, 0, 3, 3),)), 1.0)
     asked = {to for to, said in engine.drain(1.0).items() if peer.Fetch(0, 0, 3) in said}
     assert asked == ({2} if owed else set()), "the first that has the sum is asked"
     if owed:
-        header = Header(
-            data.GIVEN,
-            PROTOCOL,
-            "j",
-            1,
-            0,
-            0,
-            3,
-            2,
-            12,
-            101,
-            1,
-            260,
-            1,
-            0,
-            CODES["float32"],
-            0,
-            4,
-            3,
-            3,
-            b"",
-            0,
-        )
-        sums = engine.step(Frame(2, header, array(SUM)), 1.0)
-        assert [(sum_.rank, values(sum_.payload)) for sum_ in sums] == [(RELAY.peer, [SUM])]
+        given = header(data.GIVEN, 1, 3, array(SUM), members=3, present=3)
+        engine.step(Frame(2, given, memoryview(array(SUM))), 1.0)
+        sums = engine.transmit(1.0)
+        assert [(sum_.peer, values(sum_.payload)) for sum_ in sums] == [(RELAY.peer, [SUM])]
     slot = engine.state.slots[0, 0]
     assert slot.base == 3
     assert (set() if slot.done is None else slot.done.owed) == owed

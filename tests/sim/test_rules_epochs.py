@@ -10,9 +10,10 @@ from gradsum.errors import PeerLost
 from gradsum.proto import peer
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.server.protocol import engine as serving
-from gradsum.worker.protocol import core as working
-from tests.sim.build import OneServer, OneWorker, array, plan, spec, values
+from gradsum.server.protocol import events as serving
+from gradsum.worker.protocol import events as working
+from gradsum.worker.protocol.sender import PULL_FIRST
+from tests.sim.build import OneServer, OneWorker, array, plan, release, spec, values
 
 BROADCAST = Policy("broadcast", 0)
 PACK = Policy(pack="opt0")
@@ -47,7 +48,9 @@ def test_e1_clocks_start_at_the_versions_of_the_fence() -> None:
     server.step(serving.Adopt(fenced(versions=versions), 0))
     worker.step(working.Adopt(fenced(versions=versions)))
     server.push(0, 7, array(1, 1, 1, 1))
-    assert server.heard(0, peer.Stable) == [peer.Stable(0, 0, 7)]
+    assert server.engine.counters["duplicates"] == 1
+    server.say(0, release(0, 0, 7))
+    assert server.released(0) == [(0, 0, 7)]
     server.push(0, 8, array(1, 1, 1, 1))
     server.push(1, 8, array(1, 1, 1, 1))
     assert [s.header.version for s in server.sums] == [8, 8]
@@ -58,31 +61,33 @@ def test_e1_clocks_start_at_the_versions_of_the_fence() -> None:
 def test_e1_a_sum_of_the_old_plan_never_leaves_under_the_new_one() -> None:
     specs = (spec("a", 2, policy=PACK), spec("b", 2, policy=PACK))
     server = OneServer(*specs)
-    server.attach(0, generation=2, window=0)
-    server.push(0, 1, array(1, 1), key=1, generation=2)
+    server.attach(0, window=0)
+    server.push(0, 1, array(1, 1), key=1)
     server.push(1, 1, array(1, 1), key=1)
-    assert [s.rank for s in server.sums] == [1]  # the other waits for credit
+    assert [s.peer for s in server.sums] == [1]  # the other waits for credit
     packing: dict[str, Any] = {"pack_bytes": 64, "packing": (0, 1), "packed": 2}
     server.step(serving.Adopt(fenced(versions=((0, 1), (1, 1)), **packing), 0))
-    server.say(0, peer.Credit(2, 0, 10_000, 10_000))
-    assert [s.rank for s in server.sums] == [1]
+    server.say(0, peer.Credit(0, 10_000, 10_000))
+    assert [s.peer for s in server.sums] == [1]
 
 
 def test_e1_a_worker_that_hears_of_a_newer_epoch_asks_for_the_plan() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
-    worker.tell(0, peer.Nack(0, 0, 1, "epoch", 2), epoch=2)
+    worker.sum(1, array(2, 2, 2, 2), epoch=2)
     assert worker.other == [working.FetchPlan(1)]
-    assert not worker.failed
+    assert not worker.failed and not worker.done
+    worker.step(working.Adopt(plan(epoch=2)))
+    assert [op.sink.values.tolist() for op in worker.done] == [[2, 2, 2, 2]]
 
 
 @pytest.mark.parametrize(("least", "said"), [(0, "gradsum.join()"), (3, "a lower --min-workers")])
 def test_e3_a_round_that_misses_a_rank_that_left_fails_and_names_it(least: int, said: str) -> None:
     worker = OneWorker(workers=3)
     op = worker.submit(1, array(1, 1, 1, 1))
-    worker.receipt(worker.sent[0])
+    worker.acknowledge(worker.sent[0])
     worker.step(working.Departed(frozenset({2}), least))
-    worker.tick(0.2)
+    worker.tick(PULL_FIRST)
     assert worker.heard(peer.Pull)
     worker.tell(0, peer.Open(0, 0, 1, (1,)))
     assert not worker.failed
@@ -97,10 +102,10 @@ def test_e7_rounds_go_on_without_a_rank_that_has_joined_but_it_stays_in_the_divi
     server = OneServer(workers=3)
     for rank in (0, 1):
         server.push(rank, 1, array(1, 1, 1, 1))
-    server.say(2, peer.Standing())
-    server.say(2, peer.Standing())
-    assert len(server.heard(2, peer.StandingSeen)) == 2
-    assert sorted(s.rank for s in server.sums) == [0, 1]
+    server.say(2, peer.Standing((2,)))
+    server.say(2, peer.Standing((2,)))
+    assert len(server.heard(2, peer.Standing)) == 2
+    assert sorted(s.peer for s in server.sums) == [0, 1]
     assert server.sums[0].header.members == 3
     server.push(0, 2, array(1, 1, 1, 1))
     server.push(1, 2, array(1, 1, 1, 1))
@@ -111,31 +116,32 @@ def test_e7_who_joins_with_a_sum_owed_owes_no_acknowledgement() -> None:
     server = OneServer()
     for rank in (0, 1):
         server.push(rank, 1, array(1, 1, 1, 1))
-    server.say(0, peer.Ack(0, 0, 1))
-    server.say(1, peer.Standing())
-    assert server.heard(0, peer.Stable) == [peer.Stable(0, 0, 1)]
+    server.say(0, release(0, 0, 1))
+    server.say(1, peer.Standing((1,)))
+    assert server.released(0) == [(0, 0, 1)]
 
 
 def test_e7_a_joined_rank_still_reads_broadcasts() -> None:
     server = OneServer(spec(policy=BROADCAST), workers=3)
-    server.say(2, peer.Standing())
+    server.say(2, peer.Standing((2,)))
     server.push(0, 1, array(1, 1, 1, 1))
-    assert sorted(s.rank for s in server.sums) == [1, 2]
+    assert sorted(s.peer for s in server.sums) == [1, 2]
 
 
-def test_e7_standing_is_repeated_until_seen_by_every_server_and_again_after_a_new_plan() -> None:
+def test_e7_standing_is_confirmed_by_every_server_and_repeated_after_a_new_plan() -> None:
     worker = OneWorker(servers=2)
     worker.step(working.Join())
     worker.tick(1.6)
-    assert min(len(worker.heard(peer.Standing, s)) for s in (0, 1)) >= 2
-    worker.tell(0, peer.StandingSeen())
-    assert not worker.core.links.joined_everywhere()
-    worker.tell(1, peer.StandingSeen())
-    assert worker.core.links.joined_everywhere()
-    worker.step(working.Adopt(fenced(servers=2)))
-    assert not worker.core.links.joined_everywhere()
+    assert [len(worker.heard(peer.Standing, s)) for s in (0, 1)] == [1, 1]
+    worker.connect(1)
+    assert [len(worker.heard(peer.Standing, s)) for s in (0, 1)] == [1, 2]
+    worker.tell(0, peer.Standing((0,)))
+    assert not worker.core.joined_everywhere()
+    worker.tell(1, peer.Standing((0,)))
+    assert worker.core.joined_everywhere()
     worker.clear()
-    worker.tick(1.0)
+    worker.step(working.Adopt(fenced(servers=2)))
+    assert not worker.core.joined_everywhere()
     assert worker.heard(peer.Standing, 0) and worker.heard(peer.Standing, 1)
 
 
@@ -182,8 +188,8 @@ def test_e6_a_broadcast_whose_root_left_before_it_pushed_fails_by_name() -> None
     worker.tell(0, peer.Open(0, 0, 1, (2,)))
     assert not worker.failed
     worker.step(working.Departed(frozenset({2})))
-    worker.tick(0.2)
-    assert worker.heard(peer.Pull), "it asks at once"
+    worker.tick(PULL_FIRST)
+    assert worker.heard(peer.Pull), "it asks at its next check"
     worker.tell(0, peer.Open(0, 0, 1, (2,)))
     (failure,) = worker.failed
     assert failure.op is op and isinstance(failure.error, PeerLost)

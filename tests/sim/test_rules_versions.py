@@ -10,11 +10,9 @@ from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.data import ABSENT
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.server.protocol import engine as serving
-from gradsum.worker.protocol import core as working
-from gradsum.worker.protocol.rounds import RTO_FLOOR
-from tests.sim.build import OneServer, OneWorker, array, plan, spec, values
+from gradsum.server.protocol import events as serving
+from gradsum.worker.protocol import events as working
+from tests.sim.build import OneServer, OneWorker, array, plan, release, spec, values
 from tests.sim.oracle import Box
 
 BROADCAST = Policy("broadcast", 0)
@@ -31,23 +29,21 @@ def test_v2_the_next_version_waits_until_the_sum_is_in() -> None:
 
 
 def test_v2_operations_may_be_at_hand_before_plan_table_and_connections() -> None:
-    core = working.Core(0, 10, b"t", bounds=Bounds(1000), heartbeat=0.5)
-    worker = OneWorker.__new__(OneWorker)
-    worker.__dict__.update(now=1.0, core=core, sent=[], done=[], failed=[], other=[], said={0: []})
+    worker = OneWorker(started=False)
     op = working.Submit(OneWorker().submit(1, array(1, 1, 1, 1)))
     worker.step(op)
     worker.step(working.Extend(0, (spec(),)))
     worker.step(working.Adopt(plan()))
-    worker.step(working.Connected(0, 1, False))
+    worker.step(working.Connected(0))
     assert not worker.sent
-    worker.tell(0, peer.Attached(1, False), peer.Credit(1, 0, 1000, 1000))
+    worker.tell(0, peer.Credit(0, 1000, 1000))
     assert len(worker.sent) == 1
 
 
-def test_v5_absent_is_a_push_without_payload_with_the_same_timer() -> None:
+def test_v5_absent_is_a_push_without_payload_and_is_recovered() -> None:
     worker = OneWorker()
     worker.submit(1, None)
-    worker.tick(1.01)
+    worker.connect()
     assert [(s.header.kind, s.payload) for s in worker.sent] == [(ABSENT, None)] * 2
 
 
@@ -88,11 +84,13 @@ def test_v5_a_packed_buffer_says_per_tensor_who_is_there() -> None:
 
 
 def test_i2_only_the_token_of_the_plan_owns_a_rank() -> None:
-    engine = OneServer().engine
-    assert engine.owns(1, 11, b"token1")
-    assert not engine.owns(1, 11, b"token0")
-    assert not engine.owns(1, 12, b"token1")
-    assert not engine.owns(7, 17, b"token7")
+    server = OneServer()
+    assert server.admits(1, 11, b"token1")
+    assert not server.admits(1, 11, b"token0")
+    assert not server.admits(1, 12, b"token1")
+    assert not server.admits(7, 17, b"token7")
+    assert not server.admits(1, 11, b"token1", job="other")
+    assert not server.admits(1, 11, b"token1", server_incarnation=7)
 
 
 def test_i3_a_frame_that_cannot_be_right_is_refused_and_harms_nobody() -> None:
@@ -107,7 +105,8 @@ def test_i3_a_frame_that_cannot_be_right_is_refused_and_harms_nobody() -> None:
     for frame in wrong:
         with pytest.raises(ProtocolError, match="slice|dtype|write"):
             server.push(1, 1, **frame)
-    assert server.engine.counters["rejected"] == 4
+        assert set(server.engine.links.by_peer) == {0}
+        server.attach(1)
     server.push(1, 1, array(1, 1, 1, 1))
     assert values(server.sums[0].payload) == [2, 2, 2, 2]
 
@@ -116,19 +115,18 @@ def test_i4_nothing_is_served_before_a_plan() -> None:
     server = OneServer()
     server.step(serving.Reset())
     assert server.engine.plan is None
-    assert not server.engine.owns(0, 10, b"token0")
-    server.step(serving.Attached(0, 1, False))
+    assert not server.admits(0, 10, b"token0")
+    server.step(serving.Attached(0))
     server.clear()
-    server._offsets[0] = 0
     server.push(0, 1, array(1, 1, 1, 1), epoch=1)
-    assert not server.heard(0, peer.Receipt)
+    assert server.engine.counters["pushes"] == 0
     server.say(0, peer.Pull(0, 0, 1), epoch=1)
     assert not server.sums
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"epoch": 0}, {"epoch": 2}, {"incarnation": 7}, {"version": 2}, {"index": 3}, {"key": 1}],
+    [{"epoch": 0}, {"epoch": 2}, {"version": 2}, {"key": 1}],
     ids=str,
 )
 def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(change: dict[str, int]) -> None:
@@ -136,29 +134,31 @@ def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(change: dict
     op = worker.submit(1, array(1, 1, 1, 1))
     worker.sum(**{"version": 1, **change}, payload=array(9, 9, 9, 9))  # type: ignore[arg-type]
     assert not worker.done
-    assert worker.core.counters["ignored"] == 1
+    assert worker.core.counters["ignored"] + len(worker.core._receiver.parked) == 1
     worker.sum(1, array(2, 2, 2, 2))
     assert worker.done == [op]
+    assert op.sink.values.tolist() == [2, 2, 2, 2]
 
 
-def test_i5_a_sum_or_receipt_from_a_server_that_does_not_own_the_slice_is_ignored() -> None:
+def test_i5_only_the_owner_of_a_slice_is_believed() -> None:
     worker = OneWorker(servers=2)
     worker.submit(1, array(1, 1, 1, 1))
-    owner = worker.sent[0].server
-    worker.sum(1, array(9, 9, 9, 9), server=1 - owner)
-    worker.tell(1 - owner, peer.Receipt(0, 0, 1, worker.sent[0].header.seq))
-    assert not worker.done
-    worker.tick(1.01)
-    assert len(worker.sent) == 2  # the push timer still runs
+    owner = worker.sent[0].peer
+    worker.tell(1 - owner, peer.Resend(0, 0, 1), peer.Nack(0, 0, 1, "gap"))
+    for wrong in ({"server": 1 - owner}, {"server": owner, "index": 3}):
+        with pytest.raises(ProtocolError, match="not a sum that this server owes"):
+            worker.sum(1, array(9, 9, 9, 9), **wrong)
+    assert (len(worker.sent), worker.done, worker.failed) == (1, [], [])
 
 
-def test_i5_records_of_another_epoch_are_ignored_but_stable_is_a_fact() -> None:
+def test_i5_records_of_another_epoch_are_ignored() -> None:
     worker = OneWorker(epoch=3)
     worker.submit(1, array(1, 1, 1, 1))
     worker.sum(1, array(2, 2, 2, 2))
     worker.submit(2, array(1, 1, 1, 1))
-    worker.tell(0, peer.Receipt(0, 0, 2, worker.sent[1].header.seq), epoch=2)
-    worker.tell(0, peer.Stable(0, 0, 1), epoch=2)
-    worker.tick(2.5 * RTO_FLOOR)
-    assert [s.header.version for s in worker.sent] == [1, 2, 2]
+    for epoch in (2, 4):
+        worker.tell(0, peer.Resend(0, 0, 2), release(0, 0, 1), epoch=epoch)
+    assert [s.header.version for s in worker.sent] == [1, 2]
+    assert worker.core.operations.streams[0].last is not None
+    worker.tell(0, release(0, 0, 1))
     assert worker.core.operations.streams[0].last is None

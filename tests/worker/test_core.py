@@ -12,9 +12,9 @@ from gradsum.errors import GradsumError, MismatchError, ProtocolError
 from gradsum.proto import data, peer
 from gradsum.proto.codings.blocks import unpack
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.sender import PULL_FIRST
-from tests.sim.build import OneWorker, array, plan, spec, values
+from tests.sim.build import WINDOW, OneWorker, array, plan, release, spec, values
 from tests.sim.oracle import Box
 
 PACK = Policy(pack="opt0")
@@ -31,17 +31,16 @@ def test_a_push_says_everything_that_a_server_checks() -> None:
     worker = OneWorker(spec("a"), spec("b", wire="float64"), servers=2, epoch=3)
     worker.submit(1, array(1, 2, 3, 4, wire="float64"), key=1, priority=-7)
     h = worker.sent[0].header
-    assert (h.kind, h.job, h.epoch, h.key, h.slice, h.version) == (data.PUSH, "j", 3, 1, 0, 1)
-    assert (h.rank, h.incarnation, h.server_incarnation) == (0, 10, 100 + worker.sent[0].server)
+    assert (h.kind, h.epoch, h.key, h.slice, h.version) == (data.PUSH, 3, 1, 0, 1)
     assert (h.length, h.members, h.present, h.priority, h.encoding) == (32, 0, 1, -7, 1)
-    assert (h.generation, h.offset, h.seq) == (1, 32 + 256, 1)
+    assert worker.sent[0].grant == (0, WINDOW, WINDOW)
 
 
 def test_a_push_says_that_the_mean_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Box, "average", True)
     worker = OneWorker()
     worker.submit(1, array(1, 2, 3, 4))
-    assert worker.sent[0].header.members == 2
+    assert worker.sent[0].header.members == 1
 
 
 def test_payloads_are_views_of_the_callers_memory() -> None:
@@ -58,7 +57,7 @@ def test_slices_go_to_their_servers_and_come_back_in_any_order() -> None:
     worker = OneWorker(spec(elements=600), servers=2)
     numbers = np.arange(600, dtype="float32")
     op = worker.submit(1, bytearray(numbers.tobytes()))
-    assert [(s.server, s.header.slice, s.header.length) for s in worker.sent] == [
+    assert [(s.peer, s.header.slice, s.header.length) for s in worker.sent] == [
         (0, 0, 1024),
         (1, 1, 1024),
         (0, 2, 352),
@@ -111,12 +110,12 @@ def test_an_empty_tensor_is_present_with_or_without_a_frame(payload: bytes | Non
     assert op.outcome == (True, 2)
 
 
-def test_a_sum_before_the_receipt_ends_the_push() -> None:
+def test_a_sum_before_the_grant_ends_the_push() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
     worker.sum(1, array(2, 2, 2, 2))
-    worker.receipt(worker.sent[0])
-    worker.tell(0, peer.Stable(0, 0, 1))
+    worker.acknowledge(worker.sent[0])
+    worker.tell(0, release(0, 0, 1))
     worker.tick(5.0)
     assert len(worker.sent) == 1
     assert not worker.heard(peer.Pull)
@@ -134,7 +133,7 @@ def test_a_second_copy_of_a_sum_is_ignored() -> None:
 def test_a_sum_of_the_wrong_length_is_a_protocol_error() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
-    with pytest.raises(ProtocolError, match="server 0 sent SUM"):
+    with pytest.raises(ProtocolError, match="expected 16 bytes"):
         worker.sum(1, array(2, 2))
 
 
@@ -147,7 +146,7 @@ def test_a_reader_waits_pulls_and_acknowledges_at_once() -> None:
     worker.sum(1, array(5, 6, 7, 8), present=1, members=1)
     assert op.outcome == (True, 1)
     assert got(op) == [5, 6, 7, 8]
-    assert worker.heard(peer.Ack) == [peer.Ack(0, 0, 1)]
+    assert worker.heard(peer.Release) == [release(0, 0, 1)]
 
 
 def test_a_broadcast_that_comes_before_its_reader_is_there_is_not_asked_for_again() -> None:
@@ -155,7 +154,7 @@ def test_a_broadcast_that_comes_before_its_reader_is_there_is_not_asked_for_agai
     numbers = np.arange(300, dtype="float32")
     worker.sum(1, numbers.tobytes()[1024:], index=1, present=1, members=1)
     worker.sum(1, numbers.tobytes()[:1024], index=0, present=1, members=1)
-    worker.sum(2, numbers.tobytes()[:1024], index=0, present=1, members=1)  # cannot be
+    worker.sum(2, numbers.tobytes()[:1024], index=0, present=1, members=1)  # only a part
     op = worker.submit(1, None)
     assert worker.done == [op]
     assert got(op) == numbers.tolist()
@@ -163,25 +162,25 @@ def test_a_broadcast_that_comes_before_its_reader_is_there_is_not_asked_for_agai
     assert worker.done == [op]
 
 
-def test_a_root_is_done_when_every_slice_has_its_receipt() -> None:
+def test_a_root_is_done_when_every_slice_is_stored() -> None:
     worker = OneWorker(spec(elements=300, policy=BROADCAST), rank=1)
     op = worker.submit(1, bytearray(1200), sink=False)
-    worker.receipt(worker.sent[1])
+    worker.tell(0, peer.Stored(0, 1, 1))
     assert not worker.done
-    worker.receipt(worker.sent[0])
+    worker.tell(0, peer.Stored(0, 0, 1))
     assert worker.done == [op]
     assert op.outcome == (True, 1)
     assert not worker.core.operations.idle()
-    worker.tell(0, peer.Stable(0, 0, 1), peer.Stable(0, 1, 1))
+    worker.tell(0, release(0, 0, 1), release(0, 1, 1))
     assert worker.core.operations.idle()
     assert worker.core.operations.submitted() == {0: 1}
 
 
-def test_stable_before_the_receipt_is_as_good() -> None:
+def test_stable_before_stored_is_as_good() -> None:
     worker = OneWorker(spec(policy=BROADCAST), rank=1)
     op = worker.submit(1, array(1, 1, 1, 1), sink=False)
-    worker.tell(0, peer.Stable(0, 0, 1))
-    worker.receipt(worker.sent[0])
+    worker.tell(0, release(0, 0, 1))
+    worker.tell(0, peer.Stored(0, 0, 1))
     assert worker.done == [op]
     assert worker.core.settled()
 
@@ -190,24 +189,22 @@ def test_urgent_slices_leave_first_when_credit_comes() -> None:
     worker = OneWorker(*(spec(f"t{i}") for i in range(3)), credit=0)
     for key, priority in ((0, 3), (1, -1), (2, 0)):
         worker.submit(1, array(1, 1, 1, 1), key=key, priority=priority)
-    worker.tell(0, peer.Credit(1, 0, 10_000, 10_000))
+    worker.tell(0, peer.Credit(0, 10_000, 10_000))
     assert [s.header.key for s in worker.sent] == [1, 2, 0]
 
 
-def test_the_push_timer_doubles_to_two_seconds() -> None:
+def test_a_push_has_no_timer() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
-    worker.tick(12.9)  # at 1, 3, 5, 7, 9, 11
-    assert len(worker.sent) == 7
-    assert worker.core.counters["resends"] == 6
-    assert len({s.header.seq for s in worker.sent}) == 7
+    worker.tick(60.0)
+    assert (len(worker.sent), worker.core.counters["resends"]) == (1, 0)
 
 
 def test_a_refused_push_fails_its_operations_and_the_next_ones() -> None:
     worker = OneWorker()
     op = worker.submit(1, array(1, 1, 1, 1))
     behind = worker.submit(2, array(1, 1, 1, 1))
-    worker.tell(0, peer.Nack(0, 0, 1, "gap", 1))
+    worker.tell(0, peer.Nack(0, 0, 1, "gap"))
     assert [f.op for f in worker.failed] == [op, behind]
     assert isinstance(worker.failed[0].error, ProtocolError)
     assert "server 0 refused tensor 't' version 1: a version was skipped" in str(
@@ -231,7 +228,7 @@ def test_a_tensor_can_be_failed_by_name() -> None:
 def test_who_is_missing_is_noted_for_warnings() -> None:
     worker = OneWorker(workers=4)
     op = worker.submit(1, array(1, 1, 1, 1))
-    worker.receipt(worker.sent[0])
+    worker.acknowledge(worker.sent[0])
     worker.tell(0, peer.Open(0, 0, 1, (2, 3)))
     assert op.missing == (2, 3)
 
@@ -264,12 +261,13 @@ def test_a_new_plan_pushes_what_is_open_again() -> None:
     assert [(s.header.epoch, s.header.length) for s in worker.sent] == [(2, 2400)]
 
 
-def test_settle_acknowledges_at_once() -> None:
+def test_a_release_rides_on_the_next_push() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
     worker.sum(1, array(2, 2, 2, 2))
-    worker.step(working.Settle())
-    assert worker.heard(peer.Ack) == [peer.Ack(0, 0, 1)]
+    worker.submit(2, array(1, 1, 1, 1))
+    assert worker.sent[1].releases == release(0, 0, 1).entries
+    assert worker.released() == [(0, 0, 1)]
 
 
 def test_each_slice_of_a_new_sum_takes_the_place_of_the_one_before() -> None:
@@ -295,18 +293,17 @@ def test_the_sum_of_the_last_round_is_released_when_stable() -> None:
     kept = worker.core.operations.streams[0].last
     assert kept is not None
     assert [bytes(f.sum[1] or b"") for f in kept.flights if f.sum] == [bytes(array(2, 2, 2, 2))]
-    worker.tell(0, peer.Stable(0, 0, 1))
+    worker.tell(0, release(0, 0, 1))
     assert worker.core.operations.streams[0].last is None
     assert not any(flight.sum for flight in kept.flights)
 
 
-def test_a_new_connection_asks_again_for_sums_that_were_on_their_way() -> None:
+def test_a_new_connection_repeats_acknowledged_pushes_that_lack_their_sums() -> None:
     worker = OneWorker()
     worker.submit(1, array(1, 1, 1, 1))
-    worker.receipt(worker.sent[0])
-    worker.step(working.Connected(0, 2, False))
-    worker.tick(0.15)
-    assert worker.heard(peer.Pull) == [peer.Pull(0, 0, 1)]
+    worker.acknowledge(worker.sent[0])
+    worker.connect()
+    assert (len(worker.sent), worker.core.counters["resends"]) == (2, 1)
 
 
 def test_e7_a_rank_that_is_held_at_a_fence_is_not_idle() -> None:
@@ -318,29 +315,22 @@ def test_e7_a_rank_that_is_held_at_a_fence_is_not_idle() -> None:
     assert worker.core.operations.idle()
 
 
-def test_a_push_leaves_without_its_zeros_once_its_server_reads_that() -> None:
+def test_a_push_leaves_without_its_zeros() -> None:
     """Credit is for the whole payloads, which need room where they arrive."""
     worker = OneWorker(spec(elements=4096), slice_bytes=8192)
     payload = array(*[0] * 2048, *range(64), *[0] * 1984)
     worker.submit(1, payload)
-    worker.clear()
-    pushed = worker.core.counters["pushed"]
-    worker.step(working.Connected(0, 2, False))
-    credit = peer.Credit(2, 0, 1 << 20, 1 << 20)
-    worker.tell(0, peer.Unpacks(), peer.Attached(2, False), credit)
     assert [bytes(unpack(sent.packed, 8192)) for sent in worker.sent] == [
         bytes(payload[:8192]),
         bytes(payload[8192:]),
     ]
-    assert [sent.header.offset for sent in worker.sent] == [8448, 2 * 8448]
-    assert worker.core.counters["pushed"] - pushed == 4 + 264
+    assert worker.core.links.by_peer[0].lane.sent == 2 * 8448
+    assert worker.core.counters["pushed"] == 4 + 264
     assert [sent.header.length for sent in worker.sent] == [8192, 8192]
 
 
-def test_a_new_connection_may_be_to_a_server_that_reads_only_whole_payloads() -> None:
+def test_a_push_in_shared_memory_keeps_its_zeros() -> None:
     worker = OneWorker(spec(elements=2048), slice_bytes=8192)
-    worker.tell(0, peer.Unpacks())
-    worker.step(working.Connected(0, 2, False))
-    worker.tell(0, peer.Attached(2, False), peer.Credit(2, 0, 1 << 20, 1 << 20))
+    worker.connect(local=True)
     worker.submit(1, bytearray(8192))
     assert [sent.packed for sent in worker.sent] == [None]

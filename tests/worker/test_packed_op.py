@@ -5,7 +5,7 @@ import pytest
 from gradsum.errors import MismatchError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Member
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.packed_op import PackedOp
 from tests.sim.build import OneWorker, array, plan, spec, values
 from tests.sim.oracle import Box

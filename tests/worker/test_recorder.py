@@ -9,7 +9,7 @@ from typing import Any
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.network.recorder import Recorder
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from tests.sim.build import OneWorker, array, spec
 
 PACK = Policy(pack="opt0")
@@ -19,17 +19,19 @@ class Recorded(OneWorker):
     """A core whose events are noted, as its I/O thread does."""
 
     def __init__(self, folder: Path, *args: Any, **changes: Any) -> None:
+        self.recorder = Recorder("worker", None)  # takes the events of the set-up
+        super().__init__(*args, **changes)
         self.recorder = Recorder("worker", str(folder))
         self._folder = folder
-        super().__init__(*args, **changes)
-        plain = self.core.step
 
-        def step(event: Any, now: float) -> list[working.Action]:
-            actions = plain(event, now)
-            self.recorder.saw(event, actions)
-            return actions
+    def feed(self, event):
+        actions = super().feed(event)
+        self.recorder.saw(event, actions)
+        return actions
 
-        self.core.step = step  # type: ignore[method-assign]
+    def send(self, frame):
+        super().send(frame)
+        self.recorder.record_frames([frame])
 
     def record(self) -> tuple[dict[str, Any], list[dict[str, Any]]]:
         """The first line of the file, and the others."""
@@ -42,7 +44,7 @@ class Recorded(OneWorker):
 def test_the_life_of_a_slice_is_noted_and_repeated_questions_are_not(tmp_path: Path) -> None:
     worker = Recorded(tmp_path, spec("a"), servers=1)
     worker.submit(1, array(1, 2, 3, 4))
-    worker.receipt(worker.sent[0])
+    worker.acknowledge(worker.sent[0])
     worker.tick(20.0)
     for _ in range(3):
         worker.tell(0, peer.Open(0, 0, 1, (1,)))
@@ -50,16 +52,15 @@ def test_the_life_of_a_slice_is_noted_and_repeated_questions_are_not(tmp_path: P
     assert [(e["kind"], e["tensor"], e["version"]) for e in events] == [
         ("submit", "a", 1),
         ("push", "a", 1),
-        ("receipt", "a", 1),
     ]
     (waiting,) = head["waiting"]
     assert (waiting["tensor"], waiting["version"], waiting["missing"]) == ("a", 1, [1])
-    assert (waiting["since"], waiting["slices"], waiting["lacks"]) == (100.0, {"await": 1}, [])
+    assert (waiting["since"], waiting["slices"], waiting["lacks"]) == (100.0, {"sent": 1}, [])
     assert (head["number"], head["members"], head["idle"]) == (0, [[0, 10], [1, 11]], 2.5)
     worker.sum(1, array(2, 2, 2, 2))
     head, events = worker.record()
     assert head["waiting"] == []
-    assert [e["kind"] for e in events[3:]] == ["sum", "done"]
+    assert [e["kind"] for e in events[2:]] == ["sum", "done"]
     assert "token" not in json.dumps([head, events])
 
 

@@ -11,7 +11,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls import pushpull
 from gradsum.worker.calls.client import Client
-from gradsum.worker.protocol import core as working
+from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.rounds import Op
 from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.places import Staging

@@ -8,40 +8,29 @@ from typing import Any
 import pytest
 
 from gradsum.errors import StallTimeout
-from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.trace import Span, Trace
 from gradsum.worker.network.timeline import Timeline, WatchedHandle
-from gradsum.worker.protocol.core import SendPush, SumFrame
 from gradsum.worker.protocol.handle import Handle, Waited
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.build import OneWorker, array, spec
-
-RUN = "coordinator"
 
 
 class Watched(OneWorker):
     """A worker whose frames are seen as its I/O thread would show them."""
 
     def __init__(self, folder: Path, *specs: TensorSpec, **changes: Any) -> None:
-        super().__init__(*specs, **changes)
         self.timeline = Timeline(Trace(folder, "worker"), lambda: self.now)
+        super().__init__(*specs, coordinator="coordinator", **changes)
 
     def step(self, event: Any) -> None:
-        if isinstance(event, SumFrame):
-            self.timeline.takes(event, self.core, RUN, super().step)
-        else:
-            super().step(event)
+        step = super().step
+        self.timeline.observe(self.core, 10, lambda event, now: step(event))(event, self.now)
 
-    def leave(self, *pushes: SendPush) -> None:
+    def leave(self, *pushes) -> None:
         for push in pushes or self.sent:
-            self.timeline.leaves(push, RUN)
-
-    def receipt(self, sent: SendPush) -> None:
-        h = sent.header
-        self.timeline.heard([peer.Receipt(h.key, h.slice, h.version, h.seq)])
-        super().receipt(sent)
+            self.timeline.record_push(push)
 
     def at(self, now: float) -> None:
         self.now = now
@@ -60,7 +49,7 @@ def test_a_slice_is_queued_pushed_and_summed(tmp_path: Path) -> None:
     worker.at(101.0)
     worker.leave()
     worker.at(102.0)
-    worker.receipt(worker.sent[0])
+    worker.acknowledge(worker.sent[0])
     worker.at(104.0)
     worker.sum(1, array(2, 2, 2, 2))
     assert worker.times() == [("queue", 100, 101), ("push", 101, 102), ("sum", 102, 104)]
@@ -75,7 +64,7 @@ def test_a_slice_is_queued_pushed_and_summed(tmp_path: Path) -> None:
     assert total.flow.ident == "coordina.10 k0.0 v1 r0 sum"
 
 
-def test_a_sum_before_the_receipt_ends_the_push_and_the_receipt_adds_nothing(
+def test_a_sum_before_the_grant_ends_the_push_and_the_grant_adds_nothing(
     tmp_path: Path,
 ) -> None:
     worker = Watched(tmp_path)
@@ -84,7 +73,7 @@ def test_a_sum_before_the_receipt_ends_the_push_and_the_receipt_adds_nothing(
     worker.at(103.0)
     worker.sum(1, array(2, 2, 2, 2))
     worker.at(105.0)
-    worker.receipt(worker.sent[0])
+    worker.acknowledge(worker.sent[0])
     assert worker.times() == [("queue", 100, 100), ("push", 100, 103), ("sum", 103, 103)]
 
 
@@ -92,11 +81,11 @@ def test_a_slice_that_is_sent_again_stays_one_push(tmp_path: Path) -> None:
     worker = Watched(tmp_path)
     worker.submit(1, array(1, 2, 3, 4))
     worker.leave()
-    worker.tick(3.0)  # no receipt comes: the push is repeated
+    worker.tick(3.0)
+    worker.connect()
     assert len(worker.sent) > 1
     worker.leave(*worker.sent[1:])
-    worker.receipt(worker.sent[-1])
-    worker.receipt(worker.sent[-1])
+    worker.acknowledge(worker.sent[-1])
     worker.sum(1, array(2, 2, 2, 2))
     worker.sum(1, array(2, 2, 2, 2))  # a second copy is ignored
     assert [(s.kind, s.start) for s in worker.spans] == [
@@ -106,12 +95,12 @@ def test_a_slice_that_is_sent_again_stays_one_push(tmp_path: Path) -> None:
     ]
 
 
-def test_a_sum_that_nobody_awaits_leaves_no_mark(tmp_path: Path) -> None:
+def test_an_outdated_sum_leaves_no_mark(tmp_path: Path) -> None:
     worker = Watched(tmp_path)
     worker.submit(1, array(1, 2, 3, 4))
     worker.leave()
-    worker.sum(2, array(2, 2, 2, 2))
-    worker.sum(1, array(2, 2, 2, 2), epoch=9)
+    worker.sum(0, array(2, 2, 2, 2))
+    worker.sum(1, array(2, 2, 2, 2), epoch=0)
     assert [s.kind for s in worker.spans] == ["queue"]
 
 
@@ -133,7 +122,7 @@ def test_the_root_of_a_broadcast_awaits_no_sum_and_a_reader_pushes_nothing(tmp_p
     root = Watched(tmp_path, shared)
     root.submit(1, array(1, 2, 3, 4))
     root.leave()
-    root.receipt(root.sent[0])
+    root.acknowledge(root.sent[0])
     assert [s.kind for s in root.spans] == ["queue", "push"]
     assert not root.timeline._open
     reader = Watched(tmp_path, shared, rank=1)
