@@ -41,6 +41,9 @@ class Ticket(NamedTuple):
     up: bytes
     down: bytes
 
+    def __repr__(self) -> str:
+        return "Ticket(...)"  # keeps the secrets out of tracebacks that show local variables
+
 
 class Accept(NamedTuple):
     """Down: the answer to Attach. local: payloads may stay in shared memory."""

@@ -14,6 +14,7 @@ its connection (SRCFD), and the socket's monitor reports which descriptor was cl
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import zmq
@@ -33,14 +34,32 @@ class Disconnects:
     """Watches one ROUTER. ``descriptor`` becomes readable (edge-triggered) when events are pending,
     and so does the socket ``monitor``."""
 
-    __slots__ = ("_closed", "_fds", "_handshakes", "_news", "_peers", "_router", "monitor")
+    __slots__ = (
+        "_accepted",
+        "_closed",
+        "_fds",
+        "_handshakes",
+        "_news",
+        "_peers",
+        "_router",
+        "monitor",
+    )
 
-    def __init__(self, router: Socket, authenticator: Authenticator | None = None) -> None:
-        """authenticator: of a ROUTER with keys; it logs connections that failed."""
+    def __init__(
+        self,
+        router: Socket,
+        authenticator: Authenticator | None = None,
+        accepted: Callable[[int], None] | None = None,
+    ) -> None:
+        """authenticator: of a ROUTER with keys; it logs connections that failed. accepted: is
+        called with the descriptor of each new connection."""
+        self._accepted = accepted
         self._router = router
         self._handshakes = None if authenticator is None else Handshakes(authenticator)
         self.monitor = router.get_monitor_socket(
-            zmq.EVENT_DISCONNECTED | (0 if authenticator is None else EVENTS)
+            zmq.EVENT_DISCONNECTED
+            | (0 if authenticator is None else EVENTS)
+            | (0 if accepted is None else zmq.EVENT_ACCEPTED)
         )
         self._fds: dict[int, list[bytes]] = {}
         self._peers: set[bytes] = set()
@@ -80,6 +99,8 @@ class Disconnects:
             event = parse_monitor_message(self.monitor.recv_multipart(zmq.NOBLOCK))
             if self._handshakes is not None:
                 self._handshakes.saw(event)
+            if self._accepted is not None and event["event"] == zmq.EVENT_ACCEPTED:
+                self._accepted(int(event["value"]))
             if event["event"] != zmq.EVENT_DISCONNECTED:
                 continue
             for peer in self._fds.pop(int(event["value"]), ()):

@@ -14,7 +14,7 @@ OTHERS: Final = 50  # files of a daemon besides its workers' connections
 
 
 def wanted(workers: int) -> int:
-    """Files that a daemon needs for this many workers, which have two connections each."""
+    """Files that a daemon needs for this many workers, with at least two connections each."""
     return 2 * workers + OTHERS
 
 
@@ -22,6 +22,12 @@ def allowed() -> int:
     """Files that a daemon may have open: the hard limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return 1 << 30 if hard == resource.RLIM_INFINITY else hard
+
+
+def data_connections(workers: int) -> int:
+    """Return how many data connections a server can grant each worker. It leaves half of the files
+    for connections that are being replaced."""
+    return max((allowed() - OTHERS) // (2 * workers) - 1, 1)
 
 
 def take_all() -> None:

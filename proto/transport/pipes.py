@@ -44,6 +44,7 @@ class Pipe:
         self.socket = socket
         self.address = address
         self._poller = poller
+        self._heads: dict[bytes, zmq.Frame] = {}  # of the last batch's messages without a body
         poller.register(socket, hangup=address is not None)
 
     def send(self, head: bytes, body: memoryview | None = None, route: bytes = b"") -> bool:
@@ -69,6 +70,7 @@ class Pipe:
         """Return a batch of the messages that have arrived."""
         socket, nbytes = self.socket, 0
         messages: list[Received] = []
+        self._heads = {}
         try:
             while len(messages) < BATCH and nbytes < BATCH_BYTES:
                 route = b"" if self.address else _recv(socket, NOW)
@@ -79,11 +81,17 @@ class Pipe:
                     body = memoryview(part)
                     while part.more:
                         head, part = b"", _recv(socket, NOW, False)
+                else:
+                    self._heads[route] = part
                 nbytes += len(part)
                 messages.append((route, head, body))
         except zmq.Again:
             self._poller.used.discard(socket)
         return messages
+
+    def find_descriptor(self, route: bytes) -> int:
+        """Return the descriptor of a connection with a bodiless message in the last batch."""
+        return int(self._heads[route].get(zmq.SRCFD))
 
     @property
     def broken(self) -> bool:

@@ -15,6 +15,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket as bsd
 from typing import TYPE_CHECKING, Any, Final
@@ -178,7 +179,15 @@ def new_dealer(
     keys: of this process; the other side must have the key that is pinned for the role ``to``.
     name: its routing id; by default the ROUTER generates one per connection.
     """
-    socket = context.socket(zmq.DEALER)
+    try:
+        socket = context.socket(zmq.DEALER)
+    except zmq.ZMQError as error:
+        if error.errno != errno.EMFILE:
+            raise
+        raise ConfigError(
+            "cannot open a connection: too many open files",
+            hint="raise ulimit -n, or lower the setting connections: each one needs two files",
+        ) from None
     if name:
         socket.setsockopt(zmq.ROUTING_ID, name)
     _set_limits(socket, max_message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,6 +12,7 @@ from gradsum.proto.address import Address
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.pipes import TicketGate
 from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
     DATA_LIMIT,
@@ -34,6 +36,7 @@ class Listeners:
     def __init__(self, settings: Settings, context: Context, keys: Keys | None) -> None:
         self._authenticator = None if keys is None else _authenticator(context, keys)
         self._disconnects: list[Disconnects] = []  # with keys: they report refusals
+        self.guard = PortGuard()  # idle without keys, when anyone may join
         self.data_context = new_context(settings.io_threads)  # a context has one authenticator
         self.gate = TicketGate(self.data_context)
         self.data, data_at = self._listen(settings, self.data_context, DATA_LIMIT, 0)
@@ -74,11 +77,16 @@ class Listeners:
             authenticator=self._authenticator,
             tickets=limit == DATA_LIMIT,
         )
-        if self._authenticator is not None and limit == CONTROL_LIMIT:
+        if self._authenticator is not None:
             from gradsum.proto.transport.disconnects import Disconnects
 
-            self._disconnects.append(Disconnects(router, self._authenticator))
+            self.guard.addresses.add((address.host, address.port))
+            authenticator = self._authenticator if limit == CONTROL_LIMIT else None
+            self._disconnects.append(Disconnects(router, authenticator, self._watch_connection))
         return router, address
+
+    def _watch_connection(self, descriptor: int) -> None:
+        self.guard.watch(descriptor, time.monotonic())
 
     def register(self, poller: Poller) -> None:
         """Poll the sockets that admit connections."""
@@ -86,7 +94,7 @@ class Listeners:
             poller.register(socket)
 
     def take_refusals(self, events: Collection[Any]) -> None:
-        """Log who was refused for its key."""
+        """Log who was refused for its key, and pass new connections to the guard."""
         for disconnects in self._disconnects:
             if disconnects.monitor in events:
                 disconnects.take()
@@ -95,6 +103,7 @@ class Listeners:
         """Close all sockets."""
         for disconnects in self._disconnects:
             disconnects.close()
+        self.guard.close()
         self.data.close(LINGER)
         self.control.close(LINGER)
         self.gate.socket.close(0)

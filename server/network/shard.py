@@ -101,6 +101,7 @@ class Shard:
             self._step,
             keys=keys is not None,
             encrypt=settings.encrypt,
+            guard=None if keys is None else self._listeners.guard,
             note=lambda text: self._recorder.note("refused", text=text),
         )
         self._servers = (
@@ -199,7 +200,8 @@ class Shard:
     def _turn(self) -> None:
         now, listeners = time.monotonic(), self._listeners
         beat = self._protocol.next_deadline()
-        events = self._poller.poll(math.ceil(max(min(self._flush(now), beat) - now, 0) * 1000))
+        due = min(self._flush(now), beat, listeners.guard.due)
+        events = self._poller.poll(math.ceil(max(due - now, 0) * 1000))
         now = time.monotonic()
         if self._coordinator.socket in events:
             self._hear_coordinator(now)
@@ -221,6 +223,8 @@ class Shard:
             listeners.gate.answer(self._workers.redeem_ticket)
         if events:
             listeners.take_refusals(events)
+        if now >= listeners.guard.due:
+            listeners.guard.check(now)
         if now >= beat:
             self._send_heartbeat(now)
         elif self._protocol.outbox:

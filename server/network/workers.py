@@ -22,7 +22,9 @@ from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport import open_files
 from gradsum.proto.transport.pipes import Pipe
+from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Attached, Detached, Event, Records
 
@@ -56,9 +58,11 @@ class Workers:
         keys: bool,
         encrypt: bool,
         note: Callable[[str], object] = id,
+        guard: PortGuard | None = None,
     ) -> None:
         """step: gives an event to the engine and carries out its actions. keys: control connections
-        use CURVE. encrypt: the setting. note: records a fault that was logged."""
+        use CURVE. encrypt: the setting. note: records a fault that was logged. guard: closes
+        the connections that belong to no generation."""
         self.data = data
         self.control = control
         self.heard = float("-inf")
@@ -67,6 +71,7 @@ class Workers:
         self._step = step
         self._keys, self._encrypt = keys, encrypt
         self._note = note
+        self._guard = guard
         self._limited = RateLimited(log, 5.0)
         self._by_rank: dict[int, _Generation] = {}
         self._by_control: dict[bytes, _Generation] = {}
@@ -81,7 +86,7 @@ class Workers:
         for route, head, body in self.data.receive():
             generation, index = self._by_data.get(route, (None, 0))
             if generation is None:
-                self._bind_data(route, head, now)
+                self._bind_data(route, head if body is None else b"", now)
                 continue
             try:
                 if not generation.attached:
@@ -152,11 +157,13 @@ class Workers:
             raise ProtocolError(f"{attach.connections} data connections, limit {MAX_CONNECTIONS}")
         self.disconnect(rank, now)
         pid = self._memory.accept(rank, attach.home, attach.probe)
+        plan = self._engine.plan
+        most = open_files.data_connections(len(plan.peers)) if plan and pid is None else 1
         sizes = (TICKET_BYTES, SECRET_BYTES, SECRET_BYTES)
         accept = peer.Accept(
             tickets=tuple(
                 peer.Ticket(*map(secrets.token_bytes, sizes))
-                for _ in range(attach.connections if pid is None else 1)
+                for _ in range(min(attach.connections, most))
             ),
             encrypt=self._keys and (self._encrypt or attach.encrypt),
             checksum=attach.checksum,
@@ -168,6 +175,8 @@ class Workers:
         self._by_rank[rank] = self._by_control[route] = generation
         self._issued |= {ticket: (generation, index) for index, ticket in enumerate(tickets)}
         self._memory.active |= accept.local
+        if self._guard is not None:
+            self._guard.trust(rank, self.control.find_descriptor(route))
         if not self.control.send(peer.encode_handshake(accept), None, route):
             self.disconnect(rank, now)
 
@@ -192,6 +201,8 @@ class Workers:
             return
         self._by_data[route] = self._redeemed.pop(proof[:TICKET_BYTES])
         generation.data_routes[index] = route
+        if self._guard is not None:
+            self._guard.trust(generation.rank, self.data.find_descriptor(route))
         if not self.data.send(generation.channel.proofs[index], None, route):
             self.disconnect(generation.rank, now)
 
@@ -199,7 +210,7 @@ class Workers:
 
     def disconnect(self, rank: int, now: float, error: Exception | None = None) -> None:
         """End a worker's generation, if it has one. error: the fault to report."""
-        reason = "" if error is None else self._report(f"worker {rank}", error)
+        reason = "" if error is None else self._report(f"worker {rank}", error, member=True)
         generation = self._by_rank.pop(rank, None)
         if generation is None:
             return
@@ -209,6 +220,8 @@ class Workers:
         for ticket in generation.tickets:
             self._issued.pop(ticket, None)
             self._redeemed.pop(ticket, None)
+        if self._guard is not None:
+            self._guard.release(rank, now)
         self._memory.forget(rank)
         self._memory.active = any(each.channel.local for each in self._by_rank.values())
         self._send_reset(generation.control_route, reason, isinstance(error, UnreadableMemory))
@@ -222,8 +235,9 @@ class Workers:
     def _send_reset(self, route: bytes, reason: str, unmapped: bool = False) -> None:
         self.control.send(peer.encode_handshake(peer.Reset(reason, unmapped)), None, route)
 
-    def _report(self, sender: str, error: Exception) -> str:
-        """Count and log a fault, and return its description."""
+    def _report(self, sender: str, error: Exception, *, member: bool = False) -> str:
+        """Count and log a fault, and return its description. Members have their own rate limit,
+        so that strangers cannot hide their faults."""
         counters = self._engine.counters
         counters["rejected"] += 1
         counters["corrupt"] += isinstance(error, CorruptFrame)
@@ -232,7 +246,7 @@ class Workers:
             reason = str(error)
             logged = self._limited.log(
                 logging.WARNING,
-                type(error).__name__,
+                type(error).__name__ if member else "stranger",
                 "the connection of %s is reset: %s",
                 sender,
                 reason,

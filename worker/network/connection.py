@@ -149,7 +149,8 @@ class Connection:
             return
         read = partial(self._memory.read, self._name)
         self._channel = Channel(self.info.number, record, read, server=False)
-        self._data = [self._dialer.dial_data(address, each.ticket) for each in record.tickets]
+        for each in record.tickets:  # one by one, so that ``close`` finds them after an error
+            self._data.append(self._dialer.dial_data(address, each.ticket))
         self._extend_handshake(now)
         if not all(
             pipe.send(proof) for pipe, proof in zip(self._data, self._channel.proofs, strict=True)

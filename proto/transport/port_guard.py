@@ -1,0 +1,112 @@
+"""PortGuard: closes the TCP connections of a server that belong to no worker.
+
+ZeroMQ buffers a handshake command up to the socket's message limit before it authenticates the
+sender, puts no limit on the parts of a message, and cannot close one connection of a ROUTER. So the
+guard reads the kernel's byte count of each untrusted connection, and shuts it down by descriptor.
+ZeroMQ may close and reuse a descriptor at any time: the guard works on a duplicate, and identifies
+a connection by its two addresses.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import socket
+import struct
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from gradsum.log import RateLimited
+
+HANDSHAKE_BYTES: Final = 16 << 10  # that an untrusted connection may send
+TIMEOUT: Final = 10.0  # s for which it may stay open
+INTERVAL: Final = 0.01  # s between two checks
+INTERVAL_EACH: Final = 0.0001  # s more for each connection, which bounds the processor time
+
+_BYTES_RECEIVED: Final = struct.Struct("=128xQ")  # in Linux's struct tcp_info
+log = logging.getLogger("gradsum.security")
+
+Ends = tuple[Any, Any]
+"""Local and remote address of a connection."""
+
+
+class PortGuard:
+    """Used by one thread. addresses: host and port of the guarded listeners. due: when ``check``
+    has to be called."""
+
+    def __init__(self) -> None:
+        self.addresses: set[tuple[str, int]] = set()
+        self.due = math.inf
+        self._watched: dict[Ends, tuple[int, float, float]] = {}  # descriptor, deadline, bytes
+        self._trusted: dict[Hashable, dict[Ends, int]] = {}  # descriptors, by owner
+        self._limited = RateLimited(log, 60.0)
+        self._null = os.open(os.devnull, os.O_RDONLY)
+        self._spare = os.dup(self._null)  # reserved, so that it works at the limit of open files
+
+    def watch(self, descriptor: int, now: float) -> None:
+        """Limit the bytes and the lifetime of a connection that has been accepted."""
+        ends = self._identify(descriptor)
+        if ends is not None and not any(ends in each for each in self._trusted.values()):
+            self._watched[ends] = descriptor, now + TIMEOUT, HANDSHAKE_BYTES
+            self.due = min(self.due, now + INTERVAL)
+
+    def trust(self, owner: Hashable, descriptor: int) -> None:
+        """Lift the limits of a connection that has been authenticated."""
+        if (ends := self._identify(descriptor)) is not None:
+            self._trusted.setdefault(owner, {})[ends] = descriptor
+            self._watched.pop(ends, None)
+
+    def release(self, owner: Hashable, now: float) -> None:
+        """Close an owner's connections after TIMEOUT, in which it can read its last messages."""
+        for ends, descriptor in self._trusted.pop(owner, {}).items():
+            self._watched[ends] = descriptor, now + TIMEOUT, math.inf
+            self.due = min(self.due, now + INTERVAL)
+
+    def check(self, now: float) -> None:
+        """Close the connections that have exceeded a limit, and forget the closed ones."""
+        watched, self._watched = self._watched, {}
+        for ends, (descriptor, deadline, limit) in watched.items():
+            with suppress(OSError), self._duplicate(descriptor) as connection:
+                if _read_ends(connection) != ends:
+                    continue
+                info = connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+                (received,) = _BYTES_RECEIVED.unpack(info.ljust(_BYTES_RECEIVED.size, b"\0"))
+                if received <= limit and now < deadline:
+                    self._watched[ends] = watched[ends]
+                    continue
+                connection.shutdown(socket.SHUT_RDWR)
+                if received > limit:
+                    text = "closed a connection from %s, which sent %d bytes before authentication"
+                    self._limited.log(logging.WARNING, "flood", text, ends[1][0], received)
+        count = len(self._watched)
+        self.due = now + INTERVAL + count * INTERVAL_EACH if count else math.inf
+
+    def _identify(self, descriptor: int) -> Ends | None:
+        """Return the addresses, or None if the descriptor is no connection to a guarded port."""
+        with suppress(OSError), self._duplicate(descriptor) as connection:
+            if (ends := _read_ends(connection))[0] in self.addresses:
+                return ends
+        return None
+
+    @contextmanager
+    def _duplicate(self, descriptor: int) -> Iterator[socket.socket]:
+        os.dup2(descriptor, self._spare, inheritable=False)
+        try:
+            connection = socket.socket(fileno=self._spare)
+            try:
+                yield connection
+            finally:
+                connection.detach()
+        finally:
+            os.dup2(self._null, self._spare, inheritable=False)
+
+    def close(self) -> None:
+        """Close the guard's own descriptors."""
+        os.close(self._spare)
+        os.close(self._null)
+
+
+def _read_ends(connection: socket.socket) -> Ends:
+    return connection.getsockname()[:2], connection.getpeername()[:2]
