@@ -38,7 +38,8 @@ class Poller:
             self.register(waits)
 
     def register(self, waits: Any, *, hangup: bool = False) -> None:
-        """Watch a ZeroMQ socket, or a descriptor. hangup: also report it if not writable."""
+        """Watch a ZeroMQ socket, or a descriptor. hangup: also report it if it is not writable,
+        and whenever it has news: its reader checks for itself."""
         if hangup:
             self._hangups.add(waits)
         if isinstance(waits, int):
@@ -78,7 +79,9 @@ class Poller:
         with none."""
         asked, self.used = self.used, set()
         for socket in asked:
-            self._check(socket)
+            events = socket.get(_EVENTS)
+            if events & _IN or (not events & _OUT and socket in self._hangups):
+                self.used.add(socket)
         news = self._epoll.poll(
             0 if self.used else min(timeout, LATEST) / 1000, len(self._waits) + 1
         )
@@ -87,17 +90,12 @@ class Poller:
             waits = self._waits[number]
             if type(waits) is int:
                 ready.add(waits)
-            elif waits not in self.used:
-                self._check(waits)
+            elif waits in self._hangups or waits.get(_EVENTS) & _IN:
+                self.used.add(waits)
         ready |= self.used
         if not news and not ready and timeout >= IDLE:  # a sender may not have updated ``used``
             self.used = {waits for waits in self._waits.values() if not isinstance(waits, int)}
         return ready
-
-    def _check(self, socket: Any) -> None:
-        events = socket.get(_EVENTS)
-        if events & _IN or (not events & _OUT and socket in self._hangups):
-            self.used.add(socket)
 
     def close(self) -> None:
         """Free the descriptor; sockets stay open."""

@@ -106,7 +106,7 @@ class Uplink:
         if alone:
             self._trips.append(now - self._since)
         self._best.add(nbytes, now)
-        if self._rates.add(nbytes, now) or alone:
+        if self._rates.add(nbytes, now) or (alone and len(self._trips) < SAMPLES):
             self._reckon()
         self._empty = not left
         if not left:

@@ -19,6 +19,7 @@ FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frame
 
 IN_WINDOW: Final = 8  # slices that one sender may have in flight, unless settings say otherwise
 AHEAD: Final = 4  # slices by which a sender may lead the slowest one, unless settings say otherwise
+MAX_PIPE: Final = 2 << 20  # bytes up to which both grow where small slices would not fill a link
 
 
 class Bounds(NamedTuple):
@@ -27,16 +28,17 @@ class Bounds(NamedTuple):
     credit: int | None = None
     skew: int | None = None
 
-    def window(self, slice_bytes: int, slices: int = 0) -> int:
-        """Bytes that one sender may have in flight; ``slices``: the plan's window, or 0."""
+    def window(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
+        """Bytes that one sender may have in flight; ``slices``: the plan's window, or 0;
+        ``pipe``: bytes that keep its link busy, as far as that is measured."""
         if slices:
             return slices * (slice_bytes + FRAME_COST)
-        usual = IN_WINDOW * (slice_bytes + FRAME_COST)
+        usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * min(pipe, MAX_PIPE))
         return usual if self.credit is None else self.credit
 
-    def slack(self, slice_bytes: int) -> int:
+    def slack(self, slice_bytes: int, pipe: int = 0) -> int:
         """Bytes by which a sender may lead the slowest one."""
-        usual = AHEAD * (slice_bytes + FRAME_COST)
+        usual = max(AHEAD * (slice_bytes + FRAME_COST), min(pipe, MAX_PIPE))
         return usual if self.skew is None else self.skew
 
 

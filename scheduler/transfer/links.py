@@ -73,6 +73,7 @@ class Links(Generic[T]):
         self._bounds = bounds
         self._schedule = schedule
         self._skewed = skew
+        self._skew = Skew(0)
         self._inflows: dict[int, Inflow] = {}
         self._pending: dict[int, Link[T]] = {}  # links that may have something to drain
         self._timeouts: dict[int, int] = {}  # by peer: progress timeouts in a row
@@ -82,10 +83,16 @@ class Links(Generic[T]):
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
         """Size the windows for a plan. slices: its window, 0 to follow the settings."""
-        self._slice_bytes = slice_bytes
-        self._window = self._bounds.window(slice_bytes, slices)
-        self._skew = Skew(self._bounds.slack(slice_bytes))
+        self._slice_bytes, self._slices = slice_bytes, slices
+        self._fit_windows()
         self._pending |= self.by_peer
+
+    def _fit_windows(self) -> None:
+        bound = self._fitted = self.uplink.bound
+        pipe = (bound or 0) // max(len(self.by_peer), 1)
+        self.queue.bound = self._schedule.bound(bound, self._slice_bytes)
+        self._window = self._bounds.window(self._slice_bytes, self._slices, pipe)
+        self._skew.slack = self._bounds.slack(self._slice_bytes, pipe)
 
     def describe(self, worked: float) -> dict[str, float]:
         """Return the measurements for heartbeats. worked: processor time of this thread."""
@@ -177,7 +184,8 @@ class Links(Generic[T]):
         if queue.arrived != self._measured:
             uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
             self._measured = queue.arrived
-            queue.bound = self._schedule.bound(uplink.bound, self._slice_bytes)
+            if uplink.bound != self._fitted:
+                self._fit_windows()
         if self._skewed:
             self._skew.update(self._inflows.values(), now)
         frames: list[Frame] = []

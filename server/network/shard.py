@@ -203,8 +203,6 @@ class Shard:
         due = min(self._flush(now), beat, listeners.guard.due)
         events = self._poller.poll(math.ceil(max(due - now, 0) * 1000))
         now = time.monotonic()
-        if self._coordinator.socket in events:
-            self._hear_coordinator(now)
         if listeners.control in events:
             events.remove(listeners.control)
             self._workers.receive_control(now)
@@ -222,6 +220,8 @@ class Shard:
         if listeners.gate.socket in events:
             listeners.gate.answer(self._workers.redeem_ticket)
         if events:
+            if self._coordinator.socket in events:
+                self._hear_coordinator(now)
             listeners.take_refusals(events)
         if now >= listeners.guard.due:
             listeners.guard.check(now)

@@ -130,7 +130,8 @@ class Rounds:
             self._egress.drop(slot, slot.acknowledge(rank, header.version - 1))
         if slot.open is not None:
             slot.open.priority = min(slot.open.priority, header.priority)
-            self._progress(slot)
+            if slot.open.later or len(slot.open.contributed) >= len(roster.required):
+                self._progress(slot)
         elif isinstance(slot, RunningValue):
             for done in slot.ready(rank, header.priority, policy.root):
                 self.finish(slot, done)

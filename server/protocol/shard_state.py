@@ -145,7 +145,7 @@ class ShardState:
         if self.plan is None or policy.kind != SUM:
             return 1
         members = sum(contributed.values())
-        if self.joined or len(contributed) < len(self.writers(policy)):
+        if self.joined:  # all other peers have contributed
             silent = self.plan.peers.keys() - contributed
             members += sum(len(self.domain(policy, peer)) for peer in silent)
         return members

@@ -26,7 +26,7 @@ from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer
-from gradsum.proto.transport.poller import LATEST, Poller
+from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings_table import Settings
 from gradsum.worker.network.coordinator_client import CoordinatorClient
@@ -76,7 +76,7 @@ class IOThread(threading.Thread):
         self._addresses = addresses
         self._keys = keys_of(settings, "worker")
         self._memory = memory
-        self._inbox: deque[Callable[[float], None]] = deque()
+        self._inbox: deque[Op | Callable[[float], None]] = deque()
         self._wake_lock = threading.Lock()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._sleeping = False
@@ -96,6 +96,8 @@ class IOThread(threading.Thread):
         )
         self._watches: list[tuple[Condition, Ticket]] = []
         self._next_look = 0.0
+        self._tick_due = 0.0
+        self._at_fence = False
         self._last_turn = time.monotonic()
 
     @property
@@ -105,8 +107,8 @@ class IOThread(threading.Thread):
 
     # -- for other threads --------------------------------------------------------------------
 
-    def post(self, work: Callable[[float], None]) -> None:
-        """Run ``work(now)`` on this thread."""
+    def post(self, work: Op | Callable[[float], None]) -> None:
+        """Submit an operation, or run ``work(now)``, on this thread."""
         self._inbox.append(work)
         if self._sleeping:
             self._sleeping = False  # one wake-up is enough for all work posted until it is awake
@@ -117,7 +119,7 @@ class IOThread(threading.Thread):
     def submit(self, op: Op) -> None:
         """Pass an operation to the core. Its handle ends even if this thread fails."""
         self._job.handles.add(op.handle)
-        self.post(lambda now: self.server_io.submit(op, now))
+        self.post(op)
 
     @property
     def relayed(self) -> bool:
@@ -161,39 +163,42 @@ class IOThread(threading.Thread):
         finally:
             self._close()
 
-    def _clock(self) -> float:
-        """The current time. If this thread was blocked, by a call that holds the GIL or because the
-        process was stopped, it has received nothing. That time does not count as silence of the
-        coordinator or the servers."""
-        now = time.monotonic()
-        away, self._last_turn = now - self._last_turn, now
-        if away > AWAY:
-            self._coordinator_protocol.contact.away(away)
-            if self.server_io.servers is not None:
-                self.server_io.servers.discount_pause(away)
-        return now
+    def _discount_pause(self, seconds: float) -> None:
+        """Do not count as the peers' silence the time for which this thread was blocked, by a call
+        that holds the GIL or because the process was stopped."""
+        self._coordinator_protocol.contact.away(seconds)
+        if self.server_io.servers is not None:
+            self.server_io.servers.discount_pause(seconds)
 
     def _turn(self) -> None:
-        now = time.monotonic()
-        due = min(
-            self._flush(now), tick_due := min(self._coordinator.next_deadline(), self._next_look)
-        )
-        timeout = min(
-            math.ceil(max(due - now, 0) * 1000), STAGED if self.server_io.staged else LATEST
-        )
+        now, server_io = time.monotonic(), self.server_io
+        timeout = math.ceil(max(min(self._flush(now), self._tick_due) - now, 0) * 1000)
+        if server_io.staged:
+            timeout = min(timeout, STAGED)
         self._sleeping = True  # set before the inbox is checked, so that no work is missed
         events = self._poller.poll(0 if self._inbox else timeout)
         self._sleeping = False
-        now = self._clock()
+        now = time.monotonic()
+        if now - self._last_turn > AWAY:
+            self._discount_pause(now - self._last_turn)
+        self._last_turn = now
         if self._wake in events:
             os.eventfd_read(self._wake)
         while self._inbox:
-            self._inbox.popleft()(now)
+            work = self._inbox.popleft()
+            if isinstance(work, Op):
+                server_io.submit(work, now)
+            else:
+                work(now)
+                self._tick_due = now
         if self._coordinator.socket in events:
             self._coordinator.hear(now)
-        self.server_io.turn(events, now)
-        if now >= tick_due or self._coordinator.at_fence:
+            self._tick_due = now
+        server_io.turn(events, now)
+        if now >= self._tick_due or self._at_fence:
             self._tick(now)
+            self._tick_due = min(self._coordinator.next_deadline(), self._next_look)
+            self._at_fence = self._coordinator.at_fence
         if self._watches:
             self._check_watches()
 

@@ -1,0 +1,25 @@
+"""The cost of a slice, in Python calls of real processes over TCP."""
+
+import json
+import sys
+
+import pytest
+
+from tests.e2e import counted
+from tests.e2e.daemons import START, running
+
+
+@pytest.mark.slow
+def test_a_slice_costs_at_most_50_calls_in_a_worker_and_80_in_a_server(tmp_path):
+    env = {"GRADSUM_TRANSPORT": "tcp", "GRADSUM_SLICE_BYTES": str(counted.SLICE)}
+    with running(tmp_path, 2, 0, 1, env) as daemons:
+        script = [sys.executable, counted.__file__]
+        job = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2"}
+        budgets = {daemons.spawn("worker", script, RANK=rank, **job): 50 for rank in "01"}
+        budgets[daemons.spawn("server", [*script, "server", "--once"], **job)] = 80
+        for process, budget in budgets.items():
+            assert process.wait(2 * START) == 0, process.err
+            calls = json.loads(process.out.splitlines()[-1])
+            print(f"{process.name}: {sum(calls.values()):.1f} calls for each slice")
+            assert calls["Channel.decode"] > 0.9
+            assert sum(calls.values()) <= budget, calls
