@@ -14,10 +14,19 @@ from typing import Any, Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.codings.blocks import unpack
-from gradsum.proto.data import ABSENT, KINDS, PACKED, PLACED, PLAIN, RELEASE, Frame, Header
+from gradsum.proto.data import (
+    ABSENT,
+    KINDS,
+    PACKED,
+    PLACED,
+    PLAIN,
+    RELEASE,
+    Frame,
+    new_header,
+)
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE, PROTOCOL
 from gradsum.proto.peer import Accept, Envelope, encode_envelope
-from gradsum.proto.sealing import Checksum, Cipher, Protection, make_proof
+from gradsum.proto.sealing import Checksum, Cipher, Protection, SpentBuffers, make_proof
 
 HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
 """The Header without its mask; the grant; sequence number, form and length of the mask. The mask
@@ -35,7 +44,15 @@ class Channel:
     """The end at a worker, or with ``server`` the one at a server. ``peer`` labels received
     frames."""
 
-    def __init__(self, peer: int, accept: Accept, read: ReadPlace, *, server: bool) -> None:
+    def __init__(
+        self,
+        peer: int,
+        accept: Accept,
+        read: ReadPlace,
+        *,
+        server: bool,
+        spent: SpentBuffers | None = None,
+    ) -> None:
         self.peer = peer
         self.local = accept.local
         self._read = read
@@ -44,8 +61,8 @@ class Channel:
         """The first message to send on each data connection."""
         self.unproven = {index: make_proof(end[0], end[2]) for index, end in enumerate(ends)}
         """The proofs that have not arrived, by data connection."""
-        self._outgoing = [_protection(accept, own) for _, own, _ in ends]
-        self._incoming = [_protection(accept, other) for _, _, other in ends]
+        self._outgoing = [_protection(accept, own, spent) for _, own, _ in ends]
+        self._incoming = [_protection(accept, other, spent) for _, _, other in ends]
         self._loads = [0] * len(ends)  # bytes sent on each data connection
         self._latest = [0] * len(ends)  # number of the last frame received on each
         self._overtaking: dict[int, Frame] = {}  # frames that wait for those of other connections
@@ -104,7 +121,7 @@ class Channel:
         fields = HEAD.unpack_from(head)
         seq, form, mask_bytes = fields[14:]
         end = HEAD.size + mask_bytes
-        header = tuple.__new__(Header, (*fields[:11], head[HEAD.size : end]))
+        header = new_header((*fields[:11], head[HEAD.size : end]))
         if (
             header.kind not in KINDS
             or header.length > MAX_SLICE
@@ -149,7 +166,7 @@ class Channel:
         return ready
 
 
-def _protection(accept: Accept, secret: bytes) -> Protection | None:
+def _protection(accept: Accept, secret: bytes, spent: SpentBuffers | None) -> Protection | None:
     if accept.encrypt:
-        return Cipher(secret)
+        return Cipher(secret, spent)
     return Checksum() if accept.checksum else None

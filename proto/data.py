@@ -7,7 +7,9 @@ the opposite direction. Job, rank and incarnations belong to the connection. cha
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 PUSH: Final = 1
@@ -57,6 +59,10 @@ class Header(NamedTuple):
             f"{KINDS.get(self.kind, '?')} k{self.key}.{self.slice} v{self.version} e{self.epoch} "
             f"{self.length}B prio {self.priority}"
         )
+
+
+new_header: Final[Callable[[tuple[Any, ...]], Header]] = partial(tuple.__new__, Header)
+"""Creates a Header from a tuple of its fields, without the cost of a Python call."""
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hmac
 import zlib
+from collections import deque
 from typing import Final, Protocol
 
 import numpy as np
@@ -48,16 +49,40 @@ def make_proof(ticket: bytes, secret: bytes) -> bytes:
     return ticket + hmac.digest(secret, b"gradsum 2 proof" + ticket, "sha256")
 
 
+class SpentBuffers:
+    """Received ciphertexts that have been decrypted, whose memory holds the next ones to send. It
+    is still in the cache, and ZeroMQ frees its own memory without waking a Python thread."""
+
+    SIZES: Final = range(32 << 10, (4 << 20) + TAG_BYTES + 1)
+
+    def __init__(self) -> None:
+        self._buffers: deque[memoryview] = deque(maxlen=8)
+
+    def keep(self, buffer: memoryview) -> None:
+        """Take over a buffer that nothing else refers to."""
+        if len(buffer) in self.SIZES and not buffer.readonly:
+            self._buffers.append(buffer)
+
+    def allocate(self, nbytes: int) -> memoryview:
+        """Return writable memory of exactly ``nbytes``."""
+        for index in range(len(self._buffers) - 1, -1, -1):
+            if len(buffer := self._buffers[index]) == nbytes:
+                del self._buffers[index]
+                return buffer
+        return np.empty(nbytes, np.uint8).data
+
+
 class Cipher:
     """Encrypts the body by AES-GCM, with the head as associated data."""
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, secret: bytes, spent: SpentBuffers | None = None) -> None:
         # Imported here, since it would delay the start of every process without keys.
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         self._algorithm, self._invalid = AESGCM, InvalidTag
         self._secret = secret
+        self._spent = spent or SpentBuffers()
         self._messages = 0
         self._derive_key()
 
@@ -76,7 +101,7 @@ class Cipher:
     def seal(self, head: bytes, body: memoryview | None) -> Message:
         plain = b"" if body is None else body
         nonce = self._next_nonce(len(plain))
-        sealed = np.empty(len(plain) + TAG_BYTES, np.uint8).data
+        sealed = self._spent.allocate(len(plain) + TAG_BYTES)
         self._aead.encrypt_into(nonce, plain, head, sealed)
         return head, sealed
 
@@ -89,6 +114,7 @@ class Cipher:
             self._aead.decrypt_into(nonce, body, head, plain)
         except self._invalid:
             raise CorruptFrame("a data frame has failed authentication") from None
+        self._spent.keep(body)
         return head, plain or None
 
 

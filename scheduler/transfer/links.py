@@ -38,6 +38,7 @@ class Link(Generic[T]):
         self.connected = connected
         self.local = local
         self.inflow = Inflow()
+        self.last_grant = (0, 0, 0)  # on a received frame; a burst of frames repeats it
         self.records: list[Any] = []
         self.releases: list[bytes] = []
         self.grant_due = math.inf
@@ -150,7 +151,9 @@ class Links(Generic[T]):
             raise ProtocolError(f"{frame.header} violates flow control")
         inflow.seen += frame.header.length + FRAME_COST
         inflow.last = now
-        self.queue.grant(link.lane, *frame.grant)
+        if frame.grant != link.last_grant:
+            link.last_grant = frame.grant
+            self.queue.grant(link.lane, *frame.grant)
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply a grant that has arrived on the control connection."""
@@ -189,6 +192,7 @@ class Links(Generic[T]):
         if self._skewed:
             self._skew.update(self._inflows.values(), now)
         frames: list[Frame] = []
+        served: dict[int, Link[T]] = {}
         nbytes = omitted = 0
         scanned = packed = None  # the readers of a sum follow each other, and share one scan
         for lane, priority, item in () if paused else queue.departures():
@@ -202,12 +206,14 @@ class Links(Generic[T]):
                 if packed is not None:
                     frame.packed, zeros = memoryview(packed), length - len(packed)
             queue.charge(lane, priority, length + FRAME_COST, zeros)
-            frame.grant = link.inflow.told = link.inflow.grant(self._window, self._skew)
-            link.grant_due = math.inf
+            if lane.number not in served:
+                served[lane.number] = link
+                link.inflow.told = link.inflow.grant(self._window, self._skew)
+                link.grant_due = math.inf
+            frame.grant = link.inflow.told
             if link.releases:
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
                 del link.releases[:RELEASES_PER_FRAME]
-            self._pending[lane.number] = link
             frames.append(frame)
             nbytes += length
             omitted += zeros
@@ -215,6 +221,7 @@ class Links(Generic[T]):
                 break
         self._more = nbytes >= BURST
         if frames:
+            self._pending |= served
             self.bytes_sent += nbytes - omitted
             uplink.departed(now, len(frames), sparse=2 * omitted > nbytes)
         return frames

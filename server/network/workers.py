@@ -20,7 +20,7 @@ from gradsum.proto import peer
 from gradsum.proto.channel import Channel, UnreadableMemory
 from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_CONNECTIONS
-from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame
+from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame, SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport import open_files
 from gradsum.proto.transport.pipes import Pipe
@@ -71,6 +71,7 @@ class Workers:
         self._step = step
         self._keys, self._encrypt = keys, encrypt
         self._note = note
+        self._spent = SpentBuffers()
         self._guard = guard
         self._limited = RateLimited(log, 5.0)
         self._by_rank: dict[int, _Generation] = {}
@@ -169,7 +170,9 @@ class Workers:
             checksum=attach.checksum,
             local=pid is not None,
         )
-        channel = Channel(rank, accept, partial(self._memory.read, rank, pid=pid), server=True)
+        channel = Channel(
+            rank, accept, partial(self._memory.read, rank, pid=pid), server=True, spent=self._spent
+        )
         tickets = [each.ticket for each in accept.tickets]
         generation = _Generation(rank, attach.generation, channel, tickets, route)
         self._by_rank[rank] = self._by_control[route] = generation

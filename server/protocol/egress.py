@@ -6,7 +6,7 @@ A sum is queued once for each reader, and again only for a new connection or epo
 from __future__ import annotations
 
 from gradsum.proto import data, peer
-from gradsum.proto.data import RELEASE, Frame, Header
+from gradsum.proto.data import RELEASE, Frame, Header, new_header
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
@@ -143,17 +143,19 @@ class Egress:
 def make_header(slot: Slot, done: Done, epoch: int) -> Header:
     """Return the header of a sum."""
     mask = done.mask.to_bytes(slot.mask_bytes, "little") if slot.mask_bytes else b""
-    return Header(
-        data.SUM,
-        epoch,
-        slot.key,
-        slot.index,
-        done.version,
-        done.priority,
-        slot.encoding,
-        done.exponent,
-        done.nbytes,
-        done.members,
-        done.present,
-        mask,
+    return new_header(
+        (
+            data.SUM,
+            epoch,
+            slot.key,
+            slot.index,
+            done.version,
+            done.priority,
+            slot.encoding,
+            done.exponent,
+            done.nbytes,
+            done.members,
+            done.present,
+            mask,
+        )
     )

@@ -110,13 +110,14 @@ class Rounds:
             self._links.tell(rank, peer.Nack(slot.key, slot.index, header.version, why))
             raise ProtocolError(f"{header}: {why}", tensor=self._state.table.name(slot.key))
         ranks = abs(header.members) if rank in self._state.relays else 1
-        push = Push(
+        fields = (
             None if header.kind == data.ABSENT else frame.payload or b"",
             int.from_bytes(header.mask, "little"),
             ranks,
             header.present if ranks > 1 else 1,
             wide,
         )
+        push = tuple.__new__(Push, fields)
         slot.plain |= header.members <= 0
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return

@@ -19,6 +19,7 @@ from gradsum.proto import peer
 from gradsum.proto.channel import Channel, UnreadableMemory
 from gradsum.proto.data import Frame
 from gradsum.proto.plans import ServerInfo
+from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.pipes import Dialer, Pipe
 from gradsum.settings_table import Settings
@@ -46,6 +47,7 @@ class Connection:
         memory: SharedMemory,
         feed: Callable[[Any, float], None],
         now: float,
+        spent: SpentBuffers | None = None,
     ) -> None:
         """role: of the server's key. feed: gives an event to the core."""
         self.info = info
@@ -58,6 +60,7 @@ class Connection:
         self._dialer = dialer
         self._memory = memory
         self._feed = feed
+        self._spent = spent
         self._name = f"server {info.number}"
         self._limited = RateLimited(log, 5.0)
         # The coordinator drops a member after a whole lease of silence (E9).
@@ -148,7 +151,7 @@ class Connection:
             self.reset(now)
             return
         read = partial(self._memory.read, self._name)
-        self._channel = Channel(self.info.number, record, read, server=False)
+        self._channel = Channel(self.info.number, record, read, server=False, spent=self._spent)
         for each in record.tickets:  # one by one, so that ``close`` finds them after an error
             self._data.append(self._dialer.dial_data(address, each.ticket))
         self._extend_handshake(now)

@@ -14,6 +14,7 @@ from gradsum.proto import peer
 from gradsum.proto.control import Welcome
 from gradsum.proto.data import Frame
 from gradsum.proto.machine_limits import cores
+from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import RELAY
 from gradsum.proto.transport.pipes import Dialer
@@ -53,6 +54,7 @@ class ServerConnections:
         self._timeline = timeline
         self._record = record
         self._epoch = 0
+        self._spent = SpentBuffers()
 
     def turn(self, events: Container[Any], now: float) -> None:
         """Process the messages on these sockets, and the connections' timeouts."""
@@ -104,7 +106,15 @@ class ServerConnections:
             if place not in self.by_server:
                 attach = self._make_attach(plan, info.incarnation, len(alive))
                 self.by_server[place] = Connection(
-                    info, role, attach, self._settings, self._dialer, self._memory, self._feed, now
+                    info,
+                    role,
+                    attach,
+                    self._settings,
+                    self._dialer,
+                    self._memory,
+                    self._feed,
+                    now,
+                    self._spent,
                 )
 
     def _make_attach(self, plan: Plan, server_incarnation: int, servers: int) -> peer.Attach:

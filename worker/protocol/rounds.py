@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
 from gradsum.proto import data
-from gradsum.proto.data import Frame, Header
+from gradsum.proto.data import Frame, Header, new_header
 from gradsum.proto.dtypes import CODES, code_of, dense
 from gradsum.scheduler.plan.policy import STATE, SUM
 from gradsum.scheduler.plan.slicing import Slice, Unit
@@ -217,19 +217,21 @@ class UnitRound:
             kind, length = data.ABSENT, 0
         else:
             payload = self.source[start : start + length]
-        header = Header(
-            kind,
-            epoch,
-            stream.unit.key,
-            index,
-            self.version,
-            self.priority,
-            encoding,
-            0,
-            length,
-            int(self.average),
-            int(payload is not None),
-            self.mask,
+        header = new_header(
+            (
+                kind,
+                epoch,
+                stream.unit.key,
+                index,
+                self.version,
+                self.priority,
+                encoding,
+                0,
+                length,
+                int(self.average),
+                int(payload is not None),
+                self.mask,
+            )
         )
         return Frame(server, header, payload)
 
