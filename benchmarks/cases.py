@@ -8,8 +8,7 @@ Fields of a case that select what to run:
 - ``program``: run another program of benchmarks/. ``urgent`` measures the delay of an urgent sum
   under load, ``transformer`` the gain of ``cross_barrier``, and ``stock`` torch's own DDP with
   gradsum.
-- ``keys``: encrypt all connections. ``bare``: leave out everything that only failures need
-  (benchmarks/bare/). Compare both with the same case without it.
+- ``keys``: encrypt all connections. Compare with the same case without it.
 - ``each``: workers on each machine. ``relay``: they are summed there first.
 - ``delay``: packets take longer (benchmarks/delays.py).
 - ``later``: change the links' rate during the run, and continue for as many rounds.
@@ -79,7 +78,6 @@ class Case:
     later: float = 0.0  # the new rate for links of the ``slowed`` nodes, or of all nodes
     slowed: tuple[str, ...] = ()
     keys: bool = False
-    bare: bool = False
     each: int = 1
     relay: bool = False
     delay: float = 0.0  # milliseconds that each link adds in each direction
@@ -161,7 +159,6 @@ _SMALL: Final = Case("shm-small", "shm", 2, 1, 4_096_000, tensors=1000, targets=
 
 _ALL: Final = (
     _SHM,
-    replace(_SHM, name="bare-shm-100", gloo=False, targets={}, bare=True),
     Case(
         "shm-100-gradients",
         "shm",
@@ -174,7 +171,6 @@ _ALL: Final = (
     ),
     Case("shm-25", "shm", 4, 2, 25_000_000, targets={"ratio": 2.0}),
     _SMALL,
-    replace(_SMALL, name="bare-shm-small", gloo=False, targets={}, bare=True),
     Case("shm-4k", "shm", 2, 1, 4096, rounds=300, targets={"ratio": 1.67}),
     Case("tcp-100", "loopback", 2, 1, 100_000_000, ddp=True, targets={"ratio": 0.70}),
     Case("tcp-25", "loopback", 4, 2, 25_000_000, targets={"ratio": 0.75}),
@@ -207,7 +203,6 @@ _ALL: Final = (
         )
         for n in (2, 4)
     ),
-    replace(_links(2, 2, 200, "reno"), name="bare-n2-k2-200-reno", gloo=False, bare=True),
     _machines(2, 2, 2, False),
     _machines(2, 2, 2, True),
     _machines(2, 4, 2, False),

@@ -43,9 +43,6 @@ def environment(case: Case, folder: Path) -> dict[str, str]:
     if case.keys:
         generate(folder / "keys")
         settings["KEYS"] = str(folder / "keys")
-    if case.bare:
-        more["PYTHONPATH"] = str(Path(__file__).with_name("bare"))
-        settings |= {"HEARTBEAT": "60", "SUSPECT": "200", "LEASE": "600"}
     return os.environ | more | {f"GRADSUM_{name}": value for name, value in settings.items()}
 
 
