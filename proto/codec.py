@@ -3,7 +3,7 @@
 - Sizes are limited before anything is decoded.
 - Unknown kinds, wrong field counts and wrong types are a ProtocolError. There are no extension
   types, no pickle and no implicit conversions.
-- A message may lack its last fields if these have defaults: then an older release has sent it.
+- A message may lack its last fields if these have defaults: journals of older releases do.
 - Errors quote only numbers and the beginning of a text from a message, since other values may be
   deep and long.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import types
 import typing
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 import msgpack
 
@@ -21,10 +21,6 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_CONTROL, PROTOCOL, UPGRADE
 
 Reader = Callable[[Any], Any]
-
-LATER: Final = {"Hello": 1, "PlanMessage": 1, "StatusQuery": 1, "Welcome": 1}
-"""So many last fields are left out while they have their defaults: release 0.1.0, whose members a
-newer coordinator serves, does not know them."""
 
 
 def pack(value: Any) -> bytes:
@@ -83,15 +79,6 @@ def reader_of(annotation: Any) -> Reader:
         readers = tuple(reader_of(hints[name]) for name in fields)
         return _record(lambda values: annotation(*values), readers, defaults)
     return _exactly((int, float) if annotation is float else (annotation,))
-
-
-def _lean(value: Any) -> Any:
-    """A message without its last fields that are in LATER, if these have their defaults."""
-    later = LATER.get(type(value).__name__, 0)
-    names = value._fields[-later:] if later else ()
-    if later and all(getattr(value, name) == value._field_defaults[name] for name in names):
-        return tuple(value[:-later])
-    return value
 
 
 def _exactly(kinds: tuple[type, ...]) -> Reader:
@@ -172,7 +159,7 @@ class Codec:
 
     def encode(self, message: tuple[Any, ...]) -> bytes:
         """The bytes of one message."""
-        return pack((type(message).__name__, *map(_lean, _lean(message))))
+        return pack((type(message).__name__, *message))
 
     def decode(self, data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
         """The message in ``data``; ProtocolError names the kind and the invalid field."""

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.codings.blocks import BLOCK, LEAST, pack, unpack
+from gradsum.proto.codings.blocks import BLOCK, COST, LEAST, pack, unpack
 
 
 def rows(count: int, used: list[int], rest: int = 0) -> bytes:
@@ -63,3 +63,21 @@ def test_damaged_bytes_are_refused(cut: int) -> None:
         unpack(packed[:cut], len(payload))
     with pytest.raises(ProtocolError):
         unpack(packed, 4 * BLOCK)
+
+
+@pytest.mark.parametrize(
+    ("used", "rate", "packed"),
+    [(0.5, 0.0, True), (0.5, 0.1 / COST, True), (0.5, 1 / COST, False), (0.01, 100 / COST, True)],
+)
+def test_a_payload_is_scanned_only_if_that_saves_time(monkeypatch, used, rate, packed):
+    payload = rows(4096, random.Random(1).sample(range(4096), int(4096 * used)))
+    if not packed:
+        monkeypatch.setattr("gradsum.proto.codings.blocks.np", None)  # a scan would fail
+    assert (pack(payload, rate) is not None) == packed
+
+
+@pytest.mark.parametrize("zeros", [0.0, 0.5])
+def test_scattered_zeros_cause_no_scan(monkeypatch, zeros):
+    payload = (np.random.default_rng(1).random(1 << 18) >= zeros).astype("f4")
+    monkeypatch.setattr("gradsum.proto.codings.blocks.np", None)
+    assert pack(payload) is None

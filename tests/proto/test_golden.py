@@ -1,4 +1,4 @@
-"""Golden frames of protocol 1: bytes that were written once and must be understood for ever.
+"""Golden frames, which pin the bytes of the protocol.
 
 Each frame in tests/golden/ is two lines, the message as Python shows it and its bytes in hex. These
 files change only when PROTOCOL does: a frame that no longer fits them is another protocol.
@@ -14,9 +14,11 @@ import pytest
 
 from gradsum.proto import data, peer
 from gradsum.proto.codec import pack, unpack
-from gradsum.proto.control import CONTROL
+from gradsum.proto.control import CONTROL, Hello, Refusal
 from gradsum.proto.limits import PROTOCOL
+from gradsum.scheduler.members import admission
 from gradsum.scheduler.plan.table import parse_spec
+from tests.proto.channels import PLACE, make_channels
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 Decode = Callable[[bytes], Any]
@@ -29,7 +31,6 @@ def read_spec(frame: bytes) -> Any:
 
 CODECS: dict[str, tuple[Decode, Encode]] = {
     "control": (CONTROL.decode, CONTROL.encode),
-    "data": (data.decode_header, data.encode_header),
     "peer": (peer.decode_envelope, peer.encode_envelope),
     "specs": (read_spec, pack),
 }
@@ -59,12 +60,47 @@ def test_a_golden_frame_means_what_it_meant_and_is_written_the_same(
 
 @pytest.mark.parametrize(("text", "frame"), list(frames("older")))
 def test_a_frame_from_before_a_field_was_added_has_the_default(text: str, frame: bytes) -> None:
-    """Journals hold such frames, and members of an earlier release send them."""
+    """Journals hold such frames."""
     assert repr(CONTROL.decode(frame)) == text
 
 
 def test_the_golden_frames_are_of_this_protocol() -> None:
-    assert PROTOCOL == 1, "keep the old golden frames, add those of the new protocol"
+    assert PROTOCOL == 2, "replace the golden frames, but keep older.txt and protocol1.txt"
+
+
+def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
+    *hellos, (text, frame) = frames("protocol1")
+    assert repr(CONTROL.decode(frame)) == text
+    assert CONTROL.encode(CONTROL.decode(frame)) == frame
+    for text, frame in hellos:
+        hello = CONTROL.decode(frame)
+        assert type(hello) is Hello and repr(hello) == text
+        refusal = admission.malformed(hello)
+        assert type(refusal) is Refusal
+        assert f"version 1, the coordinator {PROTOCOL}" in refusal.message
+        ours = CONTROL.encode(hello._replace(protocol=PROTOCOL))
+        assert unpack(ours)[:2] == ("Hello", PROTOCOL)  # all that an older coordinator reads
+
+
+def describe(frame: data.Frame) -> str:
+    payload = bytes(frame.payload or b"").rstrip(b"\0").hex()
+    releases = list(data.RELEASE.iter_unpack(frame.releases))
+    return f"{frame.header!r} {frame.grant} {releases} [{payload}]"
+
+
+def test_golden_data_frames_keep_their_meaning_and_their_bytes() -> None:
+    """Each is the first of its channel. Its text begins with the channel's option, and its bytes
+    are a msgpack array of proof, head and body."""
+    kinds = set()
+    for text, raw in frames("data"):
+        option, (proof, head, body) = text.split()[0], unpack(raw)
+        sender, receiver = make_channels(**{} if option == "plain" else {option: True})
+        assert sender.proofs == [proof]
+        (frame,) = receiver.decode(0, head, body and memoryview(body))
+        assert f"{option} {describe(frame)}" == text
+        assert sender.encode(frame, PLACE if option == "local" else None) == (0, head, body)
+        kinds.add(frame.header.kind)
+    assert kinds == set(data.KINDS)
 
 
 def test_every_kind_of_message_has_a_golden_frame() -> None:
@@ -73,4 +109,3 @@ def test_every_kind_of_message_has_a_golden_frame() -> None:
     envelopes = [peer.decode_envelope(frame) for _, frame in frames("peer")]
     records = {type(record).__name__ for envelope in envelopes for record in envelope.records}
     assert records == set(peer.PEER._kinds)
-    assert {data.decode_header(frame).kind for _, frame in frames("data")} == set(data.KINDS)

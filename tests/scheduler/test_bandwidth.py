@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.transfer.bandwidth import UNDER_WAY, Uplink
+from gradsum.scheduler.transfer.bandwidth import (
+    MAX_TIMEOUT,
+    MIN_TIMEOUT,
+    SLOW,
+    TIMEOUT_FACTOR,
+    UNDER_WAY,
+    Uplink,
+)
 from gradsum.scheduler.transfer.slice_work import TYPICAL
 
 MB = 1_000_000
@@ -38,39 +45,42 @@ def test_a_busy_link_is_measured() -> None:
     assert uplink.rate == pytest.approx(25 * MB, rel=0.02)
 
 
-def test_the_wait_for_a_lost_frame_does_not_count() -> None:
+def test_the_wait_on_a_dead_connection_does_not_count() -> None:
     uplink = Uplink()
-    assert uplink.patience(MB) == 1.0
     now = 0.0
     for _ in range(8):
         now = run(uplink, 50 * MB, now, 0.1)
         uplink.departed(now)  # and does not arrive
-        uplink.lost()
+        uplink.interrupt(0)
         now += 1.0
     assert uplink.rate == pytest.approx(50 * MB, rel=0.02)
-    trip = 250_000 / (50 * MB)
-    assert uplink.patience(MB) == pytest.approx(0.02 + 4 * (trip + 0.02), rel=0.02)
-
-
-def test_where_frames_get_lost_nothing_bounds_what_is_under_way() -> None:
-    uplink = Uplink()
-    now = run(uplink, 50 * MB, 0.0, 1.0)
     assert uplink.bound == pytest.approx(50 * MB * (UNDER_WAY + 0.005), rel=0.05)
-    for _ in range(4):
-        uplink.departed(now)
-        uplink.lost()
-    assert uplink.bound is None
-    run(uplink, 50 * MB, now, 1.0)
-    assert uplink.bound is not None, "a hundred frames later"
 
 
-def test_after_a_loss_others_are_still_under_way_and_no_trip_is_measured() -> None:
+def test_c2_the_timeout_follows_the_speed_of_the_link() -> None:
+    uplink = Uplink()
+    assert uplink.timeout(0) == MIN_TIMEOUT
+    assert uplink.timeout(int(SLOW)) == MIN_TIMEOUT + TIMEOUT_FACTOR
+    assert uplink.timeout(1000 * MB) == MAX_TIMEOUT
+    run(uplink, 50 * MB, 0.0, 1.0)
+    assert uplink.timeout(50 * MB) == pytest.approx(MIN_TIMEOUT + TIMEOUT_FACTOR, rel=0.02)
+
+
+def test_sparse_frames_are_not_measured() -> None:
+    uplink = Uplink()
+    for second in range(20):
+        uplink.departed(second, sparse=True)
+        uplink.arrived(MB, 0, second + 0.5)
+    assert uplink.rate == 0.0
+
+
+def test_after_a_reset_others_are_still_under_way_and_no_trip_is_measured() -> None:
     uplink = Uplink()
     run(uplink, 50 * MB, 0.0, 1.0)
     before = uplink.trip
     for start in (2.0, 3.0):
         uplink.departed(start)
-        uplink.lost()
+        uplink.interrupt(500_000)
         uplink.departed(start + 0.1)
         uplink.arrived(250_000, 250_000, start + 0.1001)  # an older one
     assert uplink.trip == before

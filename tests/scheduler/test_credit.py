@@ -1,86 +1,45 @@
-"""The receiver's credit: absolute offsets, what is news, and how far a sender may run ahead."""
+"""The receiver's credit: cumulative offsets, and how far a sender may run ahead."""
 
-from __future__ import annotations
+from itertools import permutations
 
-import math
+import pytest
 
-from hypothesis import given
-from hypothesis import strategies as st
-
-from gradsum.scheduler.transfer.credit import ACTIVE, AGAIN, Grant, Inflow, Skew
+from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, IN_WINDOW, Bounds, Inflow, Skew
 
 
-@given(st.lists(st.integers(1, 500), min_size=1, max_size=40), st.randoms())
-def test_f1_a_window_beyond_the_highest_offset_whatever_was_lost_or_late(
-    sizes: list[int], rng: object
-) -> None:
-    inflow = Inflow(1, 1_000)
-    offsets, end = [], 0
-    for size in sizes:
-        end += size
-        offsets.append(end)
-    arrived = [offset for offset in offsets if rng.random() < 0.6]  # type: ignore[attr-defined]
-    rng.shuffle(arrived)  # type: ignore[attr-defined]
-    for now, offset in enumerate(arrived):
-        inflow.arrived(offset, float(now))
-    seen = max(arrived, default=0)
-    assert inflow.grant() == Grant(1, seen, seen + 1_000, seen + 1_000)
+def make_inflow(progress=0, last=10.0):
+    inflow = Inflow()
+    inflow.seen, inflow.progress, inflow.last = 700, progress, last
+    return inflow
 
 
-def test_f1_news_is_an_eighth_of_the_window() -> None:
-    inflow = Inflow(1, 1_000)
-    assert inflow.news(inflow.grant())
-    inflow.told = inflow.grant()
-    inflow.arrived(124, 0.0)
-    assert not inflow.news(inflow.grant())
-    inflow.arrived(125, 0.0)
-    assert inflow.news(inflow.grant())
+def test_f1_the_limit_is_a_window_beyond_what_has_arrived():
+    inflow = make_inflow()
+    assert inflow.grant(1_000, Skew(0)) == (700, 1_700, 1_700)
+    assert inflow.grant(100, Skew(0)) == (700, 800, 800)
+    assert inflow.granted == 1_700
 
 
-def test_f1_grants_are_said_again_soon_where_frames_are_missing_and_nowhere_else() -> None:
-    calm, lossy = Inflow(1, 1_000), Inflow(1, 1_000)
-    for inflow in (calm, lossy):
-        inflow.arrived(500, 10.0, start=0)
-        assert inflow.offer(10.0)
-    calm.arrived(600, 10.1, start=500)
-    lossy.arrived(600, 10.1, start=550)
-    assert (calm.offer(10.2), calm.again) == (None, math.inf)
-    assert lossy.offer(10.1 + AGAIN / 2) is None
-    assert lossy.offer(10.1 + AGAIN) == Grant(1, 600, 1_600, 1_600)
-    assert lossy.offer(10.11 + AGAIN) is None
-    assert lossy.offer(10.1 + 2 * AGAIN + 0.01) == Grant(1, 600, 1_600, 1_600)
-    lossy.arrived(700, 12.0, start=600)
-    assert lossy.again == math.inf, "nothing has been missing for long"
+def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
+    assert Bounds().window(100) == IN_WINDOW * (100 + FRAME_COST)
+    assert Bounds(5_000).window(100) == 5_000
+    assert Bounds(5_000).window(100, 2) == 2 * (100 + FRAME_COST)
 
 
-def test_f1_a_new_connection_is_always_news() -> None:
-    inflow = Inflow(2, 1_000)
-    inflow.told = Grant(1, 5_000, 6_000, 6_000)
-    assert inflow.news(inflow.grant())
+@pytest.mark.parametrize(("slack", "hold"), [(50, 700), (400, 1_000), (9_999, 1_700)])
+def test_f2_a_hold_is_between_what_was_seen_and_the_limit(slack, hold):
+    fast, skew = make_inflow(100), Skew(slack)
+    skew.update([fast, make_inflow()], 10.0)
+    assert fast.grant(1_000, skew) == (700, hold, 1_700)
 
 
-def test_f2_a_hold_is_between_what_was_seen_and_the_limit() -> None:
-    inflow = Inflow(1, 1_000)
-    inflow.arrived(700, 0.0)
-    assert inflow.grant(-50) == Grant(1, 700, 700, 1_700)
-    assert inflow.grant(300) == Grant(1, 700, 1_000, 1_700)
-    assert inflow.grant(9_999) == Grant(1, 700, 1_700, 1_700)
-
-
-def test_f2_being_let_go_after_a_stop_is_news() -> None:
-    inflow = Inflow(1, 1_000)
-    inflow.arrived(700, 0.0)
-    inflow.told = inflow.grant(0)
-    assert inflow.news(inflow.grant(10))
-    assert not inflow.news(inflow.grant(0))
-
-
-def test_f2_ahead_counts_from_the_slowest_that_was_active_lately() -> None:
-    fast, slow, silent = Inflow(1, 1), Inflow(1, 1), Inflow(1, 1)
-    fast.progress, slow.progress, silent.progress = 900, 500, 0
-    fast.last, slow.last, silent.last = 10.0, 10.0, 10.0 - 2 * ACTIVE
-    skew, everybody = Skew(150), [fast, slow, silent]
-    assert skew.ahead(fast, everybody, 10.001) == -250
-    assert skew.ahead(slow, everybody, 10.001) == 550
-    assert skew.ahead(fast, everybody, 10.0 + 2 * ACTIVE) is None  # ends by itself
-    assert skew.ahead(fast, [fast], 10.0) is None
+def test_f2_the_lead_counts_from_the_slowest_other_sender_that_is_active():
+    fast, slow, skew = make_inflow(900), make_inflow(500), Skew(150)
+    inflows = [fast, slow, make_inflow(950), make_inflow(0, 10.0 - 2 * ACTIVE)]
+    for order in permutations(inflows):
+        skew.update(order, 10.0)
+        assert [each.grant(1_000, skew)[1] for each in (fast, slow)] == [700, 700 + 550]
+    skew.update(inflows, 10.0 + 2 * ACTIVE)
+    assert fast.grant(1_000, skew)[1] == 1_700
+    skew.update([fast], 10.0)
+    assert fast.grant(1_000, skew)[1] == 1_700

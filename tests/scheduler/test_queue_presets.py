@@ -17,14 +17,18 @@ MEASURED = 500_000
 def leaves(name: str, slice_bytes: int) -> list[str]:
     """What leaves at once for two receivers, when the less urgent half was handed over first."""
     schedule = SCHEDULES[name]
-    queue: TransferQueue[str] = TransferQueue(lambda *_: True, urgent=schedule.urgent_pushes)
+    queue: TransferQueue[str] = TransferQueue(urgent=schedule.urgent_pushes)
     queue.bound = schedule.bound(MEASURED, slice_bytes)
     for lane in (0, 1):
-        queue.open(lane, 1, 1 << 40)
+        queue.open(lane, 1 << 40)
     for urgency in (9, 5):
         for index in range(20):
-            queue.push(index % 2, urgency, slice_bytes, f"{urgency}.{index}")
-    return [departure.item for departure in queue.leave()]
+            queue.push(index % 2, urgency, f"{urgency}.{index}")
+    sent = []
+    for lane, urgency, item in queue.departures():
+        queue.charge(lane, urgency, slice_bytes)
+        sent.append(item)
+    return sent
 
 
 def test_ours_sends_the_urgent_as_far_as_the_link_was_measured() -> None:

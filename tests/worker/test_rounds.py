@@ -1,22 +1,18 @@
-"""Rounds: packing the members of a unit, and the timeout that measured round trips give."""
+"""Rounds: packing the members of a unit, and the states of a slice."""
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Member, Slice, Unit
 from gradsum.worker.protocol.rounds import (
-    RTO_FIRST,
-    RTO_FLOOR,
-    RTT_CEILING,
     Op,
     Outcome,
     Phase,
-    RoundTrip,
     Stream,
+    Trigger,
     UnitRound,
     private,
 )
@@ -38,7 +34,7 @@ def op(key: int, source: bytes | None, priority: int = 0) -> Op:
 
 def test_one_tensor_is_sent_from_where_it_lies() -> None:
     only = op(0, b"abcd")
-    round_ = UnitRound(Stream(unit(4), 0), 1, (only,), True)
+    round_ = UnitRound(Stream(unit(4), 0), 1, (only,))
     round_.pack(private)
     assert round_.source is only.source
     assert round_.mask == b""
@@ -52,7 +48,7 @@ def test_packed_members_lie_in_order_absent_ones_as_zeros_with_a_mask(
     stream = Stream(unit(*sizes), 0)
     stream.buffer(private)[:] = b"\xee" * sum(sizes)  # what an earlier round left there
     ops = tuple(op(key, source) for key, source in enumerate(sources))
-    round_ = UnitRound(stream, 1, ops, True)
+    round_ = UnitRound(stream, 1, ops)
     round_.pack(private)
     assert len(round_.mask) == (len(sources) + 7) // 8
     bits = int.from_bytes(round_.mask, "little")
@@ -71,11 +67,9 @@ def test_a_stream_reuses_its_buffer() -> None:
 
 
 def test_a_round_is_as_urgent_as_its_most_urgent_member() -> None:
-    round_ = UnitRound(
-        Stream(unit(1, 1, 1), 0), 1, (op(0, b"a", 5), op(1, b"b", -2), op(2, None)), True
-    )
+    round_ = UnitRound(Stream(unit(1, 1, 1), 0), 1, (op(0, b"a", 5), op(1, b"b", -2), op(2, None)))
     assert round_.priority == -2
-    assert [flight.phase for flight in round_.flights] == [Phase.QUEUED]
+    assert [flight.phase for flight in round_.flights] == [Phase.HELD]
 
 
 def test_an_op_has_an_outcome() -> None:
@@ -84,23 +78,12 @@ def test_an_op_has_an_outcome() -> None:
     assert one.outcome == Outcome(True, 4)
 
 
-def test_the_timeout_before_any_measurement() -> None:
-    assert RoundTrip().timeout == RTO_FIRST
-
-
-@given(st.lists(st.floats(0, 100), min_size=1, max_size=30))
-def test_the_timeout_stays_between_floor_and_ceiling(samples: list[float]) -> None:
-    trip = RoundTrip()
-    for sample in samples:
-        trip.sample(sample)
-        assert RTO_FLOOR <= trip.timeout <= RTT_CEILING
-
-
-def test_the_timeout_follows_steady_round_trips() -> None:
-    trip = RoundTrip()
-    for _ in range(60):
-        trip.sample(0.3)
-    assert trip.timeout == pytest.approx(0.3, abs=0.01)
-    for _ in range(60):
-        trip.sample(0.001)
-    assert trip.timeout == RTO_FLOOR
+@given(st.lists(st.sampled_from(Trigger), max_size=30))
+def test_a_slice_takes_one_sum_and_is_never_pushed_after_it(triggers: list[Trigger]) -> None:
+    (flight,) = UnitRound(Stream(unit(1), 0), 1, (op(0, b"a"),)).flights
+    taken = [each for each in triggers if flight.advance(each)]
+    for index, trigger in enumerate(taken):
+        if trigger is Trigger.SUM:
+            assert set(taken[index + 1 :]) <= {Trigger.USE, Trigger.STABLE}
+        elif trigger in (Trigger.STABLE, Trigger.DELIVERED, Trigger.FAIL):
+            assert taken[index + 1 :] == []
