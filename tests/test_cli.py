@@ -13,6 +13,8 @@ import pytest
 
 from gradsum import cli
 from gradsum.arguments import parse
+from gradsum.cli import _exported
+from gradsum.config import load
 from gradsum.errors import (
     ConfigError,
     GradsumError,
@@ -188,6 +190,16 @@ def test_settings_are_options() -> None:
     args = parse(["server", "--coordinator", "h:1", "--credit-bytes", "3M", "--insecure"])
     assert (args.coordinator, args.credit_bytes, args.insecure) == ("h:1", "3M", True)
     assert args.deterministic is None, "not given is not the same as off"
+
+
+@pytest.mark.parametrize("command", ["launch", "server", "doctor"])
+def test_data_plane_flags_reach_child_processes(command: str) -> None:
+    script = ["a.py"] if command == "launch" else []
+    assert parse([command, *script]).encrypt is None
+    assert parse([command, "--encrypt", *script]).encrypt is True
+    args = parse([command, "--no-encrypt", "--connections", "3", "--io-threads", "2", *script])
+    child = load({}, _exported(args, load({}, {})))
+    assert (child.encrypt, child.connections, child.io_threads) == (False, 3, 2)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ FLOW = (
     "pack_bytes",
     "park_bytes",
 )
+DATA_PLANE = ("encrypt", "connections", "io_threads")
 TUNING = ("tune", "tune_file")
 LIMITS = ("max_tensors", "max_job_bytes")
 MONITORING = ("http", "http_token")
@@ -38,6 +39,7 @@ DAEMON = (
 WORKER = (
     "local",
     "checksum",
+    *DATA_PLANE,
     "compression",
     "deterministic",
     "nan_guard",
@@ -65,7 +67,9 @@ def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
         if option.name not in names:
             continue
         text = option.doc.replace("%", "%%")
-        if option.kind.metavar == "BOOL":
+        if option.default is True:
+            group.add_argument(option.flag, action=argparse.BooleanOptionalAction, help=text)
+        elif option.kind.metavar == "BOOL":
             group.add_argument(option.flag, action="store_const", const=True, help=text)
         else:
             shown = "" if option.default is None else f" (default {option.default})"

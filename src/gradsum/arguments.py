@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from gradsum import __version__
 from gradsum.argument_groups import (
     DAEMON,
+    DATA_PLANE,
     MONITORING,
     TUNING,
     WORKER,
@@ -163,7 +164,7 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         help="write the address to FILE as HOST:PORT; needs --shards 1",
     )
     names = ("coordinator", "bind", "advertise", "port_range", "trace", *DAEMON, *MONITORING)
-    add_settings(parser, names)
+    add_settings(parser, (*names, *DATA_PLANE))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:
