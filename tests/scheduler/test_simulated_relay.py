@@ -23,8 +23,10 @@ def shaped(machines: int, servers: int, rate: float = RATE) -> Profile:
 
 def test_one_worker_on_each_machine_needs_no_relay() -> None:
     cluster = Cluster.equal(4, 2, RATE, latency=1e-4, frame=1.5e-4, per_machine=1)
-    before = 0.5124996730051111  # by the simulator that knew no relays
-    assert simulate(shaped(4, 2), cluster).seconds == pytest.approx(before, rel=1e-12)
+    flat = Cluster.equal(4, 2, RATE, latency=1e-4, frame=1.5e-4, per_machine=1, relays=False)
+    seconds = simulate(shaped(4, 2), cluster).seconds
+    assert seconds == simulate(shaped(4, 2), flat).seconds
+    assert seconds == pytest.approx(0.5118506076698687, rel=1e-12)  # changes with flow control
 
 
 @pytest.mark.parametrize(

@@ -109,7 +109,7 @@ class Reader:
     def heard(self, *_: object) -> None:
         """Grants and receipts."""
 
-    def arrive(self, _shard: int, piece: Piece, _offset: int, _seq: int) -> None:
+    def arrive(self, _shard: int, piece: Piece, _offset: int) -> None:
         self.sums.append(piece)
 
 
@@ -128,7 +128,7 @@ def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
     piece = Piece(0, job.units[0].slices[0], 1)
     for rank, reader in enumerate(readers):
         assert not any(each.sums for each in readers)
-        shard.arrive(rank, piece, 4256, 1)
+        shard.arrive(rank, piece, 4256)
         if reader is not readers[-1]:
             with pytest.raises(Stuck):
                 clock.run(lambda: any(each.sums for each in readers))
@@ -150,7 +150,7 @@ def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None
     shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, Cost()), readers)  # type: ignore[arg-type]
     for number, piece in enumerate(job.units[0].slices[:12]):
         for rank in (0, 1) if number < 2 else (0,):
-            shard.arrive(rank, Piece(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST), 1)
+            shard.arrive(rank, Piece(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST))
     with pytest.raises(Stuck):
         clock.run(lambda: False)
     assert {len(reader.sums) for reader in readers} == {2}

@@ -34,7 +34,7 @@ def op(key: int, source: bytes | None, priority: int = 0) -> Op:
 
 def test_one_tensor_is_sent_from_where_it_lies() -> None:
     only = op(0, b"abcd")
-    round_ = UnitRound(Stream(unit(4), 0), 1, (only,))
+    round_ = UnitRound(Stream(unit(4), 0, writes=True, reads=True), 1, (only,))
     round_.pack(private)
     assert round_.source is only.source
     assert round_.mask == b""
@@ -45,7 +45,7 @@ def test_packed_members_lie_in_order_absent_ones_as_zeros_with_a_mask(
     sources: list[bytes | None],
 ) -> None:
     sizes = [3 if source is None else len(source) for source in sources]
-    stream = Stream(unit(*sizes), 0)
+    stream = Stream(unit(*sizes), 0, writes=True, reads=True)
     stream.buffer(private)[:] = b"\xee" * sum(sizes)  # what an earlier round left there
     ops = tuple(op(key, source) for key, source in enumerate(sources))
     round_ = UnitRound(stream, 1, ops)
@@ -62,12 +62,16 @@ def test_packed_members_lie_in_order_absent_ones_as_zeros_with_a_mask(
 
 
 def test_a_stream_reuses_its_buffer() -> None:
-    stream = Stream(unit(2, 2), 0)
+    stream = Stream(unit(2, 2), 0, writes=True, reads=True)
     assert stream.buffer(private) is stream.buffer(private)
 
 
 def test_a_round_is_as_urgent_as_its_most_urgent_member() -> None:
-    round_ = UnitRound(Stream(unit(1, 1, 1), 0), 1, (op(0, b"a", 5), op(1, b"b", -2), op(2, None)))
+    round_ = UnitRound(
+        Stream(unit(1, 1, 1), 0, writes=True, reads=True),
+        1,
+        (op(0, b"a", 5), op(1, b"b", -2), op(2, None)),
+    )
     assert round_.priority == -2
     assert [flight.phase for flight in round_.flights] == [Phase.HELD]
 
@@ -80,7 +84,7 @@ def test_an_op_has_an_outcome() -> None:
 
 @given(st.lists(st.sampled_from(Trigger), max_size=30))
 def test_a_slice_takes_one_sum_and_is_never_pushed_after_it(triggers: list[Trigger]) -> None:
-    (flight,) = UnitRound(Stream(unit(1), 0), 1, (op(0, b"a"),)).flights
+    (flight,) = UnitRound(Stream(unit(1), 0, writes=True, reads=True), 1, (op(0, b"a"),)).flights
     taken = [each for each in triggers if flight.advance(each)]
     for index, trigger in enumerate(taken):
         if trigger is Trigger.SUM:

@@ -1,102 +1,145 @@
-"""The worker's side of memory that servers share: a mapped sum survives its server's death."""
+"""ServerConnections against scripted servers: generations, sockets and shared memory."""
 
-from __future__ import annotations
+import time
 
 import pytest
-import zmq
 
 from gradsum.config import load
-from gradsum.proto import data
+from gradsum.proto import data, peer
+from gradsum.proto.channel import Channel
+from gradsum.proto.control import Welcome
 from gradsum.proto.plans import ServerInfo
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.worker.network.connection import Connection
+from gradsum.proto.transport.name_lookup import NameLookup
+from gradsum.proto.transport.pipes import Dialer, Pipe, TicketGate
+from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.sockets import DATA_LIMIT, bind_router, new_context
+from gradsum.scheduler.members.reachability import SILENT
+from gradsum.scheduler.plan.plan import Plan
+from gradsum.scheduler.transfer.credit import Bounds
+from gradsum.worker.network.connection import RETRY_LATEST
 from gradsum.worker.network.server_connections import ServerConnections
-from gradsum.worker.network.warm_memory import LEAST
+from gradsum.worker.protocol.core import Core
+from gradsum.worker.protocol.events import Adopt
+from tests.proto.channels import make_accept, read_place
 from tests.proto.lender import Lender
+from tests.sim.build import plan
 
-HEADER = data.attach("job", 1, 0, 1, 1, b"")._replace(kind=data.PLACED_SUM, length=5)
+SETTINGS = load({}, {})
+
+
+class Worker:
+    """A worker's connections on a manual clock, and one pair of ports for all its servers."""
+
+    def __init__(self):
+        self.context, self.poller, self.memory = new_context(), Poller(), SharedMemory(True)
+        self.gate, self.now, self.sums = TicketGate(self.context), 100.0, []
+        ports = [
+            bind_router(self.context, "127.0.0.1", 0, max_message=DATA_LIMIT, tickets=tickets)
+            for tickets in (True, False)
+        ]
+        self.data, self.control = (Pipe(socket, self.poller) for socket, _ in ports)
+        self.endpoints = [address.endpoint for _, address in ports]
+        self.core = Core(0, bounds=Bounds(), heartbeat=0.5)
+        welcome = Welcome("c", 0, 2, 10, b"token0", 0.5, 10.0)
+        dialer = Dialer(self.context, self.poller, None, NameLookup())
+        self.servers = ServerConnections(
+            self.core, welcome, SETTINGS, dialer, self.memory, self.feed
+        )
+
+    def feed(self, event, now):
+        if isinstance(event, data.Frame):
+            self.sums.append(event.payload)
+        else:
+            self.core.step(event, now)
+
+    def adopt(self, *incarnations):
+        """Adopt a plan with these servers; 0 leaves a place empty."""
+        epoch = self.core.operations.epoch + 1
+        servers = [
+            ServerInfo(n, i, *self.endpoints, float(i > 0)) for n, i in enumerate(incarnations)
+        ]
+        message = plan(epoch=epoch, fence=epoch).message._replace(servers=tuple(servers))
+        self.core.step(Adopt(Plan.of(message)), self.now)
+        self.servers.turn((), self.now)
+
+    def wait(self, condition):
+        deadline = time.monotonic() + 30
+        while not (result := condition()):
+            assert time.monotonic() < deadline
+            self.gate.answer(lambda ticket, host: True)
+            self.servers.turn(self.poller.poll(1), self.now)
+        return result
+
+    def accept(self):
+        """Complete one handshake. Returns the Attach, the server's channel and the data route."""
+        ((route, head, _),) = self.wait(self.control.receive)
+        accept = make_accept(local=True)
+        self.control.send(peer.encode_handshake(accept), None, route)
+        channel = Channel(0, accept, read_place, server=True)
+        ((route, _, _),) = self.wait(self.data.receive)
+        self.data.send(channel.proofs[0], None, route)
+        self.wait(lambda: all(each.open for each in self.servers.by_server.values()))
+        return peer.decode_envelope(head).records[0], channel, route
+
+
+@pytest.fixture
+def worker():
+    worker = Worker()
+    yield worker
+    worker.servers.close()
+    worker.poller.close()
+    worker.memory.close()
+    worker.context.destroy(0)
 
 
 @pytest.mark.slow
-def test_e5_a_mapped_sum_survives_its_server_and_is_unmapped_when_nobody_needs_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    memory = SharedMemory(True)
-    servers = ServerConnections(context, zmq.Poller(), load({}, {}), memory, None)
-    lenders = {number: Lender(b"sum %d" % number) for number in (0, 1)}
-    try:
-        for _ in servers.missing(ServerInfo(n, 1, "", "", 1.0) for n in lenders):
-            pass
-
-        def receive(connection: Connection) -> tuple[data.Header, memoryview, int]:
-            return HEADER, memoryview(lenders[connection.info.number].place), 0
-
-        monkeypatch.setattr(Connection, "receive", receive)
-        received = [next(servers.receive(connection)) for connection in servers]
-        sums = [one[1] for one in received if one is not None]
-        lenders[1].kill()
-        servers.drop(1)
-        assert sums == [b"sum 0", b"sum 1"]
-        received.clear()
-        sums.clear()
-        assert [lender.mapped for lender in lenders.values()] == [True, False]
-    finally:
-        for lender in lenders.values():
-            lender.kill()
-        memory.close()
-        context.destroy(linger=0)
+def test_e5_a_mapped_sum_survives_its_server_and_is_unmapped_when_nobody_needs_it(worker, request):
+    frame = data.Frame(0, data.Header(data.SUM, 1, 0, 0, 1, 0, 5, 0, 5, 2, 2, b""), None)
+    lenders = []
+    for number, incarnations in enumerate([(1,), (1, 2)]):
+        lenders.append(lender := Lender(b"sum %d" % number))
+        request.addfinalizer(lambda lender=lender: lender in lenders and lender.kill())
+        worker.adopt(*incarnations)
+        _, channel, route = worker.accept()
+        worker.data.send(*channel.encode(frame, lender.place)[1:], route)
+        worker.wait(lambda: len(worker.sums) == len(lenders))
+    lost = lenders.pop()
+    lost.kill()
+    worker.adopt(1)
+    assert worker.sums == [b"sum 0", b"sum 1"]
+    worker.sums.clear()
+    assert (lenders[0].mapped, lost.mapped) == (True, False)
 
 
-def test_a_server_that_comes_back_by_another_number_sees_a_later_generation() -> None:
+def test_a_server_that_comes_back_by_another_number_sees_a_later_generation(worker):
     """It may still read what the old connection has sent, and must not prefer it to the new one."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    servers = ServerConnections(context, zmq.Poller(), load({}, {}), SharedMemory(False), None)
-    try:
-        seen = []
-        for number in (0, 1):
-            place = ServerInfo(number, 1, "tcp://127.0.0.1:9", "tcp://127.0.0.1:9", 1.0)
-            assert list(servers.missing([place])) == [number]
-            seen += [servers.renew(number)[0], servers.renew(number)[0]]
-            servers.drop(number)
-        assert seen == sorted(set(seen))
-    finally:
-        servers.close()
-        context.destroy(linger=0)
+    seen = []
+    for place, incarnations in enumerate([(1,), (0, 1)]):
+        worker.adopt(*incarnations)
+        seen.append(worker.accept()[0].generation)
+        worker.servers.by_server[place].reset(worker.now)
+        worker.now += RETRY_LATEST
+        seen.append(worker.accept()[0].generation)
+    assert seen == sorted(set(seen))
 
 
-def test_closed_connections_are_not_polled() -> None:
-    """zmq would read descriptor 0 in their place."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    poller = zmq.Poller()
-    servers = ServerConnections(context, poller, load({}, {}), SharedMemory(False), None)
-    for number in servers.missing(
-        [ServerInfo(n, 1, "tcp://127.0.0.1:9", "tcp://127.0.0.1:9", 1.0) for n in range(2)]
-    ):
-        servers.renew(number)
-    assert len(poller.sockets) == 4
-    servers.close()
-    assert poller.sockets == []
-    context.destroy(linger=0)
+def test_closed_connections_are_not_polled(worker):
+    before = len(worker.poller)
+    for incarnations in [(1,), (1, 2)]:
+        worker.adopt(*incarnations)
+        worker.accept()
+    assert len(worker.poller) == before + 4
+    worker.servers.close()
+    assert len(worker.poller) == before
 
 
-def test_payloads_that_came_by_tcp_are_kept_warm_and_mapped_ones_are_not(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """A mapped one would keep the server from using its memory again."""
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    servers = ServerConnections(context, zmq.Poller(), load({}, {}), SharedMemory(False), None)
-    payload = memoryview(bytes(LEAST))
-    placed = HEADER._replace(length=LEAST)
-    monkeypatch.setattr(SharedMemory, "read", lambda *_: payload)
-    try:
-        assert list(servers.missing([ServerInfo(0, 1, "", "", 1.0)])) == [0]
-        (connection,) = servers
-        for header, held in ((placed, 0), (placed._replace(kind=data.SUM), LEAST)):
-            received = header, payload, 0
-            monkeypatch.setattr(Connection, "receive", lambda _, received=received: received)
-            found = next(servers.receive(connection))
-            assert found == (header._replace(kind=data.SUM), payload, 0)
-            assert servers.warm.nbytes == held
-    finally:
-        context.destroy(linger=0)
+def test_e9_a_silent_server_is_reported_unless_this_process_was_paused(worker):
+    worker.adopt(1)
+    worker.accept()
+    pause = 2 * SETTINGS.lease
+    assert worker.servers.describe(worker.now + pause)[SILENT] == {"0": pause}
+    worker.servers.discount_pause(pause)
+    worker.servers.turn((), worker.now + pause)
+    assert worker.servers.describe(worker.now + pause)[SILENT] == {}
+    assert worker.servers.by_server[0].open
