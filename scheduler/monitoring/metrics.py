@@ -175,7 +175,7 @@ METRICS: Final = (
     Metric(
         "gradsum_retransmissions_total",
         "counter",
-        "Pushes that were sent again.",
+        "Pushes repeated for recovery: after a reconnect, in a new epoch, or on request.",
         _info("resends"),
         ("worker", "relay"),
     ),
@@ -219,7 +219,7 @@ METRICS: Final = (
     Metric(
         "gradsum_rejected_total",
         "counter",
-        "Messages that were invalid.",
+        "Invalid messages, refused tickets and stalled connections.",
         _info("rejected"),
         SERVERS,
     ),

@@ -16,7 +16,7 @@ from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
 class Shard:
-    """Adds slices. Grants credit on receipt, held to the slowest active sender (F1, F2)."""
+    """Adds slices. Grants credit on arrival, held to the slowest active sender (F1, F2)."""
 
     def __init__(
         self,

@@ -9,9 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from gradsum.proto import control, data, dtypes, limits, peer, plans
+from gradsum.proto.channel import HEAD
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.protocol import receiver, rounds, sender
+from gradsum.scheduler.transfer import bandwidth, links
+from gradsum.server.protocol import backlog
+from gradsum.worker.network import connection
+from gradsum.worker.protocol import sender
+from gradsum.worker.protocol.phases import TRANSITIONS
+from tests.proto.channels import make_channels
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wire.md").read_text(encoding="utf-8")
 
@@ -25,6 +31,7 @@ MESSAGES: dict[str, Any] = {
             plans.ServerInfo,
             data.Header,
             peer.Envelope,
+            peer.Ticket,
             TensorSpec,
             Policy,
         )
@@ -78,12 +85,30 @@ def test_kinds_of_data_frames_are_those_of_the_code() -> None:
     assert ", ".join(f"{name} {number}" for number, name in data.KINDS.items()) in PAGE
 
 
+def test_the_layout_of_data_frames_is_that_of_the_code() -> None:
+    for layout in (HEAD, data.RELEASE):
+        assert f"{layout.size} bytes, `{layout.format}`" in PAGE
+
+
 def test_timers_are_those_of_the_code() -> None:
-    assert f"{rounds.RTO_FIRST:g} s until a round trip" in PAGE
-    assert f"{rounds.RTO_FLOOR:g} s to {rounds.RTT_CEILING:g} s." in PAGE
-    latest = f"doubling to {rounds.RTO_CEILING:g} s |"
-    assert f"| Pull | {sender.PULL_FIRST:g} s, {latest}" in PAGE
-    assert f"| Ack | {receiver.ACK_FIRST:g} s (a broadcast: at once), {latest}" in PAGE
+    table = {cells[0]: cells[1] for cells in rows() if len(cells) == 3}
+    timers = {
+        "handshake": [connection.HANDSHAKE],
+        "reconnect": [connection.RETRY, connection.RETRY_LATEST],
+        "progress": [bandwidth.MIN_TIMEOUT, bandwidth.MAX_TIMEOUT, links.PING_GAP],
+        "backlog": [backlog.TIMEOUT],
+        "grant delay": [links.GRANT_DELAY],
+        "release delay": [links.RELEASE_DELAY],
+        "pull": [sender.PULL_FIRST, sender.PULL_LATEST],
+    }
+    for name, seconds in timers.items():
+        assert list(map(float, re.findall(r"([\d.]+) s\b", table[name]))) == seconds, name
+
+
+def test_the_state_table_is_that_of_the_code() -> None:
+    for trigger, (sources, target) in TRANSITIONS.items():
+        names = ", ".join(phase.name for phase in sources)
+        assert f"| {trigger.name} | {names} | {target.name} |" in PAGE
 
 
 def examples() -> Iterator[tuple[list[tuple[str, bytes]], list[str]]]:
@@ -109,7 +134,7 @@ def undump(text: str) -> bytes:
     return whole
 
 
-def decode(form: str, frame: bytes) -> str:
+def decode(form: str, frame: bytes, body: bytes) -> str:
     match form:
         case "control":
             message = control.CONTROL.decode(frame)
@@ -120,9 +145,10 @@ def decode(form: str, frame: bytes) -> str:
             assert peer.encode_envelope(envelope) == frame
             return repr(envelope)
         case "data":
-            header = data.decode_header(frame)
-            assert data.encode_header(header) == frame
-            return str(header)
+            worker, server = make_channels()
+            (decoded,) = server.decode(0, frame, memoryview(body))
+            assert worker.encode(decoded) == (0, frame, body)
+            return str(decoded.header)
         case "float32":
             return str(list(struct.unpack(f"<{len(frame) // 4}f", frame)))
         case _:
@@ -137,6 +163,4 @@ def test_every_hex_dump_decodes_to_what_stands_below_it() -> None:
         ["peer"],
     ]
     for dumps, lines in found:
-        assert [decode(form, frame) for form, frame in dumps] == lines
-    header = data.decode_header(found[1][0][0][1])
-    assert header.length == len(found[1][0][1][1])
+        assert [decode(form, frame, dumps[-1][1]) for form, frame in dumps] == lines
