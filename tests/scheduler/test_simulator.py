@@ -107,7 +107,7 @@ class Reader:
         self.sums: list[Piece] = []
 
     def heard(self, *_: object) -> None:
-        """Grants and receipts."""
+        """Ignore grants."""
 
     def arrive(self, _shard: int, piece: Piece, _offset: int) -> None:
         self.sums.append(piece)

@@ -24,7 +24,6 @@ class BrokenCore:
     plan = None
     rank = 0
     counters = {"pushed": 0, "pulled": 0}
-    links = SimpleNamespace(silent=lambda now, limit: {}, away=lambda seconds: None)
     operations = SimpleNamespace(waiting=list)
 
     def step(self, event: Any, now: float) -> list[Any]:
@@ -58,9 +57,9 @@ def test_an_error_inside_the_core_settles_the_operation_that_met_it(unanswered) 
 
 
 @pytest.mark.slow
-def test_e6_who_came_late_and_goes_before_it_took_part_leaves_in_peace() -> None:
+def test_e6_who_came_late_and_goes_before_it_took_part_leaves_in_peace(unanswered) -> None:
     """It has no plan, and may have heard nothing of the job but the welcome."""
-    values = {"coordinator": "127.0.0.1:9", "shutdown_timeout": "0.1"}
+    values = {"coordinator": unanswered, "shutdown_timeout": "0.1"}
     session = Session(load(values, {}, None))
     session.member.protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 10.0, late=True)
     session.member.job.knocked(3)
@@ -70,13 +69,11 @@ def test_e6_who_came_late_and_goes_before_it_took_part_leaves_in_peace() -> None
     assert session.member.job.failure is None
 
 
-def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent() -> None:
+def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> None:
     """By a call that keeps the interpreter's lock: what others have sent is still to be read."""
-    comm = Session(load({"coordinator": "127.0.0.1:9"}, {}, None)).member.io_thread
+    comm = Session(load({"coordinator": unanswered}, {}, None)).member.io_thread
     told: list[float] = []
-    core = BrokenCore()
-    core.links = SimpleNamespace(away=told.append)
-    comm.server_io.core = core  # type: ignore[assignment]
+    comm.server_io.servers = SimpleNamespace(discount_pause=told.append, close=lambda: None)
     contact = comm._coordinator_protocol.contact
     contact.heard = heard = comm._clock()
     comm._last_turn -= 600.0
