@@ -4,7 +4,15 @@ from itertools import permutations
 
 import pytest
 
-from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, IN_WINDOW, Bounds, Inflow, Skew
+from gradsum.scheduler.transfer.credit import (
+    ACTIVE,
+    FRAME_COST,
+    IN_WINDOW,
+    MAX_PIPE,
+    Bounds,
+    Inflow,
+    Skew,
+)
 
 
 def make_inflow(progress=0, last=10.0):
@@ -24,6 +32,12 @@ def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
     assert Bounds().window(100) == IN_WINDOW * (100 + FRAME_COST)
     assert Bounds(5_000).window(100) == 5_000
     assert Bounds(5_000).window(100, 2) == 2 * (100 + FRAME_COST)
+
+
+def test_only_default_windows_grow_to_fill_a_link():
+    for pipe, slack in ((MAX_PIPE // 2, MAX_PIPE // 2), (10 * MAX_PIPE, MAX_PIPE)):
+        assert (Bounds().window(100, 0, pipe), Bounds().slack(100, pipe)) == (2 * slack, slack)
+        assert (Bounds(7, 5).window(100, 0, pipe), Bounds(7, 5).slack(100, pipe)) == (7, 5)
 
 
 @pytest.mark.parametrize(("slack", "hold"), [(50, 700), (400, 1_000), (9_999, 1_700)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -73,12 +74,13 @@ def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> N
     """By a call that keeps the interpreter's lock: what others have sent is still to be read."""
     comm = Session(load({"coordinator": unanswered}, {}, None)).member.io_thread
     told: list[float] = []
-    comm.server_io.servers = SimpleNamespace(discount_pause=told.append, close=lambda: None)
+    comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now)
+    comm._coordinator = Mock(next_deadline=lambda: 0.0, at_fence=False)
     contact = comm._coordinator_protocol.contact
-    contact.heard = heard = comm._clock()
+    contact.heard = heard = comm._last_turn
     comm._last_turn -= 600.0
-    comm._clock()
-    comm._clock()
+    comm._turn()
+    comm._turn()
     assert [round(seconds, -1) for seconds in told] == [600.0]
     assert round(contact.heard - heard, -1) == 600.0
     comm._close()
