@@ -52,17 +52,20 @@ INLINE Pair load_pair(const char *from, Type type, bool split) {
 /* Round the upper 16 bits to nearest even. NaNs stem from bfloat16, so nothing carries into them. */
 INLINE Bits round_bfloat16(Floats x) { return (Bits)x + 0x7FFF + ((Bits)x >> 16 & 1); }
 
-INLINE void store_pair(char *to, Pair x, Type type, bool split) {
-    if (type == FLOAT32) {
-        store(to, (Bits)x.first);
-        store(to + VECTOR, (Bits)x.second);
-    } else if (type == FLOAT16) {
-        store_float16(to, x.first);
-        store_float16(to + VECTOR / 2, x.second);
-    } else {
-        Bits first = round_bfloat16(x.first), second = round_bfloat16(x.second);
-        store(to, split ? first >> 16 | (second & 0xFFFF0000) : upper_halves(first, second));
-    }
+INLINE void put(char *to, Bits bits, bool streaming) {
+    if (streaming) stream(to, bits);
+    else store(to, bits);
+}
+
+INLINE void store_floats(char *to, Pair x, bool streaming) {
+    put(to, (Bits)x.first, streaming);
+    put(to + VECTOR, (Bits)x.second, streaming);
+}
+
+INLINE Bits round_pair(Pair x, Type type, bool split) {
+    if (type == FLOAT16) return round_float16(x.first, x.second);
+    Bits first = round_bfloat16(x.first), second = round_bfloat16(x.second);
+    return split ? first >> 16 | (second & 0xFFFF0000) : upper_halves(first, second);
 }
 
 /* Whether the upper 16 bits of every element's magnitude are below the limit. */
@@ -98,25 +101,27 @@ INLINE bool can_add(const char *a, Type a_type, const char *b, Type b_type, size
 }
 
 INLINE void add_step(char *out, Type out_type, const char *a, Type a_type, const char *b,
-                     Type b_type, Scale scale) {
+                     Type b_type, Scale scale, bool streaming) {
     bool split = out_type == BFLOAT16 && a_type == BFLOAT16;
     __builtin_prefetch((const void *)((uintptr_t)a + AHEAD));
     __builtin_prefetch((const void *)((uintptr_t)b + AHEAD));
     Pair x = load_pair(a, a_type, split), y = load_pair(b, b_type, split);
     Pair sum = {x.first + y.first, x.second + y.second};
-    store_pair(out, out_type == FLOAT32 ? sum : apply_scale(sum, scale), out_type, split);
+    if (out_type == FLOAT32) store_floats(out, sum, streaming);
+    else put(out, round_pair(apply_scale(sum, scale), out_type, split), streaming);
 }
 
 INLINE bool add_typed(char *out, Type out_type, const char *a, Type a_type, const char *b,
-                      Type b_type, size_t count, size_t divisor) {
+                      Type b_type, size_t count, size_t divisor, bool streaming) {
     Scale scale = scale_for(divisor);
     bool must_fit = out_type != FLOAT32 && divisor == 1, in_place = out == a || out == b;
+    streaming = streaming && !in_place && (uintptr_t)out % LINE == 0;
     if (in_place && !can_add(a, a_type, b, b_type, count, must_fit)) return false;
     while (count >= STEP) {
         size_t n = count < CHUNK ? count - count % STEP : CHUNK;
         for (size_t i = 0; i < n; i += STEP)
             add_step(out + i * SIZE(out_type), out_type, a + i * SIZE(a_type), a_type,
-                     b + i * SIZE(b_type), b_type, scale);
+                     b + i * SIZE(b_type), b_type, scale, streaming);
         if (!in_place && !can_add(a, a_type, b, b_type, n, must_fit)) return false;
         out += n * SIZE(out_type), a += n * SIZE(a_type), b += n * SIZE(b_type), count -= n;
     }
@@ -125,18 +130,19 @@ INLINE bool add_typed(char *out, Type out_type, const char *a, Type a_type, cons
         char x[2 * VECTOR] = {0}, y[2 * VECTOR] = {0};
         memcpy(x, a, count * SIZE(a_type));
         memcpy(y, b, count * SIZE(b_type));
-        add_step(x, out_type, x, a_type, y, b_type, scale);
+        add_step(x, out_type, x, a_type, y, b_type, scale, false);
         memcpy(out, x, count * SIZE(out_type));
     }
     return true;
 }
 
 KERNEL bool add_elements(char *out, Type out_type, const char *a, Type a_type, const char *b,
-                         Type b_type, size_t count, size_t divisor) {
+                         Type b_type, size_t count, size_t divisor, bool streaming) {
     if (b_type == FLOAT16 && divisor > MAX_FLOAT16_DIVISOR) return false;
+    bool added = false;
 #define CASE(OUT, A, B)                                \
     if (out_type == OUT && a_type == A && b_type == B) \
-    return add_typed(out, OUT, a, A, b, B, count, divisor)
+    added = add_typed(out, OUT, a, A, b, B, count, divisor, streaming)
     CASE(FLOAT32, FLOAT32, FLOAT32);
     CASE(BFLOAT16, BFLOAT16, BFLOAT16);
     CASE(FLOAT32, BFLOAT16, BFLOAT16);
@@ -147,16 +153,17 @@ KERNEL bool add_elements(char *out, Type out_type, const char *a, Type a_type, c
     CASE(FLOAT32, FLOAT32, FLOAT16);
     CASE(FLOAT16, FLOAT32, FLOAT16);
 #undef CASE
-    return false;
+    if (streaming) end_streaming();
+    return added;
 }
 
 INLINE void divide_cached(char *out, const char *from, Type type, size_t count, Scale scale) {
     for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP)
-        store_pair(out, apply_scale(load_pair(from, type, false), scale), FLOAT32, false);
+        store_floats(out, apply_scale(load_pair(from, type, false), scale), false);
     if (count) {
         char rest[2 * VECTOR] = {0};
         memcpy(rest, from, count * SIZE(type));
-        store_pair(rest, apply_scale(load_pair(rest, type, false), scale), FLOAT32, false);
+        store_floats(rest, apply_scale(load_pair(rest, type, false), scale), false);
         memcpy(out, rest, count * 4);
     }
 }
@@ -167,11 +174,8 @@ INLINE void divide_typed(char *out, const char *from, Type type, size_t count, S
     if (streaming && (uintptr_t)out % 4 == 0 && count > head) {
         divide_cached(out, from, type, head, scale);
         out += 4 * head, from += SIZE(type) * head, count -= head;
-        for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP) {
-            Pair x = apply_scale(load_pair(from, type, false), scale);
-            stream(out, (Bits)x.first);
-            stream(out + VECTOR, (Bits)x.second);
-        }
+        for (; count >= STEP; count -= STEP, out += 4 * STEP, from += SIZE(type) * STEP)
+            store_floats(out, apply_scale(load_pair(from, type, false), scale), true);
         end_streaming();
     }
     divide_cached(out, from, type, count, scale);

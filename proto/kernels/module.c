@@ -7,8 +7,13 @@
 
 /* Below this many bytes a loop takes less time than getting the GIL back may. */
 #define RELEASE_GIL_BYTES (256 << 10)
-/* A destination of this size will not stay in the cache, so it is written without being read. */
-#define STREAMING_BYTES (8 << 20)
+
+/* Whether to write past the cache, which saves reading the destination first. That pays for a tensor
+ * that will not stay in the cache, and much earlier for a block of shared memory, which other cores
+ * read. Unlike memory from malloc, such blocks begin at a page. */
+static bool should_stream(const Py_buffer *out) {
+    return out->len >= ((uintptr_t)out->buf % 4096 == 0 ? 768 << 10 : 8 << 20);
+}
 
 static PyThreadState *release_gil(Py_ssize_t nbytes) {
     return nbytes > RELEASE_GIL_BYTES ? PyEval_SaveThread() : NULL;
@@ -65,7 +70,8 @@ static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
         require_count(&out, out_type, count) && require_room(&out, 0, out.len, &a) &&
         require_room(&out, 0, out.len, &b)) {
         PyThreadState *state = release_gil(b.len);
-        bool added = add_elements(out.buf, out_type, a.buf, a_type, b.buf, b_type, count, divisor);
+        bool added = add_elements(out.buf, out_type, a.buf, a_type, b.buf, b_type, count, divisor,
+                                  should_stream(&out));
         acquire_gil(state);
         result = PyBool_FromLong(added);
     }
@@ -88,7 +94,7 @@ static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
     if (valid) {
         PyThreadState *state = release_gil(source.len);
         divide_elements((char *)out.buf + offset, source.buf, type, count, divisor,
-                        out.len >= STREAMING_BYTES);
+                        should_stream(&out));
         acquire_gil(state);
     }
     PyBuffer_Release(&out);
@@ -103,7 +109,7 @@ static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
     bool valid = require_room(&out, offset, source.len, &source);
     if (valid) {
         PyThreadState *state = release_gil(source.len);
-        copy_bytes((char *)out.buf + offset, source.buf, source.len, out.len >= STREAMING_BYTES);
+        copy_bytes((char *)out.buf + offset, source.buf, source.len, should_stream(&out));
         acquire_gil(state);
     }
     PyBuffer_Release(&out);

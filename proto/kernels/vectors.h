@@ -36,8 +36,8 @@ INLINE Bits load(const char *from) {
 
 INLINE void store(char *to, Bits bits) { memcpy(to, &bits, VECTOR); }
 
-/* load_float16, load_bfloat16 and store_float16 access VECTOR / 2 bytes. upper_halves packs the
- * upper 16 bits of each lane. stream stores past the cache, to an aligned address. */
+/* load_float16 and load_bfloat16 read VECTOR / 2 bytes. upper_halves packs the upper 16 bits of
+ * each lane. stream stores past the cache, to an aligned address. */
 #if defined(__x86_64__)
 
 static inline int processor_supported(void) {
@@ -50,8 +50,9 @@ INLINE Floats load_float16(const char *from) {
 INLINE Floats load_bfloat16(const char *from) {
     return (Floats)((Bits)_mm256_cvtepu16_epi32(_mm_loadu_si128((const void *)from)) << 16);
 }
-INLINE void store_float16(char *to, Floats values) {
-    _mm_storeu_si128((void *)to, _mm256_cvtps_ph((__m256)values, _MM_FROUND_TO_NEAREST_INT));
+INLINE Bits round_float16(Floats first, Floats second) {
+    return (Bits)_mm256_setr_m128i(_mm256_cvtps_ph((__m256)first, _MM_FROUND_TO_NEAREST_INT),
+                                   _mm256_cvtps_ph((__m256)second, _MM_FROUND_TO_NEAREST_INT));
 }
 INLINE Bits upper_halves(Bits first, Bits second) {
     __m256i packed = _mm256_packus_epi32((__m256i)(first >> 16), (__m256i)(second >> 16));
@@ -70,8 +71,8 @@ INLINE Floats load_float16(const char *from) {
 INLINE Floats load_bfloat16(const char *from) {
     return (Floats)vshll_n_u16(vreinterpret_u16_u8(vld1_u8((const uint8_t *)from)), 16);
 }
-INLINE void store_float16(char *to, Floats values) {
-    vst1_u8((uint8_t *)to, vreinterpret_u8_f16(vcvt_f16_f32((float32x4_t)values)));
+INLINE Bits round_float16(Floats first, Floats second) {
+    return (Bits)vcvt_high_f16_f32(vcvt_f16_f32((float32x4_t)first), (float32x4_t)second);
 }
 INLINE Bits upper_halves(Bits first, Bits second) {
     return (Bits)vuzp2q_u16((uint16x8_t)first, (uint16x8_t)second);

@@ -1,6 +1,7 @@
 """The C kernels give the same bits as numpy, and check their arguments."""
 
 import itertools
+import mmap
 
 import numpy as np
 import pytest
@@ -14,9 +15,14 @@ pytestmark = needs_kernels
 SIZES = (0, 1, 7, 15, 16, 17, 33, 511, 512, 529, 1500)
 
 
+def take_pages(nbytes):
+    """Large blocks are aligned like shared memory; small ones are guarded by AddressSanitizer."""
+    return np.frombuffer(mmap.mmap(-1, nbytes), "u1") if nbytes > BLOCK else np.empty(nbytes, "u1")
+
+
 def reduce(wire, rows, end, members, shift=0, readonly=False, shared=False):
     """Rows of floats are the wide sums of machines. "mixed": a late reader asks for the sum."""
-    adder = Adder((lambda nbytes: np.empty(nbytes, "u1")) if shared else nowhere)
+    adder = Adder(take_pages if shared else nowhere)
     (first, wide), *rest = [(payload(r, shift, readonly), r.dtype.kind == "f") for r in rows]
     total = adder.start(wire, first, end != "sum", wide=wide)
     for each, wide in rest:
@@ -49,6 +55,14 @@ def random_case(wire, end, seed):
 def test_random_rounds_equal_numpy(wire, end):
     for seed in range(300):
         assert same_as_numpy(*random_case(wire, end, seed)), f"seed {seed}"
+
+
+@pytest.mark.parametrize("wire", FORMATS)
+def test_large_sums_are_streamed_to_shared_memory(wire):
+    rng = np.random.default_rng(0)
+    rows = [random_bits(rng, wire, 400_003, kind) for kind in (*KINDS[:3], "outlier")]
+    for chosen, end in itertools.product((rows[:2], rows[:3], rows[2:]), ("sum", "mean")):
+        assert same_as_numpy(wire, chosen, end, len(chosen), 1, True, True)
 
 
 @pytest.mark.parametrize("wire", ["bfloat16", "float16"])
