@@ -21,9 +21,21 @@ import zmq
 from gradsum.proto.transport.keys import generate
 from tests.e2e.daemons import Daemons, running
 from tests.e2e.plain_worker import Plain, expected, members, mine, outcomes
-from tests.e2e.test_junk import GREETING, READY, bad_messages, everywhere, rejected
+from tests.e2e.test_junk import (
+    GREETING,
+    PLAIN,
+    READY,
+    WRONG_TICKET,
+    admitted,
+    bad_messages,
+    control_ports,
+    dealers,
+    everywhere,
+    rejected,
+)
 
 MIB = 1 << 20
+CURVE = GREETING.replace(b"NULL\0", b"CURVE")
 ENDLESS = b"\x03" + (60_000).to_bytes(8, "big") + bytes(60_000)
 """A frame after which the message goes on."""
 
@@ -60,7 +72,7 @@ def test_c97_strangers_without_keys_cannot_send_a_message_without_end(tmp_path: 
             sums(job, turns)
             memory = {process.name: process.rss for process in daemons.all}
             for port in everywhere(daemons):
-                for greeting in (GREETING + READY, GREETING.replace(b"NULL\0", b"CURVE"), b""):
+                for greeting in (GREETING + READY, CURVE, PLAIN, WRONG_TICKET, b""):
                     assert pour(port, greeting, 200 * MIB) < 20 * MIB, "refused early"
                 sums(job, turns)
             for process in daemons.all:
@@ -72,15 +84,10 @@ def flood(daemons: Daemons, job: list[Plain], frames: int) -> int:
     """Junk of all kinds to all ports as fast as they take it, other junk each time; how many frames
     were sent."""
     rng, sent = random.Random(97), 0
-    with zmq.Context[zmq.Socket[bytes]]() as context, ExitStack() as stack:
-        dealers = []
-        for host, port in everywhere(daemons):
-            dealers.append(stack.enter_context(context.socket(zmq.DEALER)))
-            dealers[-1].sndtimeo = dealers[-1].linger = 60_000
-            dealers[-1].connect(f"tcp://{host}:{port}")
+    with dealers(daemons, job[0]) as sockets:
         while sent < frames:
             texts = [list(text) or [b""] for text in bad_messages(rng, job)]
-            for text, dealer in itertools.product(texts * 4, dealers):
+            for text, dealer in itertools.product(texts * 4, sockets):
                 dealer.send_multipart(text)
                 sent += len(text)
     return sent
@@ -129,10 +136,12 @@ def wire(frames: Sequence[bytes]) -> bytes:
 class Drizzle:
     """While ``on``, a thousand messages of junk a second in turn to all ports."""
 
-    def __init__(self, ports: list[tuple[str, int]], texts: list[bytes]) -> None:
+    def __init__(
+        self, ports: list[tuple[str, int]], data: zmq.Socket[bytes], texts: list[Sequence[bytes]]
+    ) -> None:
         self.on, self.sent, self._over = threading.Event(), 0, False
-        self._parts = [b"".join(texts[i : i + 10]) for i in range(0, len(texts) - 9, 10)]
-        self._ports = ports
+        self._parts = [texts[i : i + 10] for i in range(0, len(texts) - 9, 10)]
+        self._ports, self._data = ports, data
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> Drizzle:
@@ -149,11 +158,16 @@ class Drizzle:
             raws = [stack.enter_context(socket.create_connection(p, 5.0)) for p in self._ports]
             for raw in raws:
                 raw.sendall(GREETING + READY)
-            for raw, part in zip(itertools.cycle(raws), itertools.cycle(self._parts)):
+            parts = itertools.cycle([(part, b"".join(map(wire, part))) for part in self._parts])
+            for raw, (part, encoded) in zip(itertools.cycle([*raws, None]), parts):
                 self.on.wait(60.0)
                 if self._over:
                     return
-                raw.sendall(part)
+                if raw is None:
+                    for frames in part:
+                        self._data.send_multipart(frames, zmq.DONTWAIT)
+                else:
+                    raw.sendall(encoded)
                 self.sent += 10
                 time.sleep(0.01)
 
@@ -177,7 +191,10 @@ def test_c97_a_thousand_messages_of_junk_a_second_slow_sums_by_less_than_a_twent
     with running(tmp_path, workers=2, servers=1) as daemons:
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
             texts = [t for t in bad_messages(random.Random(1), job) if t and max(map(len, t)) < 256]
-            with Drizzle(everywhere(daemons), list(map(wire, texts))) as junk:
+            with (
+                admitted(job[0]) as data,
+                Drizzle(control_ports(daemons, job[0]), data, texts) as junk,
+            ):
                 calm, ratios, wet = timed(job, values), [], 0.0
                 for _ in range(250):
                     junk.on.set()

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import statistics
 import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
-from tests.e2e.daemons import running
-from tests.e2e.plain_worker import Plain, members, outcomes
+from gradsum.proto.transport.poller import Poller
+from tests.e2e.daemons import running, until
+from tests.e2e.plain_worker import Plain, Push, members, outcomes
 
 MIB = 1 << 20
 SLICE = MIB // 4
@@ -19,18 +23,34 @@ CREDIT = 8 * SLICE
 TURNS = 15
 
 
-def listen(plain: Plain, wanted: bool) -> None:
-    """From now on the data connections of this worker are read, or nothing is."""
-    comm = plain.session.member.io_thread
+@contextmanager
+def deaf(plain: Plain) -> Iterator[None]:
+    """Stop reading the data connections. If the server resets them (C2), open no new ones."""
+    (connection,) = plain.connections
 
-    def change(now: float) -> None:
-        for connection in comm._servers:
-            if wanted:
-                comm._poller.register(connection.data)
-            else:
-                comm._poller.unregister(connection.data)
+    def poll_with(poller: Poller, now: float) -> None:
+        for pipe in connection._data:
+            pipe._poller.unregister(pipe.socket)
+            pipe._poller = poller
+            poller.register(pipe.socket, hangup=True)
 
-    comm.post(change)
+    connection.expire = lambda now: setattr(connection, "due", now + 0.1)
+    with closing(Poller()) as unused:
+        plain.call_in_io_thread(partial(poll_with, unused))
+        try:
+            yield
+        finally:
+            plain.call_in_io_thread(partial(poll_with, plain.session.member.io_thread._poller))
+            del connection.expire
+
+
+def push_large(plain: Plain, name: str, **policy: Any) -> Push:
+    """Push 16 MiB, and wait until they are sent: a deaf worker misses the credit on data frames."""
+    counters = plain.session.member.io_thread.core.counters
+    wanted = counters["pushed"] + 16 * MIB
+    push = plain.push(name, np.full(4 * MIB, 4.0**plain.session.rank, np.float32), **policy)
+    until(lambda: counters["pushed"] >= wanted, 20.0, "the push is sent")
+    return push
 
 
 def rounds(name: str, plains: list[Plain], count: int) -> float:
@@ -61,19 +81,17 @@ def test_a_worker_that_never_reads_costs_a_server_its_credit_and_no_more(tmp_pat
         rounds("all", job, 4)
         before_deaf = rounds("two", job[:2], 20)
         memory = server.rss
-        listen(job[2], False)
-        late = [
-            plain.push("late", np.full(4 * MIB, 4.0**r, np.float32)) for r, plain in enumerate(job)
-        ]
-        for push in late[:2]:
-            assert (push.wait() == 21).all()
-        owed = 4 * 4 * MIB  # the sum itself, which rank 2 may still ask for
-        after = rounds("still two", job[:2], 20)
-        growth = server.rss - memory - owed
-        print(f"memory grew by {growth / MIB:.1f} MiB; 20 rounds: {before_deaf:.2f}, {after:.2f} s")
-        assert growth < CREDIT + 8 * MIB  # and what an allocator keeps; 320 MiB went through
-        assert not late[2].handle.done()
-        listen(job[2], True)
+        late = push_large(job[2], "late")
+        with deaf(job[2]):
+            for push in [push_large(plain, "late") for plain in job[:2]]:
+                assert (push.wait() == 21).all()
+            owed = 4 * 4 * MIB  # the sum itself, which rank 2 has not used
+            after = rounds("still two", job[:2], 20)
+            growth = server.rss - memory - owed
+            print(f"growth: {growth / MIB:.1f} MiB; 20 rounds: {before_deaf:.2f}, {after:.2f} s")
+            assert growth < CREDIT + 8 * MIB  # and what an allocator keeps; 320 MiB went through
+            assert not late.handle.done()
+        assert (late.wait() == 21).all()
 
 
 @pytest.mark.long
@@ -88,16 +106,12 @@ def test_a_domain_is_not_slowed_by_another_ones_deaf_member(tmp_path: Path) -> N
         ratios = []
         for turn in range(TURNS):
             calm = rounds("ours", job[:2], 40)
-            listen(job[3], False)
-            late = [
-                plain.push("theirs", np.full(4 * MIB, 4.0**rank, np.float32), ranks=(2, 3))
-                for rank, plain in enumerate(job[2:], 2)
-            ]
-            assert (late[0].wait() == 80).all()
-            ratios.append(rounds("ours", job[:2], 40) / calm)
-            assert not late[1].handle.done(), turn
-            listen(job[3], True)
-            assert (late[1].wait() == 80).all()
+            late = push_large(job[3], "theirs", ranks=(2, 3))
+            with deaf(job[3]):
+                assert (push_large(job[2], "theirs", ranks=(2, 3)).wait() == 80).all()
+                ratios.append(rounds("ours", job[:2], 40) / calm)
+                assert not late.handle.done(), turn
+            assert (late.wait() == 80).all()
         print(
             f"time beside a deaf member by time without: median {statistics.median(ratios):.3f},"
             f" {sorted(ratios)}"

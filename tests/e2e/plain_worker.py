@@ -14,7 +14,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -101,6 +101,17 @@ class Plain:
     def total(self, name: str, values: Array) -> Array:
         """The sum over all ranks."""
         return self.push(name, values).wait()
+
+    @property
+    def connections(self) -> list[Any]:
+        """The connection to each server."""
+        return list(self.session.member.io_thread.server_io.servers.by_server.values())
+
+    def call_in_io_thread(self, function: Callable[[float], Any]) -> Any:
+        """Return ``function(now)``, called in the thread that owns the connections."""
+        result: Future[Any] = Future()
+        self.session.member.io_thread.post(lambda now: result.set_result(function(now)))
+        return result.result(20.0)
 
     def close(self) -> None:
         self.session.close()

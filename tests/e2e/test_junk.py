@@ -7,8 +7,9 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from pathlib import Path
 
 import msgpack
 import numpy as np
@@ -17,10 +18,11 @@ import zmq
 
 from gradsum.proto import control, data, peer, plans
 from gradsum.proto.address import parse_address
+from gradsum.proto.channel import Channel
 from gradsum.proto.control import CONTROL
-from gradsum.proto.limits import PROTOCOL
+from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.transport.client import request
-from tests.e2e.daemons import Daemons, Process, running, until
+from tests.e2e.daemons import START, Daemons, Process, running, until
 from tests.e2e.plain_worker import Plain, expected, members, mine, outcomes
 
 pytestmark = pytest.mark.slow
@@ -28,6 +30,8 @@ pytestmark = pytest.mark.slow
 Port = tuple[str, int]
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48)
 READY = b"\x04\x1c\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
+PLAIN = GREETING.replace(b"NULL\0", b"PLAIN")
+WRONG_TICKET = PLAIN + b"\x04\x1e\x05HELLO\x06ticket\x10" + bytes(16)
 LONG_FRAME = b"\x02"
 DEEP = (
     b"\x91" * 100_000 + b"\xc0",
@@ -107,11 +111,50 @@ def digested(service: Daemons) -> None:
 def rejected(service: Daemons) -> int:
     """How many messages the server has thrown away."""
     reply = request(parse_address(service.address), control.StatusQuery(1), 10.0)
-    return int(reply.status["servers"][0]["info"].get("rejected", 0))
+    info = reply.status["servers"][0]["info"]
+    return int(info.get("rejected", 0) + info.get("stale", 0))
 
 
 def everywhere(service: Daemons) -> list[Port]:
     return [port for process in service.all for port in process.ports]
+
+
+def control_ports(service: Daemons, plain: Plain) -> list[Port]:
+    """Return the ports that need no ticket."""
+    return [parse_address(a) for a in (service.address, plain.connections[0].info.control)]
+
+
+def await_connections(job: list[Plain]) -> None:
+    until(lambda: all(any(c.open for c in p.connections) for p in job), 20.0, "connections")
+
+
+def admitted(plain: Plain) -> zmq.Socket[bytes]:
+    """Return a socket that the data port has admitted: that of a generation which ends here."""
+
+    def detach(now: float) -> zmq.Socket[bytes]:
+        (connection,) = plain.connections
+        pipe = connection._data.pop()
+        pipe._poller.unregister(pipe.socket)
+        connection.reset(now)
+        return pipe.socket
+
+    await_connections([plain])
+    dealer = plain.call_in_io_thread(detach)
+    await_connections([plain])
+    return dealer
+
+
+@contextmanager
+def dealers(service: Daemons, plain: Plain) -> Iterator[list[zmq.Socket[bytes]]]:
+    """Yield sockets to the coordinator, the server's control port and its data port."""
+    with admitted(plain) as to_data, zmq.Context() as context, ExitStack() as stack:
+        found = [stack.enter_context(context.socket(zmq.DEALER)) for _ in range(2)]
+        for dealer, port in zip(found, control_ports(service, plain), strict=True):
+            dealer.rcvhwm = 1  # replies are never read
+            dealer.connect("tcp://{}:{}".format(*port))
+        for dealer in (*found, to_data):
+            dealer.sndtimeo = dealer.linger = 60_000
+        yield [*found, to_data]
 
 
 def test_c91_all_ports_are_on_loopback(service: Daemons) -> None:
@@ -123,6 +166,7 @@ def test_c91_all_ports_are_on_loopback(service: Daemons) -> None:
 
 def test_c97_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -> None:
     rng = random.Random(97)
+    before = rejected(service)
     announced = GREETING + READY + LONG_FRAME
     texts: list[Callable[[], bytes]] = [
         lambda: rng.randbytes(rng.randrange(1, 3000)),
@@ -131,6 +175,8 @@ def test_c97_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -
         lambda: b"\x01\x00" + b"\x05\x00old-1",
         lambda: GREETING[: rng.randrange(len(GREETING))],
         lambda: GREETING + rng.randbytes(40),
+        lambda: PLAIN + rng.randbytes(40),
+        lambda: WRONG_TICKET,
         lambda: announced + (1 << 40).to_bytes(8, "big") + bytes(1000),
         lambda: announced + ((1 << 63) + 5).to_bytes(8, "big") + bytes(1000),
     ]
@@ -143,24 +189,17 @@ def test_c97_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -
                         raw.sendall(text())
                     except ConnectionError:
                         continue  # refused in the middle of it
+        until(lambda: rejected(service) > before, 20.0, "wrong tickets are counted")
 
 
 def originals(job: list[Plain]) -> list[bytes]:
     """Messages as members send them; what they hold of rank 0 is right but for the token."""
     hello = job[0].session.member.protocol.hello
-    core = job[0].session.member.io_thread.core
-    assert core is not None and core.plan is not None
-    place = (core.plan.job, core.plan.epoch)
-    header = data.attach(*place, 0, core.incarnation, 1, b"guess")
-    envelope = peer.Envelope(
-        PROTOCOL,
-        *place,
-        0,
-        core.incarnation,
-        1,
-        1,
-        (peer.Attach(b"guess", "", b""), peer.Ack(0, 0, 1)),
-    )
+    await_connections(job)
+    attach = job[0].connections[0]._attach._replace(token=b"guess", generation=1 << 40)
+    epoch = job[0].session.member.io_thread.core.plan.epoch
+    accept = peer.Accept((peer.Ticket(bytes(16), b"guess", b"guess"),), False, False, False)
+    channel = Channel(0, accept, None, server=False)
     messages = (
         hello._replace(token=b"guess"),
         control.StatusQuery(1),
@@ -172,12 +211,13 @@ def originals(job: list[Plain]) -> list[bytes]:
         plans.FetchPlan(0),
         plans.PlanAck(1),
     )
-    pushed = header._replace(kind=data.PUSH, version=2, mask=b"", length=16)
+    pushed = data.Header(data.PUSH, epoch, 0, 0, 2, 0, 0, 0, 16, 0, 1, b"")
     return [
         *map(CONTROL.encode, messages),
-        data.encode_header(header),
-        data.encode_header(pushed),
-        peer.encode_envelope(envelope),
+        channel.proofs[0],
+        channel.encode_records(epoch, [peer.Release(data.RELEASE.pack(0, 0, 1))]),
+        channel.encode(data.Frame(0, pushed, None))[1],
+        peer.encode_handshake(attach),
     ]
 
 
@@ -201,29 +241,34 @@ def bad_messages(rng: random.Random, job: list[Plain]) -> Iterator[Sequence[byte
         yield [rng.randbytes(rng.randrange(200)) for _ in range(rng.randrange(1, 4))]
 
 
-def send_all(context: zmq.Context[zmq.Socket[bytes]], port: Port, texts: list[list[bytes]]) -> None:
-    with context.socket(zmq.DEALER) as dealer:
-        dealer.connect("tcp://{}:{}".format(*port))
-        for frames in texts:
-            dealer.send_multipart(frames or [b""])
-        dealer.send(bytes(1 << 20))
-        dealer.send_multipart([texts[-1][0], bytes(2 << 20)])
-        dealer.close(5_000)
-
-
 def test_c97_peers_that_talk_nonsense(service: Daemons, job: list[Plain]) -> None:
     rng = random.Random(97)
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 
     def attack() -> None:
         texts = [list(frames) for frames in bad_messages(rng, job)]
-        for port in everywhere(service):
-            send_all(context, port, texts)
+        with dealers(service, job[0]) as sockets:
+            for dealer in sockets:
+                for frames in texts:
+                    dealer.send_multipart(frames or [b""])
+                dealer.send(bytes(1 << 20))
+                dealer.send_multipart([texts[-1][0], bytes(2 << 20)])
 
-    try:
-        attack_twice(service, job, attack)
-    finally:
-        context.destroy(linger=0)
+    attack_twice(service, job, attack)
+
+
+@pytest.mark.parametrize("port", ["control", "data"])
+def test_c97_junk_from_a_member_resets_only_its_connection(
+    service: Daemons, job: list[Plain], port: str
+) -> None:
+    await_connections(job)
+    (faulty,), (healthy,) = (plain.connections for plain in job)
+    first, kept = faulty._channel, healthy._channel
+    pipe = faulty._control if port == "control" else faulty._data[0]
+    with sums_meanwhile(job):
+        assert job[0].call_in_io_thread(lambda now: pipe.send(b"\xc1" * 200))
+        until(lambda: faulty._channel not in (first, None), 10.0, "a new generation")
+    assert healthy._channel is kept
+    assert service.alive
 
 
 def attack_twice(service: Daemons, job: list[Plain], attack: Callable[[], None]) -> None:
@@ -239,27 +284,17 @@ def attack_twice(service: Daemons, job: list[Plain], attack: Callable[[], None])
 def test_c97_a_stranger_that_never_reads_keeps_nobody_waiting(
     service: Daemons, job: list[Plain]
 ) -> None:
-    """Each of these is answered on its connection, and the last ones fit no queue; nor do the
-    members whose ranks they name make new connections."""
-    connections = [plain.session.member.io_thread._servers._connections[0] for plain in job]
-    before = [connection.generation for connection in connections]
-    envelope, pushed = originals(job)[-1], originals(job)[-2]
-    with sums_meanwhile(job):
-        for raw, address in (
-            (envelope, connections[0].info.control),
-            (pushed, connections[0].info.data),
-        ):
-            context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-            with context.socket(zmq.DEALER) as deaf:
-                deaf.sndtimeo, deaf.rcvhwm = 20_000, 1
-                deaf.connect(address)
-                for _ in range(150_000):
-                    deaf.send(raw)
-                deaf.close(20_000)
-            context.term()
+    """The control port answers each message, and the last answers fit no queue. The member whose
+    rank they name keeps its connection."""
+    *_, pushed, attach = originals(job)
+    with dealers(service, job[0]) as (_, to_control, to_data), sums_meanwhile(job):
+        before = [plain.connections[0]._channel for plain in job]
+        for raw, deaf in ((attach, to_control), (pushed, to_data)):
+            for _ in range(150_000):
+                deaf.send(raw)
             digested(service)
             assert service.alive
-    assert [connection.generation for connection in connections] == before
+    assert [plain.connections[0]._channel for plain in job] == before
 
 
 def test_c97_a_stopped_flood_leaves_the_service_to_the_next_job(service: Daemons) -> None:
@@ -274,36 +309,29 @@ def test_c97_a_stopped_flood_leaves_the_service_to_the_next_job(service: Daemons
     assert status == [0]
 
 
+@pytest.mark.parametrize("version", [1, PROTOCOL + 5])
 def test_another_protocol_version_is_refused_with_both_named(
-    service: Daemons, job: list[Plain]
+    service: Daemons, job: list[Plain], version: int
 ) -> None:
-    plain, server = job[0], service.servers[0]
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    connection = plain.session.member.io_thread._servers._connections[0].info
-    header = data.attach("default", 1, 0, 1, 1, b"t")._replace(protocol=PROTOCOL + 6)
-    envelope = peer.Envelope(PROTOCOL + 7, "default", 1, 0, 1, 1, 1, ())
-    try:
-        with context.socket(zmq.DEALER) as dealer:
-            dealer.connect(f"tcp://{service.address}")
-            newer = plain.session.member.protocol.hello._replace(protocol=PROTOCOL + 5)
-            start = time.monotonic()
-            dealer.send(CONTROL.encode(newer))
-            assert dealer.poll(5000, zmq.POLLIN)
-            refusal = CONTROL.decode(dealer.recv())
-            assert time.monotonic() - start < 1.0
-        assert isinstance(refusal, control.Refusal)
-        versions = f"version {PROTOCOL + 5}, the coordinator {PROTOCOL}"
-        assert versions in refusal.message
-        assert "same release" in refusal.hint
-        for address, text, version in (
-            (connection.data, data.encode_header(header), PROTOCOL + 6),
-            (connection.control, peer.encode_envelope(envelope), PROTOCOL + 7),
-        ):
-            with context.socket(zmq.DEALER) as dealer:
-                dealer.connect(address)
-                until(partial(_said, dealer, text, server, version), 12.0, f"version {version}")
-    finally:
-        context.destroy(linger=0)
+    """The messages have the layout of protocol 1."""
+    envelope = (version, "default", 1, 0, 1, 1, 1, [("Attach", b"token", "", b"")])
+    with dealers(service, job[0]) as (coordinator, server, _), sums_meanwhile(job):
+        for role in ("worker", "server", "relay"):
+            hello = ("Hello", version, role, "default", 0, 2, "host", 1, 0, "", "", b"")
+            coordinator.send(msgpack.packb(hello))
+            assert coordinator.poll(1000)
+            assert CONTROL.decode(coordinator.recv()) == control.Refusal(
+                f"this process speaks protocol version {version}, the coordinator {PROTOCOL}",
+                UPGRADE,
+            )
+        server.send(msgpack.packb(envelope))
+        assert server.poll(5000)
+        (reset,) = peer.decode_envelope(server.recv()).records
+        assert f"of protocol {version}, this is {PROTOCOL}" in reset.reason
+        assert "same release" in reset.reason
+        if version == 1:
+            said = partial(_said, server, msgpack.packb(envelope), service.servers[0], version)
+            until(said, 12.0, "the server logs both versions")
 
 
 def _said(dealer: zmq.Socket[bytes], text: bytes, server: Process, version: int) -> bool:
@@ -311,3 +339,28 @@ def _said(dealer: zmq.Socket[bytes], text: bytes, server: Process, version: int)
     dealer.send(text)
     time.sleep(0.05)
     return f"of protocol {version}, this is {PROTOCOL}" in server.err
+
+
+@pytest.mark.parametrize("role", ["worker", "server", "relay"])
+def test_members_report_the_refusal_of_a_protocol_1_coordinator(tmp_path: Path, role: str) -> None:
+    message = f"this process speaks protocol version {PROTOCOL}, the coordinator 1"
+    hint = "install the same release of gradsum everywhere"
+    with (
+        closing(Daemons(tmp_path)) as daemons,
+        zmq.Context() as context,
+        context.socket(zmq.ROUTER) as coordinator,
+    ):
+        coordinator.linger = 0
+        daemons.address = f"127.0.0.1:{coordinator.bind_to_random_port('tcp://127.0.0.1')}"
+        if role == "worker":
+            member = daemons.worker(0, 1, "sum:w")
+        else:
+            options = ["--coordinator", daemons.address] + ["--relay"] * (role == "relay")
+            member = daemons.gradsum(role, "server", *options)
+        assert coordinator.poll(1000 * START)
+        route, hello = coordinator.recv_multipart()
+        assert msgpack.unpackb(hello)[:2] == ["Hello", PROTOCOL], "all that protocol 1 reads"
+        coordinator.send_multipart([route, msgpack.packb(("Refusal", message, hint))])
+        assert member.wait(20.0) > 0
+    assert message in member.err and hint in member.err
+    assert "Refused: " in member.err if role == "worker" else "Traceback" not in member.err

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
+import zmq
 
+from gradsum.config import load
 from gradsum.errors import Unreachable
 from gradsum.proto.address import parse_address
 from gradsum.proto.control import Hello
@@ -17,6 +20,7 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import Replan
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, generate
+from gradsum.proto.transport.pipes import Pipe
 from gradsum.settings_table import Settings
 from tests.e2e.daemons import QUICK, START, Daemons, running
 from tests.e2e.plain_worker import expected, members, mine, outcomes
@@ -33,6 +37,73 @@ def folder(tmp_path: Path) -> Path:
 def settings(daemons: Daemons, rank: int, folder: Path | None) -> Settings:
     more = {"keys": str(folder)} if folder else {}
     return daemons.settings(rank, 2, connect_timeout=3, **more)
+
+
+@pytest.fixture(scope="module")
+def service(tmp_path_factory):
+    """Only the second of its two servers permits unencrypted payloads."""
+    folder = tmp_path_factory.mktemp("service")
+    generate(folder / "keys")
+    env = {
+        "GRADSUM_KEYS": str(folder / "keys"),
+        "GRADSUM_IO_THREADS": "2",
+        "GRADSUM_SLICE_BYTES": "65536",
+    }
+    with running(folder, workers=2, servers=1, expected_servers=2, env=env) as daemons:
+        words = ("server", "--coordinator", daemons.address)
+        daemons.gradsum("server", *words, GRADSUM_ENCRYPT="false").says(" ready on ", START)
+        yield daemons
+
+
+@pytest.mark.parametrize("encrypt", ["true", "false"])
+def test_striped_sums_are_exact_and_encrypted_unless_both_ends_opt_out(
+    service, monkeypatch, encrypt
+):
+    """Rank 1 has the setting; rank 0 keeps the default."""
+    env = {
+        "GRADSUM_COORDINATOR": service.address,
+        "GRADSUM_KEYS": str(service.folder / "keys"),
+        "GRADSUM_TRANSPORT": "tcp",
+        "GRADSUM_CONNECTIONS": "3",
+        "GRADSUM_IO_THREADS": "2",
+        "WORLD_SIZE": "2",
+    }
+    ranks = [env | {"RANK": "0"}, env | {"RANK": "1", "GRADSUM_ENCRYPT": encrypt}]
+    send, receive = Pipe.send, Pipe.receive
+    readable = defaultdict(set)  # by pipe and direction: whether large bodies were plaintext
+
+    def inspect(pipe, direction, body):
+        if body is not None and len(body) > 4096:
+            readable[pipe, direction].add(bytes(body[7:4096:8]) == bytes(512))
+
+    def sending(pipe, head, body=None):
+        inspect(pipe, "up", body)
+        return send(pipe, head, body)
+
+    def receiving(pipe):
+        messages = receive(pipe)
+        for _, _, body in messages:
+            inspect(pipe, "down", body)
+        return messages
+
+    monkeypatch.setattr(Pipe, "send", sending)
+    monkeypatch.setattr(Pipe, "receive", receiving)
+    rng = np.random.default_rng(0)
+    with members([load({}, each) for each in ranks]) as job:
+        for turn in range(6):
+            values = rng.integers(1, 1 << 40, (2, 300_001))  # the top byte is 0, also of sums
+            pushes = [plain.push("w", own) for plain, own in zip(job, values, strict=True)]
+            if turn == 2:
+                job[1].call_in_io_thread(job[1].connections[1].reset)
+            for push in pushes:
+                assert np.array_equal(push.wait(), values.sum(0))
+        for rank, plain in enumerate(job):
+            for connection in plain.connections:
+                strict = parse_address(connection.info.data) in service.servers[0].ports
+                plaintext = rank == 1 and encrypt == "false" and not strict
+                for direction in ("up", "down"):
+                    assert [readable[p, direction] for p in connection._data] == [{plaintext}] * 3
+                assert connection._data[0].socket.context.get(zmq.IO_THREADS) == 2
 
 
 def test_c70_members_with_keys_sum_and_strangers_hear_nothing(folder: Path, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,14 +15,14 @@ import zmq
 
 from gradsum.config import load
 from gradsum.proto import data, machine_limits, peer
+from gradsum.proto.channel import Channel
 from gradsum.proto.control import CONTROL, Welcome
-from gradsum.proto.limits import PROTOCOL
 from gradsum.server.network.shard import Shard
-from gradsum.server.network.workers import Workers
-from gradsum.server.protocol.engine import Action, Engine, Event, Frame
+from gradsum.server.protocol.engine import Action, Engine, Event
+from gradsum.server.protocol.events import Attached
 
-ATTACH = data.attach("job", 1, 0, 1, 1, b"token")
-ENVELOPE = peer.Envelope(PROTOCOL, "job", 1, 0, 1, 1, 1, (peer.Attach(b"token", "", b""),))
+ATTACH = peer.Attach("job", 0, 1, b"token", 1, 1, 1, False, False, "", b"")
+PUSH = data.Header(data.PUSH, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1, b"")
 
 
 @contextmanager
@@ -41,14 +42,13 @@ def serving(folder: Path) -> Iterator[Shard]:
     assert ended == [0]
 
 
-def answer(address: str, *messages: bytes) -> bytes:
-    """What the last of some messages of one connection brings back."""
+def answer(address: str, message: bytes) -> bytes:
+    """Send a message on a new connection, and return the reply."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         with context.socket(zmq.DEALER) as dealer:
             dealer.connect(address)
-            for message in messages:
-                dealer.send(message)
+            dealer.send(message)
             assert dealer.poll(5_000, zmq.POLLIN), "no answer"
             return dealer.recv()
     finally:
@@ -59,22 +59,20 @@ def answer(address: str, *messages: bytes) -> bytes:
 def test_a_message_that_brings_out_a_bug_is_passed_over_and_told_of(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def owns(engine: Engine, *who: Any) -> bool:
+    def admits(engine: Engine, *who: Any) -> bool:
         raise ZeroDivisionError("planted")
 
-    monkeypatch.setattr(Engine, "owns", owns)
+    monkeypatch.setattr(Engine, "admits", admits)
     with serving(tmp_path) as shard:
         hello = shard._protocol.hello
-        pushed = data.encode_header(ATTACH._replace(kind=data.PUSH, mask=b""))
-        raw = answer(hello.data, *[data.encode_header(ATTACH)] * 3, pushed)
-        assert data.decode_header(raw).kind == data.ATTACH
-        empty = peer.encode_envelope(ENVELOPE._replace(records=()))
-        raw = answer(hello.control, peer.encode_envelope(ENVELOPE), empty)
-        assert peer.decode_envelope(raw).records == (peer.Stranger(),)
+        for _ in range(4):
+            raw = answer(hello.control, peer.encode_handshake(ATTACH))
+            reset = peer.Reset("a bug in the server: ZeroDivisionError", False)
+            assert peer.decode_envelope(raw).records == (reset,)
         assert shard._engine.counters["rejected"] == 4
     (line,) = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     assert "please report it" in line and "ZeroDivisionError: planted" in line
-    assert "in owns" in line
+    assert "in admits" in line
     (record,) = tmp_path.iterdir()
     assert "ZeroDivisionError" in json.loads(record.read_text().splitlines()[0])["reason"]
 
@@ -84,27 +82,44 @@ def test_e4_a_bug_in_the_middle_of_a_sum_ends_the_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rank may be counted whose numbers were not added; the others begin these sums anew."""
-    real = Engine.step
+    attached = threading.Event()
 
     def step(engine: Engine, event: Event, now: float) -> list[Action]:
-        if isinstance(event, Frame):
+        if isinstance(event, data.Frame):
             raise ZeroDivisionError("planted")
-        return real(engine, event, now)
-
-    def receive(workers: Workers, frames: list[Any], now: float) -> None:
-        workers._step(Frame(0, ATTACH, None), now)
+        if isinstance(event, Attached):
+            attached.set()
+        return []
 
     monkeypatch.setattr(Engine, "step", step)
-    monkeypatch.setattr(Workers, "receive", receive)
+    monkeypatch.setattr(Engine, "admits", lambda engine, attach: True)
     shard = Shard(load({"coordinator": "127.0.0.1:9", "flight": str(tmp_path)}, {}), once=False)
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    with context.socket(zmq.DEALER) as dealer:
-        dealer.connect(f"tcp://{shard.address}")
-        dealer.send(b"a push")
-        with pytest.raises(ZeroDivisionError, match="planted"):
-            shard.run()
-        dealer.close(0)
-    context.term()
+
+    def exchange(dealer: zmq.Socket[bytes], message: bytes) -> bytes:
+        dealer.send(message)
+        assert dealer.poll(10_000), "no answer"
+        return dealer.recv()
+
+    with ThreadPoolExecutor(1) as pool, zmq.Context() as context:
+        control, pushes = context.socket(zmq.DEALER), context.socket(zmq.DEALER)
+        running = pool.submit(shard.run)
+        try:
+            control.connect(shard._protocol.hello.control)
+            raw = exchange(control, peer.encode_handshake(ATTACH))
+            (accept,) = peer.decode_envelope(raw).records
+            channel = Channel(0, accept, None, server=False)
+            pushes.plain_username, pushes.plain_password = b"ticket", accept.tickets[0].ticket
+            pushes.connect(shard._protocol.hello.data)
+            channel.verify_proof(0, exchange(pushes, channel.proofs[0]))
+            control.send(channel.encode_records(0, [peer.Ping()]))
+            assert attached.wait(10.0)
+            pushes.send(channel.encode(data.Frame(0, PUSH, None))[1])
+            with pytest.raises(ZeroDivisionError, match="planted"):
+                running.result(10.0)
+        finally:
+            context.destroy(linger=0)
+            if not running.done():
+                shard.stop()
 
 
 def test_a_server_says_how_much_memory_it_may_use(monkeypatch: pytest.MonkeyPatch) -> None:
