@@ -24,7 +24,7 @@ from gradsum.proto.address import parse_address
 from gradsum.proto.plans import Replan
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, generate
-from tests.chaos.faults import GOOD, Fault, Rule
+from tests.chaos.faults import Rule
 from tests.chaos.proxy import REAL, ROOT, TOLD, Proxy
 from tests.chaos.verdict import Life, Line, judge
 from tests.e2e.daemons import START, Daemons, Process, until
@@ -52,6 +52,7 @@ class Member:
         self.role = role
         self.machine = machine
         self.number = number
+        self.shard = 0  # of a relay
         self.host = host
         self.process = process
         self.ports: tuple[int, ...] = ()  # where it listens; a server's data come to the first
@@ -69,6 +70,11 @@ class Member:
         self._orders.write_text(f"{order}\n{reached}")
         self.signal(signal.SIGUSR2)
 
+    @property
+    def armed(self) -> bool:
+        """Whether the process has taken its last order, or has ended."""
+        return not self._orders.exists() or not self.process.running
+
 
 class Cluster:
     """``lost`` are processes that need not end well: somebody made them fail."""
@@ -84,10 +90,13 @@ class Cluster:
         machines: int = 0,
         keys: bool = False,
         proxy_host: str = TOLD,
+        connections: int = 1,
+        shards: int = 1,
     ) -> None:
         """pace: how long faults last that have no length of their own, as a part of the usual.
         machines: those of the workers, each with a relay; 0: all are together, and have none.
-        keys: authenticate and encrypt. proxy_host: differs between concurrent clusters."""
+        keys: authenticate and encrypt. proxy_host: differs between concurrent clusters.
+        connections: data connections to each server. shards: processes of each relay."""
         self.folder = folder
         self.pace = pace
         self.size = workers
@@ -95,12 +104,14 @@ class Cluster:
         self.lost: set[Member] = set()
         self.workers: list[Member] = []
         self.servers: list[Member] = []
-        self.relays: dict[str, Member] = {}  # by machine
+        self.relays: dict[tuple[str, int], Member] = {}  # by machine and shard
+        self._shards = shards
         self.machines = [f"machine {number}" for number in range(machines)]
         self.proxy = Proxy(seed, proxy_host)
         self._wanted = servers
         (folder / "flight").mkdir()
         settings = SETTINGS | {"GRADSUM_FLIGHT": str(folder / "flight")}
+        settings["GRADSUM_CONNECTIONS"] = str(connections)
         self.keys: Keys | None = None
         if keys:
             generate(folder / "keys")
@@ -109,7 +120,7 @@ class Cluster:
         self._daemons = Daemons(folder, **settings)
         self._started = 0
         self._jobs = 0
-        self._weather = GOOD
+        self._weather: tuple[Rule, ...] = ()
         self._asked = 0
         self.orders = 0
         self.coordinator = self.coordinate(0)
@@ -177,7 +188,7 @@ class Cluster:
         self._connect(server)
         return server
 
-    def add_relay(self, machine: str) -> Member:
+    def add_relay(self, machine: str, shard: int) -> Member:
         """The first of a machine, or the successor of one that is lost."""
         relay = self._start(
             "relay",
@@ -185,13 +196,16 @@ class Cluster:
             "gradsum",
             "server",
             "--relay",
+            f"--shards={self._shards}",
+            f"--shard={shard}",
             "--coordinator",
             self._address,
             "--advertise",
             self.proxy.host,
             machine=machine,
         )
-        self.relays[machine] = relay
+        relay.shard = shard
+        self.relays[machine, shard] = relay
         self._connect(relay)
         return relay
 
@@ -212,12 +226,12 @@ class Cluster:
 
     def links(self, *rules: Rule) -> None:
         """These faults hold from now on, beside the job's weather."""
-        self.proxy.rules(Rule(self._weather), *rules)
+        self.proxy.rules(*self._weather, *rules)
 
-    def begin(self, transport: str, weather: Fault) -> None:
+    def begin(self, transport: str, weather: tuple[Rule, ...]) -> None:
         """Replace the servers that have ended, and start a job. One that was silent is back.
 
-        weather: what all links do as long as the job runs.
+        weather: what links do as long as the job runs.
         """
         self._weather = weather
         self.links()
@@ -237,11 +251,12 @@ class Cluster:
         self.require_progress(START)
 
     def _require_relay(self, machine: str) -> None:
-        relay = self.relays.get(machine)
-        if relay is None or not relay.process.running:
-            self.add_relay(machine)
-        elif relay in self.lost:  # it was silent, and is back
-            self.lost.remove(relay)
+        for shard in range(self._shards):
+            relay = self.relays.get((machine, shard))
+            if relay is None or not relay.process.running:
+                self.add_relay(machine, shard)
+            elif relay in self.lost:  # it was silent, and is back
+                self.lost.remove(relay)
 
     def _add_worker(self, rank: int, **place: str) -> Member:
         script, machine = str(Path(__file__).with_name("worker.py")), ""

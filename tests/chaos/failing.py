@@ -39,29 +39,35 @@ class Point(NamedTuple):
 
 
 POINTS: Final = {
-    "push": Point("worker", "worker.network.server_connections", "ServerConnections.send"),
-    "push.halfway": Point("worker", "worker.network.connection", "_send"),
-    "push.sent": Point(
-        "worker", "worker.network.server_connections", "ServerConnections.send", after=True
+    "push": Point("worker", "worker.network.connection", "Connection.send_frame"),
+    "push.halfway": Point("worker", "proto.transport.pipes", "_send", after=True),
+    "push.sent": Point("worker", "worker.network.connection", "Connection.send_frame", after=True),
+    "stable": Point("worker", "worker.protocol.receiver", "Receiver.mark_stable", after=True),
+    "accepted": Point(
+        "worker", "proto.transport.pipes", "Dialer.dial_data", after=True, at="handshake"
     ),
-    "receipt": Point("worker", "worker.protocol.receiver", "Receiver._receipt", after=True),
+    "proved": Point("worker", "proto.channel", "Channel.verify_proof", at="handshake"),
     "sum.used": Point("worker", "worker.protocol.receiver", "Receiver.finish", after=True),
     "plan": Point(
         "worker", "worker.network.coordinator_client", "CoordinatorClient._adopt", at="fence"
     ),
     "fence": Point("worker", "worker.protocol.fence", "Passage.say", at="fence"),
     "register": Point("worker", "worker.session.session", "Session.register", at="new"),
-    "broadcast": Point("worker", "worker.protocol.receiver", "Receiver._root_stable", at="root"),
+    "broadcast": Point(
+        "worker", "worker.protocol.receiver", "Receiver._complete_broadcast", at="root"
+    ),
     "leave": Point("worker", "worker.session.member", "Member._leave", at="end"),
     "count": Point("server", "server.protocol.slot", "Slot._count"),
     "counted": Point("server", "server.protocol.slot", "Slot._count", after=True),
-    "sum": Point("server", "server.network.workers", "Workers.send"),
-    "sum.sent": Point("server", "server.network.workers", "Workers.send", after=True),
+    "sum": Point("server", "server.network.workers", "Workers.send_frame"),
+    "sum.sent": Point("server", "server.network.workers", "Workers.send_frame", after=True),
     "server.plan": Point("server", "server.protocol.engine", "Engine._adopt", at="fence"),
     "server.planned": Point(
         "server", "server.protocol.engine", "Engine._adopt", after=True, at="fence"
     ),
-    "takeover": Point("server", "server.protocol.takeover", "Takeover.report", at="loss"),
+    "ticket": Point("server", "server.network.workers", "Workers.redeem_ticket", at="handshake"),
+    "server.proved": Point("server", "proto.channel", "Channel.verify_proof", at="handshake"),
+    "takeover": Point("server", "server.protocol.takeover", "Takeover.record_report", at="loss"),
     "told": Point(
         "coordinator", "scheduler.changes.rollout", "Rollout.send", after=True, at="fence"
     ),
@@ -113,19 +119,6 @@ ACTIONS: Final[dict[str, Callable[[], None]]] = {
 }
 
 
-class Halfway:
-    """A socket on which the failure comes between the frames of a message."""
-
-    def __init__(self, real: Any, reached: Callable[[], None]) -> None:
-        self._real = real
-        self._reached = reached
-
-    def send(self, data: Any, flags: int = 0, **more: Any) -> None:
-        self._real.send(data, flags, **more)
-        if flags & zmq.SNDMORE:
-            self._reached()
-
-
 def arm(order: str, reached: Path | None) -> None:
     """Have the method of an order fail at its NTH call, once."""
     name, nth, action = order.split(":")
@@ -152,8 +145,8 @@ def arm(order: str, reached: Path | None) -> None:
 
     @functools.wraps(real)
     def method_with_failure(first: Any, *rest: Any, **more: Any) -> Any:
-        if name == "push.halfway":
-            return real(Halfway(first, trip), *rest, **more)
+        if name == "push.halfway" and not rest[1] & zmq.SNDMORE:  # only between head and body
+            return real(first, *rest, **more)
         if not point.after:
             trip()
         found = real(first, *rest, **more)
@@ -164,10 +157,11 @@ def arm(order: str, reached: Path | None) -> None:
     setattr(owner, method, method_with_failure)
 
 
-def obey(orders: str) -> None:
-    """An order and the file that says when it was carried out."""
-    order, reached = orders.splitlines()
+def obey(file: Path) -> None:
+    """Arm the order in this file, and confirm that by removing the file."""
+    order, reached = file.read_text().splitlines()
     arm(order, Path(reached))
+    file.unlink()
 
 
 def connect_from(host: str) -> None:
@@ -203,7 +197,7 @@ def main(words: list[str]) -> None:
     for order in options.order:
         arm(order, None)
     if options.orders is not None:
-        signal.signal(signal.SIGUSR2, lambda *_: obey(options.orders.read_text()))
+        signal.signal(signal.SIGUSR2, lambda *_: obey(options.orders))
     sys.argv = words[cut + 1 :]
     if sys.argv[0] == "gradsum":
         sys.exit(importlib.import_module("gradsum.cli").main())

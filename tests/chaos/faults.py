@@ -29,6 +29,8 @@ class Fault(NamedTuple):
     """Nothing passes, and nobody is told: what was sent waits for better days."""
     cut: bool = False
     """No connections: those that are there break, new ones are refused."""
+    breaks: float = 0.0
+    """The connection is reset after a random part of these messages."""
 
 
 class Rule(NamedTuple):

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from tests.chaos.cluster import LEASE, Cluster, Member
 from tests.chaos.failing import POINTS
 from tests.chaos.faults import Fault, Rule
+from tests.e2e.daemons import until
 
 Do = Callable[[Cluster, random.Random], str]
 
@@ -64,14 +65,14 @@ def relay_killed(cluster: Cluster, rng: random.Random) -> str:
     """Another relay comes to its machine, as the launcher there sees to."""
     victim = rng.choice(cluster.alive(list(cluster.relays.values())))
     _kill(cluster, victim)
-    return f"{victim}, then came {cluster.add_relay(victim.machine)}"
+    return f"{victim}, then came {cluster.add_relay(victim.machine, victim.shard)}"
 
 
 def machine_killed(cluster: Cluster, rng: random.Random) -> str:
     """A relay and all of its workers at once."""
     machine = rng.choice(cluster.spare_machines)
     victims = [w for w in cluster.alive(cluster.workers) if w.machine == machine]
-    victims.append(cluster.relays[machine])
+    victims += [relay for relay in cluster.relays.values() if relay.machine == machine]
     rng.shuffle(victims)
     cluster.lost.update(victims)
     for victim in victims:
@@ -151,6 +152,8 @@ def _fail(
     reached = cluster.folder / f"reached-{cluster.orders}"
     for each in victims:
         each.order(order, reached)
+    if cause is not None:
+        until(lambda: all(each.armed for each in victims), 10.0, f"{order} is armed")
     why = "" if cause is None else f" after {cause(cluster, rng)}"
     begun = time.monotonic()
     while not reached.is_symlink():
@@ -172,17 +175,24 @@ def _fenced(cluster: Cluster, rng: random.Random) -> str:
     return "a fence"
 
 
+def _reconnected(cluster: Cluster, rng: random.Random) -> str:
+    for server in (*cluster.servers, *cluster.relays.values()):
+        cluster.proxy.reset(port=server.ports[0])
+    return "a reset of all data connections"
+
+
 def failed(role: str, actions: tuple[str, ...]) -> Do:
     """One of ``actions`` at a named point of a process of this role."""
 
     def do(cluster: Cluster, rng: random.Random) -> str:
         victim = _one(cluster, rng, role)
         root = not any(each.number == 0 for each in cluster.workers if each in cluster.lost)
-        when = ("", "new", "fence", "root" if root and victim.number == 0 else "")
+        when = ("", "new", "fence", "handshake", "root" if root and victim.number == 0 else "")
         name = rng.choice(sorted(n for n, p in POINTS.items() if p.role == role and p.at in when))
         at = POINTS[name].at
         order = f"{name}:{1 if at else rng.randint(1, 20)}:{rng.choice(actions)}"
-        return _fail(cluster, rng, [victim], order, _fenced if at == "fence" else None)
+        causes = {"fence": _fenced, "handshake": _reconnected}
+        return _fail(cluster, rng, [victim], order, causes.get(at))
 
     return do
 
@@ -256,6 +266,15 @@ def corrupted(cluster: Cluster, rng: random.Random) -> str:
     return f"to and from {server} for {seconds:.1f} s"
 
 
+def breaking(cluster: Cluster, rng: random.Random) -> str:
+    """Connections to servers and relays break repeatedly, also in handshakes and recoveries."""
+    fault, seconds = Fault(breaks=rng.uniform(0.01, 0.2)), cluster.pace * rng.uniform(0.3, 2.0)
+    cluster.links(Rule(fault), Rule(Fault(), port=cluster.coordinator.ports[0]))
+    time.sleep(seconds)
+    cluster.links()
+    return f"at {fault.breaks:.0%} of the messages for {seconds:.1f} s"
+
+
 KINDS: Final = {
     "worker killed": Kind(killed("worker"), "worker"),
     "server killed": Kind(killed("server"), "server"),
@@ -277,6 +296,7 @@ KINDS: Final = {
     "coordinator fails at a point": Kind(failed_and_restarted, weight=2),
     "stopped": Kind(stopped, weight=2),
     "connections reset": Kind(broken, weight=2),
+    "connections break": Kind(breaking, weight=2),
     "link cut": Kind(linked(lambda rng: Fault(cut=True))),
     "link silent": Kind(linked(lambda rng: Fault(silent=True))),
     "messages lost": Kind(linked(lambda rng: Fault(drop=rng.uniform(0.01, 0.3)))),

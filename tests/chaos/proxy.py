@@ -68,7 +68,7 @@ class Pipe(asyncio.BufferedProtocol):
     def reset(self) -> None:
         """Break the connection; both ends are told so."""
         for pipe in (self, self.other):
-            if pipe._transport is not None:
+            if pipe._transport is not None and not pipe._transport.is_closing():
                 pipe._transport.get_extra_info("socket").setsockopt(
                     socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
                 )
@@ -99,6 +99,11 @@ class Pipe(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         now, relay = time.monotonic(), self._relay
         for message in self._splitter.take(nbytes):
+            if message.bodies and relay.rng.random() < self._fault.breaks:
+                relay.counts["broken"] += 1
+                self._deliver(message.raw[: relay.rng.randint(1, len(message.raw))], 0.0, now)
+                self.reset()
+                return
             found = deliveries(message, self._fault, relay.rng)
             relay.counts["messages"] += bool(message.bodies)
             relay.counts["lost"] += not found
@@ -266,7 +271,7 @@ class Proxy:
         self._order(reset=(client, port))
 
     def counts(self) -> dict[str, int]:
-        """Messages carried, lost, repeated."""
+        """Messages carried, lost and repeated, and connections broken."""
         return self._order()
 
     def close(self) -> None:

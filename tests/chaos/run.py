@@ -26,12 +26,15 @@ from typing import Any, Final
 import pytest
 
 from tests.chaos.cluster import Cluster
-from tests.chaos.faults import GOOD, Fault
+from tests.chaos.faults import Fault, Rule
 from tests.chaos.kinds import KINDS, SLOW, leaving
 
 BAD: Final = Fault(drop=0.01, repeat=0.02, late=0.05, by=0.02)
+"""The links to the coordinator, whose protocol repeats single messages."""
 DISTANT: Final = Fault(latency=0.005)
 """Replaces BAD with keys, where each repeated or reordered message ends its connection."""
+BRITTLE: Final = Fault(breaks=0.002, repeat=0.001)
+"""The links to servers and relays, where any fault ends the generation (C1)."""
 FAULTS_A_JOB: Final = 12
 JOBS_A_CLUSTER: Final = 5
 SEEDS_A_LANE: Final = 10_001  # odd, so that half of the lanes start with keys
@@ -102,6 +105,8 @@ class Run:
             machines=rng.choice((0, 2)) if self.machines is None else self.machines,
             keys=self.seed % 2 == 1 if self.keys is None else self.keys,
             proxy_host=f"127.0.0.{2 + self.lane}",
+            connections=1 + self.seed // 2 % 2,
+            shards=1 + self.seed // 4 % 2,
         )
         before = self.count
         try:
@@ -118,9 +123,12 @@ class Run:
         self.setups[setup] += self.count - before
 
     def _job(self, cluster: Cluster, rng: random.Random) -> None:
-        cluster.begin(
-            rng.choice(("auto", "tcp")), rng.choice((GOOD, DISTANT if cluster.keys else BAD))
+        common = DISTANT if cluster.keys else BAD
+        weather = (
+            Rule(BRITTLE._replace(latency=common.latency)),
+            Rule(common, port=cluster.coordinator.ports[0]),
         )
+        cluster.begin(rng.choice(("auto", "tcp")), rng.choice(((), weather)))
         for _ in range(FAULTS_A_JOB):
             if self.over:
                 break

@@ -1,9 +1,9 @@
-"""Message borders in a ZeroMQ byte stream (ZMTP 3, mechanism NULL), one direction. No I/O.
+"""Message borders in a ZeroMQ byte stream (ZMTP 3, any mechanism), one direction. No I/O.
 
 A stream is a greeting of 64 bytes, then frames: a byte of flags, the length in one or eight bytes,
-the body. Frames with MORE belong together; a message is never split. Commands (READY, PING, PONG)
-may come between the frames of a message and are given out at once, so connections stay alive
-whatever becomes of messages.
+the body. Frames with MORE belong together; a message is never split. Commands (PING, PONG, and the
+handshake with a data port's ticket) are given out at once, even between the frames of a message, so
+connections stay alive whatever becomes of messages.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""Links that lose a tenth of all messages: everything is summed right, and not much later."""
+"""Connections that break in the middle of messages: every sum is exact, and not much later."""
 
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from gradsum.proto.transport.keys import generate
 from tests.chaos.faults import Fault, Rule
 from tests.chaos.proxy import ROOT, TOLD, Proxy
 from tests.e2e.daemons import Daemons
@@ -16,13 +18,14 @@ TENSORS, VERSIONS = 512, 98
 """Of one slice each; two such runs are 100,000 slices."""
 
 
-def behind(proxy: Proxy, folder: Path) -> Daemons:
+def behind(proxy: Proxy, folder: Path, **env: str) -> Daemons:
     """Two servers whose data and control connections pass the proxy."""
     daemons = Daemons(
         folder,
         GRADSUM_SLICE_BYTES=str(SLICE),
         GRADSUM_TRANSPORT="tcp",
         PYTHONPATH=f"{ROOT}:{ROOT / 'src'}",
+        **env,
     ).start(workers=2, servers=0, expected_servers=2)
     for _ in range(2):
         server = daemons.add_server("--advertise", TOLD)
@@ -41,20 +44,24 @@ def seconds(daemons: Daemons, versions: int) -> float:
     return float(ranks[0].out)
 
 
+@pytest.mark.slow
+def test_sums_are_exact_when_striped_encrypted_connections_break(tmp_path: Path) -> None:
+    generate(tmp_path / "keys")
+    env = {"GRADSUM_KEYS": str(tmp_path / "keys"), "GRADSUM_CONNECTIONS": "2"}
+    with closing(Proxy(3)) as proxy, closing(behind(proxy, tmp_path, **env)) as daemons:
+        proxy.rules(Rule(Fault(breaks=0.003)))
+        seconds(daemons, 3)
+        assert proxy.counts()["broken"] >= 10
+        assert daemons.alive
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1300)
-def test_a_hundred_thousand_slices_of_which_a_tenth_is_lost_each_time(tmp_path: Path) -> None:
-    proxy = Proxy(3)
-    daemons = behind(proxy, tmp_path)
-    try:
-        bad = Fault(repeat=0.1, late=0.2, by=0.02)
-        proxy.rules(Rule(bad))
-        without = seconds(daemons, VERSIONS)
-        proxy.rules(Rule(bad._replace(drop=0.1)))
-        with_drops = seconds(daemons, VERSIONS)
-        print(f"{without:.1f} s, {with_drops:.1f} s with drops: {without / with_drops:.0%}")
-        assert proxy.counts()["lost"] > 10_000
-        assert without / with_drops > 0.6
-    finally:
-        daemons.close()
-        proxy.close()
+def test_a_hundred_thousand_slices_on_connections_that_break(tmp_path: Path) -> None:
+    with closing(Proxy(3)) as proxy, closing(behind(proxy, tmp_path)) as daemons:
+        intact = seconds(daemons, VERSIONS)
+        proxy.rules(Rule(Fault(breaks=0.0002)))
+        broken = seconds(daemons, VERSIONS)
+        print(f"{intact:.1f} s, {broken:.1f} s with {proxy.counts()['broken']} breaks")
+        assert proxy.counts()["broken"] > 25
+        assert intact / broken > 0.6
