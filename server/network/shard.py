@@ -103,6 +103,7 @@ class Shard:
             encrypt=settings.encrypt,
             guard=None if keys is None else self._listeners.guard,
             note=lambda text: self._recorder.note("refused", text=text),
+            dump=self._dump,
         )
         self._servers = (
             None

@@ -58,11 +58,12 @@ class Workers:
         keys: bool,
         encrypt: bool,
         note: Callable[[str], object] = id,
+        dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
     ) -> None:
         """step: gives an event to the engine and carries out its actions. keys: control connections
         use CURVE. encrypt: the setting. note: records a fault that was logged. guard: closes
-        the connections that belong to no generation."""
+        the connections that belong to no generation. dump: writes the flight record."""
         self.data = data
         self.control = control
         self.heard = float("-inf")
@@ -70,8 +71,8 @@ class Workers:
         self._engine = engine
         self._step = step
         self._keys, self._encrypt = keys, encrypt
-        self._note = note
         self._spent = SpentBuffers()
+        self._note, self._dump = note, dump
         self._guard = guard
         self._limited = RateLimited(log, 5.0)
         self._by_rank: dict[int, _Generation] = {}
@@ -259,4 +260,6 @@ class Workers:
             logged = self._limited.bug("a message", error)
         if logged:
             self._note(f"{sender}: {reason}")
+            if not isinstance(error, ProtocolError):
+                self._dump(reason)
         return reason
