@@ -49,14 +49,15 @@ Place = int | Refusal | Doubt | Left | None
 def decode(data: bytes | memoryview) -> Any:
     """Decode a control message; ProtocolError if it is invalid.
 
-    Of a Hello with another protocol version only the version is kept: its other fields may differ,
-    and the answer must name both versions.
+    Of a Hello with another protocol version only the version is kept, for the answer, and host
+    and pid, for the log, if they are in their usual places. Its other fields may differ.
     """
     value = unpack(data)
     if isinstance(value, tuple) and len(value) > 1 and value[0] == "Hello":
         version = value[1]
         if type(version) is int and version != PROTOCOL:
-            return Hello(version, "", "", None, None, "", 0, 0, "", "", b"")
+            host, pid = value[6:8] if tuple(map(type, value[6:8])) == (str, int) else ("", 0)
+            return Hello(version, "process", "", None, None, host, pid, 0, "", "", b"")
     return CONTROL.build(value)
 
 

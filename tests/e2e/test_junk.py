@@ -22,6 +22,7 @@ from gradsum.proto.channel import Channel
 from gradsum.proto.control import CONTROL
 from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.transport.client import request
+from gradsum.scheduler.members import admission
 from tests.e2e.daemons import START, Daemons, Process, running, until
 from tests.e2e.plain_worker import Plain, expected, members, mine, outcomes
 
@@ -145,15 +146,16 @@ def admitted(plain: Plain) -> zmq.Socket[bytes]:
 
 
 @contextmanager
-def dealers(service: Daemons, plain: Plain) -> Iterator[list[zmq.Socket[bytes]]]:
-    """Yield sockets to the coordinator, the server's control port and its data port."""
+def dealers(service: Daemons, plain: Plain, unread: int = 0) -> Iterator[list[zmq.Socket[bytes]]]:
+    """Yield sockets to the coordinator, the server's control port and its data port.
+    unread: the number of replies after which they stop receiving; 0 for no limit."""
     with admitted(plain) as to_data, zmq.Context() as context, ExitStack() as stack:
         found = [stack.enter_context(context.socket(zmq.DEALER)) for _ in range(2)]
         for dealer, port in zip(found, control_ports(service, plain), strict=True):
-            dealer.rcvhwm = 1  # replies are never read
+            dealer.rcvhwm = unread
             dealer.connect("tcp://{}:{}".format(*port))
         for dealer in (*found, to_data):
-            dealer.sndtimeo = dealer.linger = 60_000
+            dealer.sndtimeo, dealer.linger = 60_000, 5_000
         yield [*found, to_data]
 
 
@@ -287,7 +289,7 @@ def test_c97_a_stranger_that_never_reads_keeps_nobody_waiting(
     """The control port answers each message, and the last answers fit no queue. The member whose
     rank they name keeps its connection."""
     *_, pushed, attach = originals(job)
-    with dealers(service, job[0]) as (_, to_control, to_data), sums_meanwhile(job):
+    with dealers(service, job[0], unread=1) as (_, to_control, to_data), sums_meanwhile(job):
         before = [plain.connections[0]._channel for plain in job]
         for raw, deaf in ((attach, to_control), (pushed, to_data)):
             for _ in range(150_000):
@@ -332,6 +334,13 @@ def test_another_protocol_version_is_refused_with_both_named(
         if version == 1:
             said = partial(_said, server, msgpack.packb(envelope), service.servers[0], version)
             until(said, 12.0, "the server logs both versions")
+
+
+def test_the_coordinator_keeps_the_identity_of_a_protocol_1_member_for_its_log() -> None:
+    old = ("Hello", 1, "worker", "default", 0, 2, "gpu7", 42, 0, "", "", b"")
+    hello = admission.decode(msgpack.packb(old))
+    assert (hello.protocol, hello.host, hello.pid) == (1, "gpu7", 42)
+    assert admission.decode(msgpack.packb(("Hello", 9, 5))).host == ""
 
 
 def _said(dealer: zmq.Socket[bytes], text: bytes, server: Process, version: int) -> bool:
