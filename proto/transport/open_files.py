@@ -30,6 +30,12 @@ def data_connections(workers: int) -> int:
     return max((allowed() - OTHERS) // (2 * workers) - 1, 1)
 
 
+def reserve(connections: int) -> None:
+    """Raise the soft limit if so many outgoing connections, at four files each, use half of it."""
+    if 8 * connections > resource.getrlimit(resource.RLIMIT_NOFILE)[0]:
+        take_all()
+
+
 def take_all() -> None:
     """Raise the soft limit of this process to the hard one."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

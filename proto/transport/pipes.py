@@ -6,6 +6,7 @@ module calls pyzmq's compiled methods directly, since their Python wrappers cost
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -30,6 +31,13 @@ from gradsum.proto.transport.sockets import (
 BATCH: Final = 32  # messages taken from one socket before the others have their turn
 BATCH_BYTES: Final = 1 << 20  # likewise
 
+NEVER: Final = 1 << 29
+"""Milliseconds (six days) until a DEALER reconnects. With -1, libzmq 4.3.5 drops the unread
+messages of a closed connection, and aborts the process if that happens between a head and its body.
+"""
+
+_monitors: Final = itertools.count()
+
 Received = tuple[bytes, bytes, memoryview | None]
 """Routing id (empty on a DEALER), head and body. The head is empty if there were further parts."""
 
@@ -38,18 +46,24 @@ _recv: Final[Any] = zmq.backend.Socket.recv
 
 
 class Pipe:
-    """A polled DEALER or ROUTER. address: where a DEALER is connected."""
+    """A polled DEALER or ROUTER. address: where a DEALER is about to connect."""
 
     def __init__(self, socket: Socket, poller: Poller, address: Address | None = None) -> None:
         self.socket = socket
         self.address = address
         self._poller = poller
         self._heads: dict[bytes, zmq.Frame] = {}  # of the last batch's messages without a body
-        poller.register(socket, hangup=address is not None)
+        self._monitor: Socket | None = None
+        self._broken = False
+        if address is not None:
+            name = f"inproc://gradsum-pipe-{next(_monitors)}"
+            self._monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, name)
+            self._monitor.getsockopt(zmq.EVENTS)  # its descriptor signals only after an empty read
+        poller.register(socket, monitor=self._monitor)
 
     def send(self, head: bytes, body: memoryview | None = None, route: bytes = b"") -> bool:
-        """Queue a message, a large body without a copy. Returns False if the connection is closed
-        or its queue is full."""
+        """Queue a message, a large body without a copy. Returns False if the connection is known
+        to be closed, or its queue is full."""
         socket = self.socket
         self._poller.used.add(socket)
         try:
@@ -64,7 +78,7 @@ class Pipe:
                 _send(socket, owner if whole else body, NOW, False)
         except zmq.ZMQError:
             return False
-        return True
+        return not self._broken
 
     def receive(self) -> list[Received]:
         """Return a batch of the messages that have arrived."""
@@ -95,13 +109,17 @@ class Pipe:
 
     @property
     def broken(self) -> bool:
-        """Whether the connection of a DEALER has closed: without reconnects, it is then not
-        writable."""
-        return not int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT
+        """Whether the connection of a DEALER has closed. Ask whenever ``receive`` is empty."""
+        if self._monitor is not None:
+            self._broken = bool(int(self._monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
+        return self._broken
 
     def close(self) -> None:
         """Close the socket and discard unsent messages."""
         self._poller.unregister(self.socket)
+        if self._monitor is not None:
+            self.socket.disable_monitor()  # first: an event without a reader blocks the I/O thread
+            self._monitor.close(0)
         self.socket.close(0)
 
 
@@ -139,9 +157,11 @@ class Dialer:
         return self._connect(socket, address)
 
     def _connect(self, socket: Socket, address: Address) -> Pipe:
-        socket.setsockopt(zmq.RECONNECT_IVL, -1)
+        socket.setsockopt(zmq.RECONNECT_IVL, NEVER)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
+        pipe = Pipe(socket, self._poller, address)
         connect(socket, address)
-        return Pipe(socket, self._poller, address)
+        return pipe
 
 
 class TicketGate:

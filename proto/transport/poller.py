@@ -20,28 +20,29 @@ IDLE: Final = 10  # ms without any event after which the next ``poll`` asks all 
 
 _EVENTS: Final = int(zmq.EVENTS)
 _IN: Final = int(zmq.POLLIN)
-_OUT: Final = int(zmq.POLLOUT)
 
 
 class Poller:
     """The sockets and descriptors that one thread reads. used: sockets to ask at the next ``poll``;
     who sends on one adds it."""
 
-    __slots__ = ("_epoll", "_hangups", "_waits", "used")
+    __slots__ = ("_epoll", "_monitors", "_waits", "used")
 
     def __init__(self, *watched: Any) -> None:
         self._epoll = select.epoll()
         self._waits: dict[int, Any] = {}
-        self._hangups: set[Any] = set()
+        self._monitors: dict[Any, int] = {}  # descriptor of the monitor, by socket
         self.used: set[Any] = set()
         for waits in watched:
             self.register(waits)
 
-    def register(self, waits: Any, *, hangup: bool = False) -> None:
-        """Watch a ZeroMQ socket, or a descriptor. hangup: also report it if it is not writable,
-        and whenever it has news: its reader checks for itself."""
-        if hangup:
-            self._hangups.add(waits)
+    def register(self, waits: Any, *, monitor: Any = None) -> None:
+        """Watch a ZeroMQ socket, or a descriptor. monitor: also report the socket when this one
+        has news, until the caller has read the monitor's EVENTS."""
+        if monitor is not None:
+            number = self._monitors[waits] = int(monitor.getsockopt(zmq.FD))
+            self._waits[number] = waits
+            self._epoll.register(number, select.EPOLLIN)
         if isinstance(waits, int):
             number = waits
         else:
@@ -52,14 +53,13 @@ class Poller:
 
     def unregister(self, socket: Any) -> None:
         """Stop watching a socket, which must still be open."""
-        number = int(socket.getsockopt(zmq.FD))
-        if self._waits.pop(number, None) is not None:
-            self._epoll.unregister(number)
+        for number in (int(socket.getsockopt(zmq.FD)), self._monitors.pop(socket, -1)):
+            if self._waits.pop(number, None) is not None:
+                self._epoll.unregister(number)
         self.used.discard(socket)
-        self._hangups.discard(socket)
 
     def __len__(self) -> int:
-        return len(self._waits)
+        return len(self._waits) - len(self._monitors)
 
     def take(self, socket: Any) -> list[zmq.Frame] | None:
         """The frames of the socket's next message, or None if there is none."""
@@ -79,8 +79,7 @@ class Poller:
         with none."""
         asked, self.used = self.used, set()
         for socket in asked:
-            events = socket.get(_EVENTS)
-            if events & _IN or (not events & _OUT and socket in self._hangups):
+            if socket.get(_EVENTS) & _IN:
                 self.used.add(socket)
         news = self._epoll.poll(
             0 if self.used else min(timeout, LATEST) / 1000, len(self._waits) + 1
@@ -90,7 +89,7 @@ class Poller:
             waits = self._waits[number]
             if type(waits) is int:
                 ready.add(waits)
-            elif waits in self._hangups or waits.get(_EVENTS) & _IN:
+            elif waits in self._monitors or waits.get(_EVENTS) & _IN:
                 self.used.add(waits)
         ready |= self.used
         if not news and not ready and timeout >= IDLE:  # a sender may not have updated ``used``

@@ -136,6 +136,8 @@ def admitted(plain: Plain) -> zmq.Socket[bytes]:
         (connection,) = plain.connections
         pipe = connection._data.pop()
         pipe._poller.unregister(pipe.socket)
+        pipe.socket.disable_monitor()
+        pipe._monitor.close(0)
         connection.reset(now)
         return pipe.socket
 

@@ -29,3 +29,10 @@ def test_a_job_that_is_too_large_is_told_what_it_needs(limits: dict[int, tuple[i
     assert "2024 workers need 4098 open files, and 4096 are allowed" in text
     limits[resource.RLIMIT_NOFILE] = (1024, resource.RLIM_INFINITY)
     assert open_files.lacking(60_000) == ""
+
+
+def test_a_worker_raises_its_limit_only_for_many_connections(limits):
+    open_files.reserve(128)
+    assert limits[resource.RLIMIT_NOFILE] == (1024, 4096)
+    open_files.reserve(129)
+    assert limits[resource.RLIMIT_NOFILE] == (4096, 4096)

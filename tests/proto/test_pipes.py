@@ -80,16 +80,21 @@ DATA_ONLY = pytest.mark.parametrize("port", ["data"], indirect=True)
 
 def test_a_closed_connection_is_reported_and_not_reopened(port):
     pipe, _ = port.connect()
-    monitor = pipe.socket.get_monitor_socket()
     port.server.close()
     port.expect_hangup(pipe)
     pipe.close()
-    events = []
-    while zmq.EVENT_MONITOR_STOPPED not in events:
-        assert monitor.poll(1000 * TIMEOUT)
-        events.append(recv_monitor_message(monitor)["event"])
-    assert events == [zmq.EVENT_DISCONNECTED, zmq.EVENT_MONITOR_STOPPED]
-    monitor.close(0)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(TIMEOUT)
+        pipe = port.dial(Address(*listener.getsockname()))
+        monitor = pipe.socket.get_monitor_socket()
+        pipe.socket.monitor("inproc://retries", zmq.EVENT_CONNECT_RETRIED)
+        with port.context.socket(zmq.PAIR) as retries:
+            retries.connect("inproc://retries")
+            listener.accept()[0].close()
+            assert retries.poll(1000 * TIMEOUT)
+            assert recv_monitor_message(retries)["value"] > 86_400_000, "ms until it reconnects"
+            pipe.close()
+    assert monitor.closed
 
 
 def test_a_connection_that_closes_during_the_handshake_is_reported(port):

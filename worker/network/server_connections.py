@@ -16,6 +16,7 @@ from gradsum.proto.data import Frame
 from gradsum.proto.machine_limits import cores
 from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import RELAY
 from gradsum.proto.transport.pipes import Dialer
 from gradsum.scheduler.members.reachability import SILENT
@@ -105,6 +106,7 @@ class ServerConnections:
         for place, info in alive.items():
             if place not in self.by_server:
                 attach = self._make_attach(plan, info.incarnation, len(alive))
+                open_files.reserve(len(alive) * (1 + attach.connections))
                 self.by_server[place] = Connection(
                     info,
                     role,
