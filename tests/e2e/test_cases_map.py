@@ -102,7 +102,7 @@ SHOWN: Final = {
     "c53_hooks_that_a_compiled_model_does_not_call_are_an_error",
     55: "c55_a_new_temporary_each_time",
     56: "c56_checkpoint_round_trip",
-    59: "sim/test_rules_slots.py::test_s1_a_duplicate_has_its_receipt_again_and_counts_once",
+    59: "sim/test_rules_slots.py::test_s1_a_duplicate_counts_once",
     61: "c61_credit_smaller_than_a_slice "
     "test_config.py::test_c61_credit_zero_is_refused_from_every_source",
     62: "c62_results_belong_to_the_caller",
