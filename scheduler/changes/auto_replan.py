@@ -97,10 +97,20 @@ class AutoReplan:
             return
         members = (*speakers, *self._members.servers.values())
         if self._load.due(now):
-            self._load.add_sample(max(member.load for member in members), now)
+            fastest = max(member.uplink for member in members)
+            self._load.add_sample(max(member.load for member in members), fastest, now)
+        if self._load.undecided:
+            return
         rates = [speaker.uplink for speaker in speakers]
         work = max(member.work for member in members)
-        size = slices_for(rates, plan.slice_bytes, work, self._table.nbytes, busy=self._load.busy)
+        size = slices_for(
+            rates,
+            plan.slice_bytes,
+            work,
+            self._table.nbytes,
+            busy=self._load.busy,
+            peak=self._load.peak,
+        )
         if size is not None:
             self._outbox.log(
                 "info",
@@ -155,7 +165,7 @@ class AutoReplan:
             return
         measured = self._members.one_machine or all(speaker.uplink for speaker in speakers)
         name = fingerprint(self._table.digest, len(speakers), len(plan.servers))
-        ready = measured or not self._config.auto_slices
+        ready = (measured and not self._load.undecided) or not self._config.auto_slices
         change = tuning.look(took, now, name, ready=ready)
         if change is not None:
             slices = f"slices of {change.slice_bytes} bytes, {change.window} in flight"

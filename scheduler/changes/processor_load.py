@@ -22,21 +22,28 @@ MIN_SAMPLES: Final = 3
 class ProcessorLoad:
     """Watches the busiest machine of a job. ``busy``: whether its processors limit the job."""
 
-    __slots__ = ("_loaded_at", "_next", "_retry_after", "_samples", "busy")
+    __slots__ = ("_loaded_at", "_next", "_retry_after", "_samples", "busy", "peak")
 
     def __init__(self) -> None:
         self.busy = False
+        self.peak = 0.0  # bytes/s: the highest rate of a member since it has been busy
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._next = 0.0
         self._loaded_at = 0.0
         self._retry_after = RETRY_AFTER
 
+    @property
+    def undecided(self) -> bool:
+        """Whether the first samples show a high load, but are too few to rely on."""
+        return len(self._samples) < MIN_SAMPLES and max(self._samples, default=0.0) >= BUSY
+
     def due(self, now: float) -> bool:
         """Return whether it is time for a sample."""
         return now >= self._next
 
-    def add_sample(self, load: float, now: float) -> None:
-        """Record the load of the busiest machine, from 0 to 1."""
+    def add_sample(self, load: float, rate: float, now: float) -> None:
+        """Record the load of the busiest machine, from 0 to 1, and the fastest member's rate."""
+        self.peak = max(self.peak, rate) if self.busy or self.undecided else rate
         self._next = now + EVERY
         self._samples.append(load)
         if len(self._samples) < MIN_SAMPLES:

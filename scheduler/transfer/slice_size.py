@@ -30,6 +30,7 @@ BUSY: Final = 0.75  # load from which a machine counts as busy
 
 SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
 COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound
+ROUND_SHARE: Final = 1 / 32  # the same limit as a part of a small round
 TINY: Final = 4 << 10  # bytes: lower bound for any number of workers
 LARGEST: Final = 4 << 20  # bytes: upper bound of measured slice sizes
 START: Final = 4 << 20  # bytes of a slice until links are measured
@@ -43,15 +44,19 @@ def slices_for(
     nbytes: float = math.inf,
     *,
     busy: bool = False,
+    peak: float = 0.0,
 ) -> int | None:
     """Return the slice size for workers with these rates; see ``ideal_slices``.
+
+    peak: the highest rate of any member while processors have been busy. Rates then scatter with
+    the processor time that each member gets, and the low ones say little about the links.
 
     Returns None to keep ``current``: a link is not measured, or the change is not worth a fence.
     """
     slowest = min(rates, default=0.0)
     if slowest <= 0:
         return None
-    preferred = _preferred_size(slowest, len(rates), work, nbytes, busy)
+    preferred = _preferred_size(slowest, len(rates), work, nbytes, busy, peak)
     least = _least_size(slowest, len(rates), work, nbytes)
     # On busy processors, a slice that is too small costs more than one that is too large.
     grow, shrink = (1.45, 2.5) if busy and preferred > SMALLEST else (2.0, 2.0)
@@ -76,12 +81,15 @@ def ideal_slices(
     return _round_size(preferred, _least_size(slowest, workers, work, nbytes))
 
 
-def _preferred_size(rate: float, workers: int, work: float, nbytes: float, busy: bool) -> float:
+def _preferred_size(
+    rate: float, workers: int, work: float, nbytes: float, busy: bool, peak: float = 0.0
+) -> float:
     size = rate * min(SLICE_TIME, COPIES_TIME / workers)
     if busy:
-        amortized = rate * min(2 * work / BUSY_SHARE, MAX_SLICE_TIME)
+        amortized = min(max(rate, peak) * 2 * work / BUSY_SHARE, rate * MAX_SLICE_TIME)
         size = max(size, min(amortized, nbytes / (4 * workers)))  # a round is still a pipeline
-    return min(max(size, TINY, min(SMALLEST, COPIED // workers)), LARGEST)
+    copies = min(COPIED, max(nbytes * ROUND_SHARE, SMALLEST))
+    return min(max(size, TINY, min(SMALLEST, copies / workers)), LARGEST)
 
 
 def _least_size(rate: float, workers: int, work: float, nbytes: float) -> float:

@@ -128,13 +128,21 @@ def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay
     assert sizes == [64 << 10, 256 << 10, 256 << 10, 256 << 10, 256 << 10]
 
 
+def test_rates_that_scatter_on_busy_processors_do_not_shrink_slices():
+    job = Job(auto_slices=True)
+    job.load = 1.0
+    for rate in (20, 90, 30, 20, 60, 25, 20):
+        job.beat(**dict.fromkeys("abcxy", rate * MB))
+    assert job.fences() == 0
+
+
 def test_smaller_slices_are_tried_again_less_and_less_often():
     load, now, waits = ProcessorLoad(), 0.0, []
     for _ in range(3):
         for _ in range(SAMPLES):
-            load.add_sample(1.0, now := now + EVERY)
+            load.add_sample(1.0, MB, now := now + EVERY)
         start = now
         while load.busy and now < start + 10 * RETRY_AFTER:
-            load.add_sample(0.1, now := now + EVERY)
+            load.add_sample(0.1, MB, now := now + EVERY)
         waits.append(round((now - start) / RETRY_AFTER))
     assert waits == [1, 2, 4]

@@ -47,6 +47,11 @@ def test_slices_grow_until_the_thread_no_longer_limits_the_measured_rate():
     assert size == 512 << 10
 
 
+def test_a_small_round_on_a_slow_link_still_fills_a_pipeline():
+    sizes = [slices_for([2.4 * MB] * 4, START, nbytes=n) >> 10 for n in (100, 4 * MB, 32 * MB)]
+    assert sizes == [16, 32, 64]
+
+
 @given(st.floats(1e3, 1e12), st.floats(0.8, 1.25))
 def test_what_was_chosen_is_not_changed_again_by_noise(rate: float, noise: float) -> None:
     chosen = slices_for([rate], 1 << 40)
