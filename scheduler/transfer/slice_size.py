@@ -26,7 +26,7 @@ THREAD_SHARE: Final = 0.5
 limits the rate never appears more than fully busy."""
 BUSY_SHARE: Final = 0.025
 """The same on a busy machine, where a thread gets only a fraction of a core."""
-BUSY: Final = 0.75  # load from which a machine counts as busy
+BUSY: Final = 0.85  # load from which a machine counts as busy
 
 SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
 COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound

@@ -1,8 +1,8 @@
 """Measures the fixed processor time of a frame in the thread that sends and receives it.
 
-The thread also works on each byte, at an unknown speed that depends on encryption and the dtype.
-Every sample is therefore an upper bound, and the lowest median among the frame sizes seen counts.
-Otherwise larger slices would look more expensive, and call for still larger ones.
+The thread also works on each byte. That part is removed as a proportion, which depends little on the
+processor's speed. Encryption makes bytes more expensive, so the lowest median among the frame sizes
+seen counts. Otherwise larger slices would look more expensive, and call for still larger ones.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-TYPICAL: Final = 0.00015  # s of a thread for a frame, until that is measured
+TYPICAL: Final = 0.00007  # s of a thread for a frame, until that is measured
 ENOUGH: Final = 200  # frames of a sample
 SAMPLES: Final = 9  # latest samples that are kept for each frame size
-COPIES: Final = 2e10  # bytes/s that a thread copies or adds at best
+BREAK_EVEN: Final = 256 << 10  # bytes of a frame that cost about as much as its fixed work
 
 
 class SliceWork:
@@ -36,10 +36,8 @@ class SliceWork:
         before, told, sent = self._before
         if 2 * (frames - told) >= ENOUGH:
             self._before = worked, frames, nbytes
-            rest = worked - before - 2 * (nbytes - sent) / COPIES
-            size = round(math.log2(max((nbytes - sent) / (frames - told), 1)))
-            if rest > 0:
-                samples = self._samples.setdefault(size, deque(maxlen=SAMPLES))
-                samples.append(rest / (2 * (frames - told)))
-                self.seconds = min(map(median, self._samples.values()))
+            size = max(nbytes - sent, 0) / (frames - told)
+            samples = self._samples.setdefault(round(math.log2(size + 1)), deque(maxlen=SAMPLES))
+            samples.append((worked - before) / (2 * (frames - told)) / (1 + size / BREAK_EVEN))
+            self.seconds = min(map(median, self._samples.values()))
         return self.seconds

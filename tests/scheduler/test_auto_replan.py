@@ -42,7 +42,7 @@ class Job:
         self.cast.now += 0.5
         peers = [*self.cast.server_peers, *self.cast.worker_peers]
         for peer, host in zip(peers, "abcxyabc", strict=True):
-            info = {"uplink": capacities[host], "capacity": capacities[host]}
+            info = {"uplink": capacities[host], "capacity": capacities[host], "work": 0.00015}
             info["load"] = self.load if host == "x" else 0.2
             step = self.step if peer.startswith(b"w") else 0
             beat = Heartbeat(self.cast.tokens[peer], step, 1, 0, b"", 0.0, info)

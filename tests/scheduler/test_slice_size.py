@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.scheduler.transfer.slice_size import LARGEST, SMALLEST, START, slices_for
+from gradsum.scheduler.transfer import slice_size
+from gradsum.scheduler.transfer.slice_size import LARGEST, SMALLEST, START
 
 MB = 1_000_000
+slices_for = partial(slice_size.slices_for, work=0.00015)
 
 
 def test_slices_fit_the_slowest_member_and_stay_for_small_differences() -> None:
@@ -36,14 +40,14 @@ def test_shared_processors_are_not_mistaken_for_a_slow_link(first, work, byte):
 
     size = first
     for _ in range(5):
-        size = slices_for([rate(size)] * 4, size, work, 32 * MB, busy=True) or size
+        size = slices_for([rate(size)] * 4, size, work=work, nbytes=32 * MB, busy=True) or size
     assert rate(2 << 20) < 1.1 * rate(size)
 
 
 def test_slices_grow_until_the_thread_no_longer_limits_the_measured_rate():
     work, link, size = 0.0005, 250 * MB, 16 << 10
     for _ in range(8):
-        size = slices_for([min(size / (2 * work), link)] * 64, size, work) or size
+        size = slices_for([min(size / (2 * work), link)] * 64, size, work=work) or size
     assert size == 512 << 10
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.transfer.slice_work import COPIES, ENOUGH, TYPICAL, SliceWork
+from gradsum.scheduler.transfer.slice_work import BREAK_EVEN, ENOUGH, TYPICAL, SliceWork
 
 
 def test_the_time_for_bytes_is_not_counted() -> None:
@@ -15,7 +15,7 @@ def test_the_time_for_bytes_is_not_counted() -> None:
         frames = turn * ENOUGH
         assert small.look(2 * frames * 0.0002, frames, 0) == pytest.approx(0.0002)
         nbytes = frames << 20
-        took = 2 * frames * 0.0002 + 2 * nbytes / COPIES
+        took = 2 * frames * 0.0002 + 2 * nbytes * 0.0002 / BREAK_EVEN
         assert large.look(took, frames, nbytes) == pytest.approx(0.0002)
 
 
