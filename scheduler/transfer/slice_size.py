@@ -19,7 +19,7 @@ from gradsum.scheduler.transfer.slice_work import TYPICAL
 
 SLICE_TIME: Final = 0.0025  # s: target transfer time of a slice on the slowest link
 COPIES_TIME: Final = 0.008  # s: limit for all workers' copies of a slice on its server's link
-MAX_SLICE_TIME: Final = 0.025  # s up to which slices grow for busy processors
+MAX_SLICE_TIME: Final = 0.015  # s up to which slices grow for busy processors
 
 THREAD_SHARE: Final = 0.5
 """Part of a thread's time for the fixed work of slices. It must be well below 1: a thread that

@@ -131,7 +131,7 @@ def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay
 def test_rates_that_scatter_on_busy_processors_do_not_shrink_slices():
     job = Job(auto_slices=True)
     job.load = 1.0
-    for rate in (20, 90, 30, 20, 60, 25, 20):
+    for rate in (30, 90, 35, 30, 60, 32, 30):
         job.beat(**dict.fromkeys("abcxy", rate * MB))
     assert job.fences() == 0
 

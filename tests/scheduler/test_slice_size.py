@@ -27,7 +27,7 @@ def test_slices_fit_the_slowest_member_and_stay_for_small_differences() -> None:
 
 def test_busy_processors_get_larger_slices_but_none_that_blocks_a_slow_link() -> None:
     assert slices_for([25 * MB], 64 << 10, busy=True) == 256 << 10
-    assert slices_for([6 * MB], 64 << 10, work=0.0005, busy=True) == 128 << 10
+    assert slices_for([9 * MB], 64 << 10, work=0.0005, busy=True) == 128 << 10
     assert slices_for([1 * MB], 128 << 10, busy=True) == SMALLEST
     assert slices_for([25 * MB], 64 << 10, work=0.00004, busy=True) is None, "slices are cheap"
 
