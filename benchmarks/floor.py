@@ -76,7 +76,7 @@ def serve_sums(workers: int, port_file: Path) -> None:
             for receiver in senders.pop(label):
                 socket.send(receiver, _MORE)
                 socket.send(label, _MORE)
-                socket.send(result, copy=False)
+                socket.send(result.data, copy=False)
 
 
 if __name__ == "__main__":

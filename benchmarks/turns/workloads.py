@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -60,7 +61,7 @@ class Sum(Workload):
         wire = {"float32": "fp32", "bfloat16": "bf16", "float16": "fp16"}[spec.dtype]
         self._payload = Payload(counts, rank, spec.workers, wire)
         self._round = 0
-        self._tensors = lambda: tensors
+        self._tensors: Callable[[], list[torch.Tensor]] = lambda: tensors
         if spec.system == "floor":
             worker = floor.Worker(os.environ["FLOOR_SERVER"], memory, spec.slice_bytes)
             self._contender = Contender(lambda _: worker.sum_values())

@@ -1,6 +1,6 @@
 """Measures the fixed processor time of a frame in the thread that sends and receives it.
 
-The thread also works on each byte. That part is removed as a proportion, which hardly depends on the
+The thread also works on each byte. That is removed as a proportion, which hardly depends on the
 processor's speed. Encryption makes bytes more expensive, so the lowest median among the frame sizes
 seen counts. Otherwise larger slices would look more expensive, and call for still larger ones.
 """
