@@ -20,7 +20,7 @@ from tests.sim.machines import Machines
 from tests.sim.network import Clock, Faults, Network
 from tests.sim.oracle import Oracle
 from tests.sim.pool import Pool
-from tests.sim.ports import ServerPort, WorkerPort
+from tests.sim.ports import Port, ServerPort, WorkerPort
 from tests.sim.program import Rank
 from tests.sim.running import AddingRank, Answers
 from tests.sim.workload import Job
@@ -46,6 +46,9 @@ class Cluster:
         self.oracle = Oracle(job.workers)
         self.coordinator = Coordinator(job, self.clock, self.rng)
         self.healed = False
+        self.network.on_send = self._interfere
+        self._pause_rate = self.rng.choice((0.0, 0.0, 0.02))
+        self._next_pause = self._next_epoch = 0.0
         common: dict[str, Any] = {
             "clock": self.clock,
             "network": self.network,
@@ -94,18 +97,20 @@ class Cluster:
         for rank in self.ranks:
             rank.start()
         self._reset_links()
+        kill = self._kill_in_round if self.job.aimed else self._kill
         for seconds, victim in self.job.losses:
-            lose = self._lose_in_turn if self.job.in_turn else self._kill
+            lose = self._lose_in_turn if self.job.in_turn else kill
             self.clock.after(seconds, partial(lose, victim))
+        aimed = self.job.aimed and not self.job.relay_follows
         for seconds, victim in self.job.failures:
-            self.clock.after(seconds, partial(self._fail, victim))
+            self.clock.after(seconds, partial(self._fail_in_round if aimed else self._fail, victim))
             if self.machines is not None and self.job.relay_follows:
                 self.clock.after(max(0.0, seconds - 0.3), self.machines.mute)
         for seconds, number in self.job.relay_losses:
             self.clock.after(seconds, partial(self._lose_relay, number))
         for seconds in self.job.arrivals:
             self.clock.after(seconds, self._arrive)
-        heal = self.clock.now + self.job.chaos
+        heal = self.clock.now + 4 * self.job.chaos
         self.clock.run(heal, self.finished)
         self.heal()
         if not self.clock.run(self.clock.now + LIMIT, self.finished):
@@ -114,13 +119,39 @@ class Cluster:
         self.check_rest()
         self.answers.check(self)
 
-    def _kill(self, rank: int) -> None:
+    def _interfere(self, port: Port, head: bytes) -> None:
+        """Now and then, pause the sender of a message, or change the epoch during a takeover."""
+        now, rng = self.clock.now, self.rng
+        if self.healed:
+            return
+        if now >= self._next_pause and rng.random() < self._pause_rate:
+            port.pause(seconds := rng.uniform(1.0, 7.0))
+            self._next_pause = now + seconds + 3.0
+        if now >= self._next_epoch and (b"Fetch" in head or b"Reported" in head):
+            self._next_epoch = now + 0.2
+            if rng.random() < (0.4 if b"Fetch" in head else 0.1):
+                self.coordinator.force_epoch(port)
+
+    def _kill_in_round(self, rank: int, tries: int = 200) -> None:
+        """Kill a worker when an open round has its push."""
+        rounds = (slot.open for port in self.servers for slot in port.engine.state.slots.values())
+        if not tries or any(r and (rank in r.contributed or rank in r.parked) for r in rounds):
+            self._kill(rank, 0.05)
+        else:
+            self.clock.after(0.01, partial(self._kill_in_round, rank, tries - 1))
+
+    def _fail_in_round(self, place: int) -> None:
+        """Kill a server when some readers have a sum that another one lacks."""
+        delay = self.rng.uniform(0.02, 0.3)
+        self.servers[place].doom = lambda: self.clock.after(delay, partial(self._fail, place))
+
+    def _kill(self, rank: int, notice: float = 3.0) -> None:
         """A worker dies; the coordinator notices after a while."""
         if self.ranks[rank].ended:
             return
         self.ranks[rank].kill()
         self.oracle.killed.add(rank)
-        self.clock.after(self.rng.uniform(0.05, 3.0), lambda: self.coordinator.evict(rank))
+        self.clock.after(self.rng.uniform(0.05, notice), lambda: self.coordinator.evict(rank))
 
     def _lose_in_turn(self, rank: int) -> None:
         """A worker dies and, as soon as others keep the running values that it has read, a server
@@ -141,7 +172,7 @@ class Cluster:
 
     def _fail(self, place: int) -> None:
         """A server dies; the coordinator notices after a while."""
-        if self.finished():
+        if self.finished() and self.servers[place]._starved is None:
             return
         self.servers[place].kill()
         noticed = self.rng.uniform(0.05, 3.0)

@@ -37,6 +37,7 @@ class Coordinator:
         self.alive = set(range(job.servers))
         self.came: dict[int, dict[int, int]] = {}  # newcomer -> where all tensors stood
         self.joined: list[int] = []
+        self.published: set[int] = set()  # ranks whose final broadcast has returned
         self.gone: set[int] = set()
         self.aborted: set[int] = set()  # windows whose fence a forced epoch has ended
         self.fence = 0
@@ -186,6 +187,15 @@ class Coordinator:
         for port in self.ports:
             self._send(port, len(port.table), self.rng.random() * 0.3)
         self._finish()
+
+    def force_epoch(self, first: Port) -> None:
+        """Begin a forced epoch that moves nothing, of which one member hears at once."""
+        if self.fence:
+            self.aborted.add(self.fence)
+            self._forget()
+        self.plan = self.plan._replace(epoch=self.plan.epoch + 1)
+        for port in self.ports:
+            self._send(port, len(port.table), 0.0 if port is first else self.rng.random() * 0.3)
 
     def lose_server(self, place: int) -> None:
         """A forced epoch that deals a server's slices to the others (E2, E4)."""

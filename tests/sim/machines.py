@@ -90,15 +90,10 @@ class InsidePort(ServerPort):
     def __init__(self, process: RelayProcess, *args: Any, **common: Any) -> None:
         super().__init__(*args, **common)
         self.process = process
-        self.muted = False
 
     def step(self, event: Any) -> None:
         if not self.killed:
             self.process.carry_out(self.process.relay.inside(event, self.clock.now))
-
-    def send_frame(self, action: Any) -> None:
-        if not self.muted:
-            super().send_frame(action)
 
 
 class AbovePort(WorkerPort):

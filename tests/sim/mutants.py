@@ -14,29 +14,59 @@ import pytest
 from gradsum.proto import data, peer
 from gradsum.proto.data import Header
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.credit import Inflow
-from gradsum.scheduler.transfer.transfer_queue import TransferQueue
+from gradsum.scheduler.transfer.links import Links
 from gradsum.server.protocol.egress import Egress
-from gradsum.server.protocol.engine import Adopt as ServerAdopt
-from gradsum.server.protocol.engine import Engine, Frame, SendSum
-from gradsum.server.protocol.flow import Flow
-from gradsum.server.protocol.outbox import Outbox
+from gradsum.server.protocol.engine import Engine
+from gradsum.server.protocol.events import Adopt as ServerAdopt
 from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slice_rounds import Done, Push, Round
 from gradsum.server.protocol.slot import Parking, Slot, Verdict
 from gradsum.server.reduce.adder import Adder, _Exact
 from gradsum.server.reduce.buffers import Total
+from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import scatter as scatter_of
-from gradsum.worker.protocol.failover import Failover
-from gradsum.worker.protocol.link_state import Link, Links
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.receiver import Receiver
-from gradsum.worker.protocol.rounds import Flight, Phase, Stream, UnitRound
+from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
 
 Patch = pytest.MonkeyPatch
 Mutant = Callable[[Patch], None]
+
+
+def skip(patch, owner, name, when=lambda *args: True, *, inside=None):
+    """Make a method do nothing if ``when(self, *args)``. inside: only during calls of this class
+    and method."""
+    real, active = getattr(owner, name), [] if inside else [True]
+    patch.setattr(owner, name, lambda *a, **k: None if active and when(*a) else real(*a, **k))
+    if inside:
+        caller = getattr(*inside)
+
+        def call(*args):
+            active.append(True)
+            try:
+                return caller(*args)
+            finally:
+                active.pop()
+
+        patch.setattr(*inside, call)
+
+
+def carries(kind):
+    """Return a condition for ``skip``: an argument is of this type."""
+    return lambda *args: any(isinstance(each, kind) for each in args)
+
+
+def relabel(patch, owner, name, fields):
+    """Replace the header fields ``fields(self, header)`` of each frame that a method receives."""
+    real = getattr(owner, name)
+
+    def receive(self, frame, *args):
+        frame.header = frame.header._replace(**fields(self, frame.header))
+        real(self, frame, *args)
+
+    patch.setattr(owner, name, receive)
 
 
 def s1_same_version_counted_twice(patch: Patch) -> None:
@@ -58,15 +88,7 @@ def s1_old_versions_counted(patch: Patch) -> None:
 
 
 def s1_frames_of_a_newer_epoch_taken(patch: Patch) -> None:
-    real = Rounds._push
-
-    def push(self: Rounds, frame: Frame, now: float) -> None:
-        if self._state.plan is not None:
-            epoch = min(frame.header.epoch, self._state.epoch)
-            frame = Frame(frame.rank, frame.header._replace(epoch=epoch), frame.payload)
-        real(self, frame, now)
-
-    patch.setattr(Rounds, "_push", push)
+    relabel(patch, Rounds, "receive", lambda self, h: {"epoch": min(h.epoch, self._state.epoch)})
 
 
 def s3_one_buffer_for_two_rounds(patch: Patch) -> None:
@@ -88,91 +110,39 @@ def s3_one_buffer_for_two_rounds(patch: Patch) -> None:
 def s4_sum_dropped_before_all_have_read(patch: Patch) -> None:
     real = Slot.acknowledge
 
-    def acknowledge(self: Slot, rank: int, version: int, explicit: bool) -> Done | None:
+    def acknowledge(self: Slot, rank: int, version: int) -> Done | None:
         if self.done is not None and self.done.version == version:
             self.done.owed.clear()
-        return real(self, rank, version, explicit)
+        return real(self, rank, version)
 
     patch.setattr(Slot, "acknowledge", acknowledge)
 
 
 def s4_stable_never_said(patch: Patch) -> None:
-    real = Outbox.tell
-
-    def tell(self: Outbox, rank: int, record: Any) -> None:
-        if not isinstance(record, peer.Stable):
-            real(self, rank, record)
-
-    patch.setattr(Outbox, "tell", tell)
+    skip(patch, Egress, "announce_stable")
 
 
 def s4_broadcast_goes_on_before_stable(patch: Patch) -> None:
-    real = Receiver._receipt
-
-    def receipt(self: Receiver, flight: Flight, seq: int, now: float) -> None:
-        real(self, flight, seq, now)
-        if flight.phase is Phase.ACKING:
-            self._root_stable(flight, now)
-
-    def judge(self: Slot, rank: int, version: int, everybody_writes: bool) -> Verdict:
-        return judged(self, rank, version, True)
-
-    judged = Slot.judge
-    patch.setattr(Receiver, "_receipt", receipt)
-    patch.setattr(Slot, "judge", judge)
+    go_on_when_stored(patch)
+    judge = Slot.judge
+    patch.setattr(Slot, "judge", lambda self, rank, version, _: judge(self, rank, version, True))
 
 
-def s4_acknowledged_once(patch: Patch) -> None:
-    real = Sender.acknowledge
+def go_on_when_stored(patch: Patch) -> None:
+    """Let a root push its next broadcast early, which the server has to hold."""
+    real = Core._receive_record
 
-    def acknowledge(self: Sender, stream: Stream, now: float) -> None:
-        if stream.last is not None and stream.ack_rto <= 0.1:
-            real(self, stream, now)
+    def receive(self, server, record, now):
+        if isinstance(record, peer.Stored):
+            record = peer.Release(data.RELEASE.pack(*record))
+        real(self, server, record, now)
 
-    patch.setattr(Sender, "acknowledge", acknowledge)
+    patch.setattr(Core, "_receive_record", receive)
 
 
 def s5_no_pull(patch: Patch) -> None:
-    real = Sender._expired
-
-    def expired(self: Sender, flight: Flight, now: float) -> None:
-        if flight.phase is not Phase.AWAIT:
-            real(self, flight, now)
-
-    patch.setattr(Sender, "_expired", expired)
-
-
-def s5_push_never_repeated(patch: Patch) -> None:
-    real = Sender._expired
-
-    def expired(self: Sender, flight: Flight, now: float) -> None:
-        if flight.phase is not Phase.SENT:
-            real(self, flight, now)
-
-    patch.setattr(Sender, "_expired", expired)
-
-
-def s5_duplicates_not_answered(patch: Patch) -> None:
-    real = Rounds._judge
-
-    def judge(self: Rounds, slot: Slot, unit: Any, frame: Frame, now: float) -> None:
-        verdict = slot.judge(frame.rank, frame.header.version, unit.policy.kind == "sum")
-        if verdict is not Verdict.DUPLICATE:
-            real(self, slot, unit, frame, now)
-
-    patch.setattr(Rounds, "_judge", judge)
-
-
-def s5_false_receipt_and_open_ignored(patch: Patch) -> None:
-    """A receipt for what was dropped is healed by OPEN, which lists the asker; here it is not."""
-    real = Outbox.tell
-
-    def tell(self: Outbox, rank: int, record: Any) -> None:
-        real(self, rank, peer.Receipt(*record) if isinstance(record, peer.Later) else record)
-
-    patch.setattr(Outbox, "tell", tell)
-    patch.setattr(Slot, "due", lambda self: set())
-    patch.setattr(Receiver, "_still_open", lambda self, flight, missing, now: None)
+    """Readers never learn that the root of a broadcast is lost."""
+    skip(patch, Sender, "pull_stalled")
 
 
 def s6_parked_twice_added_twice(patch: Patch) -> None:
@@ -195,100 +165,38 @@ def s6_parked_twice_added_twice(patch: Patch) -> None:
 
 
 def s6_later_is_the_end(patch: Patch) -> None:
-    """RESEND is never sent, and the worker waits for it without a timer."""
-    real = Sender._expired
-
-    def expired(self: Sender, flight: Flight, now: float) -> None:
-        if flight.phase is not Phase.LATER:
-            real(self, flight, now)
-
-    patch.setattr(Sender, "_expired", expired)
     patch.setattr(Slot, "due", lambda self: set())
 
 
-def _no_probes(patch: Patch) -> None:
-    patch.setattr(TransferQueue, "overdue", lambda self, now: [])
-    patch.setattr(TransferQueue, "next_deadline", lambda self: float("inf"))
-
-
-def f1_credit_counts_what_arrives(patch: Patch) -> None:
-    """Grants count received bytes instead of absolute offsets, so lost frames leak credit."""
-
-    def arrived(self: Inflow, offset: int, now: float, start: int = 0) -> None:
-        self.seen += offset - start
-        self.last = now
-
-    patch.setattr(Inflow, "arrived", arrived)
-
-
-def f1_grants_not_repeated(patch: Patch) -> None:
-    """Only news is told: a lost grant is never told again, and F3 does not help either."""
-
-    def grant(self: Flow, rank: int, now: float) -> peer.Credit:
-        first = self._inflows[rank].told is None
-        return real(self, rank, now) if first else peer.Credit(0, 0, 0, 0)
-
-    real = Flow.grant
-    patch.setattr(Flow, "grant", grant)
-    _no_probes(patch)
-
-
-def f3_nothing_beyond_the_grant(patch: Patch) -> None:
-    _no_probes(patch)
-
-
-def f6_stranger_ignored(patch: Patch) -> None:
-    patch.setattr(Links, "strange", lambda self, server: False)
+def f1_only_the_first_credit_record_counts(patch: Patch) -> None:
+    skip(patch, Links, "apply_grant", lambda self, number, grant: grant[0] > 0)
 
 
 def i5_sum_of_another_version_taken(patch: Patch) -> None:
-    real = Receiver._awaited
-
-    def awaited(self: Receiver, server: int, header: Header) -> Flight | None:
+    def fields(self, header):
         stream = self._operations.streams.get(header.key)
-        if stream is not None and stream.round is not None:
-            header = header._replace(version=stream.round.version)
-        return real(self, server, header)
+        return {"version": stream.round.version} if stream and stream.round else {}
 
-    patch.setattr(Receiver, "_awaited", awaited)
+    relabel(patch, Receiver, "receive_sum", fields)
 
 
 def i5_sum_of_an_old_epoch_taken(patch: Patch) -> None:
     """Neither epoch nor version protect: at a fence all old versions are consumed (E1)."""
-    real = Receiver._awaited
 
-    def awaited(self: Receiver, server: int, header: Header) -> Flight | None:
-        stream = self._operations.streams.get(header.key)
-        plan = self._operations.plan
-        if plan is not None and header.epoch < plan.epoch:
-            if stream is not None and stream.round is not None:
-                header = header._replace(epoch=plan.epoch, version=stream.round.version)
-        return real(self, server, header)
+    def fields(self, header):
+        stream, epoch = self._operations.streams.get(header.key), self._operations.epoch
+        taken = header.epoch < epoch and stream and stream.round
+        return {"epoch": epoch, "version": stream.round.version} if taken else {}
 
-    patch.setattr(Receiver, "_awaited", awaited)
+    relabel(patch, Receiver, "receive_sum", fields)
 
 
 def v5_absent_not_counted(patch: Patch) -> None:
-    real = Rounds._push
-
-    def push(self: Rounds, frame: Frame, now: float) -> None:
-        if frame.header.kind != data.ABSENT:
-            real(self, frame, now)
-
-    patch.setattr(Rounds, "_push", push)
+    skip(patch, Rounds, "receive", lambda self, frame: frame.header.kind == data.ABSENT)
 
 
 def v5_absent_not_declared(patch: Patch) -> None:
-    real = Sender.enqueue
-
-    def enqueue(self: Sender, flight: Flight) -> None:
-        if flight.round.source is not None:
-            real(self, flight)
-        else:
-            flight.phase = Phase.AWAIT
-            self.timers.arm(flight, 0.0, 0.25)
-
-    patch.setattr(Sender, "enqueue", enqueue)
+    skip(patch, Sender, "enqueue", lambda self, flight, trigger: flight.round.source is None)
 
 
 def v5_mask_ignored(patch: Patch) -> None:
@@ -309,36 +217,23 @@ def v2_next_version_before_the_sum(patch: Patch) -> None:
             op.present, op.members = True, 1
             self._operations.complete(op)
 
-    patch.setattr(Receiver, "_written", written)
-
-
-def e7_standing_said_once(patch: Patch) -> None:
-    real = Links._beat
-
-    def beat(self: Links, link: Link, now: float) -> None:
-        real(self, link, now)
-        if self._absence is not None:
-            link.standing = True
-
-    patch.setattr(Links, "_beat", beat)
-    patch.setattr(Links, "joined_everywhere", lambda self: self._absence is not None)
+    patch.setattr(Receiver, "_complete_broadcast", written)
 
 
 def e7_standing_forgets_open_rounds(patch: Patch) -> None:
-    patch.setattr(Rounds, "standing", lambda self, rank, now: None)
+    patch.setattr(Rounds, "standing", lambda self, rank: None)
 
 
 def s3_shared_memory_of_a_sum_returns_when_it_is_sent(patch: Patch) -> None:
-    real = Egress._send
+    real = Egress._build_frame
 
-    def send(self: Egress, departure: Any, plan: Any, now: float) -> SendSum:
-        action = real(self, departure, plan, now)
-        done = departure.item[1]
-        if done.payload is not None and done.owed <= done.sent.keys():
-            done.payload = bytes(done.payload)
-        return action
+    def build(self, rank, item):
+        frame, done = real(self, rank, item), item[1]
+        if frame is not None and done.payload is not None:
+            done.payload = memoryview(bytes(done.payload))
+        return frame
 
-    patch.setattr(Egress, "_send", send)
+    patch.setattr(Egress, "_build_frame", build)
 
 
 def s2_a_lonely_payload_stays_in_its_senders_memory(patch: Patch) -> None:
@@ -382,22 +277,14 @@ def e2_a_forced_epoch_begins_anew_at_the_servers(patch: Patch) -> None:
 
     def adopt(self: Engine, event: ServerAdopt, now: float) -> None:
         if event.plan.follows(self.plan):
-            self._state.slots.clear()
+            self.state.slots.clear()
         real(self, event, now)
 
     patch.setattr(Engine, "_adopt", adopt)
 
 
 def e2_a_worker_does_not_push_again_under_a_forced_plan(patch: Patch) -> None:
-    """And has no timer for it either."""
-
-    def succeed(self: Failover, plan: Any, now: float) -> None:
-        self._operations.plan = plan
-        self._links.succeed(plan, now)
-        for flight in self._operations.flights():
-            flight.due = float("inf")
-
-    patch.setattr(Failover, "succeed", succeed)
+    skip(patch, Sender, "recover", inside=(Core, "_adopt"))
 
 
 def e3_ranks_that_are_gone_leave_the_divisor(patch: Patch) -> None:

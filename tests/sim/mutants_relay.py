@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.server.protocol.egress import Egress
+from gradsum.scheduler.transfer.links import Links
+from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.relay.core import MachineRound, RelayCore
+from gradsum.server.protocol.takeover import Takeover
+from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.level import RelayLevel, Unsure
-from gradsum.worker.protocol.failover import Failover
-from tests.sim.mutants import Mutant, Patch
+from tests.sim.mutants import Mutant, Patch, carries, skip
 
 
 def l1_the_divisor_counts_machines(patch: Patch) -> None:
@@ -24,13 +26,7 @@ def l1_the_divisor_counts_machines(patch: Patch) -> None:
 
 
 def l1_a_sum_is_acknowledged_when_the_relay_has_it(patch: Patch) -> None:
-    real = MachineRound.__init__
-
-    def init(self: MachineRound, *args: Any) -> None:
-        real(self, *args)
-        self.unused = set()
-
-    patch.setattr(MachineRound, "__init__", init)
+    patch.setattr(RelayCore, "immediate", True)
 
 
 def l1_stable_is_said_when_the_ranks_here_have_used_a_sum(patch: Patch) -> None:
@@ -39,13 +35,12 @@ def l1_stable_is_said_when_the_ranks_here_have_used_a_sum(patch: Patch) -> None:
 
 def l2_a_relay_reports_that_its_ranks_have_used_what_it_has(patch: Patch) -> None:
     """The new owner of a slice would keep nothing for them if the relay is lost, too."""
-    real = RelayCore.report
+    real = Takeover.record_report
 
-    def report(self: RelayCore, *args: Any) -> Any:
-        found = real(self, *args)
-        return found._replace(used=found.version)
+    def record(self, slot, rank, report):
+        real(self, slot, rank, report._replace(used=report.version))
 
-    patch.setattr(RelayCore, "report", report)
+    patch.setattr(Takeover, "record_report", record)
 
 
 def l3_the_push_speaks_for_those_who_are_left(patch: Patch) -> None:
@@ -61,13 +56,15 @@ def l3_the_push_speaks_for_those_who_are_left(patch: Patch) -> None:
 
 
 def l4_the_successor_of_a_relay_is_owed_nothing(patch: Patch) -> None:
-    def expect(self: Egress, rank: int) -> None:
-        self._queue.expect(rank)
-        for slot in self._state.slots.values():
-            if slot.done is not None:
+    real = Engine._disconnect
+
+    def disconnect(self, rank, error=None):
+        real(self, rank, error)
+        for slot in self.state.slots.values():
+            if error is None and slot.done is not None and rank in self.plan.peers:
                 slot.done.owed.discard(rank)
 
-    patch.setattr(Egress, "expect", expect)
+    patch.setattr(Engine, "_disconnect", disconnect)
 
 
 def l4_the_successor_begins_at_the_fence(patch: Patch) -> None:
@@ -88,8 +85,8 @@ def l4_a_broadcast_that_a_lost_relay_had_is_not_passed_on(patch: Patch) -> None:
 
 
 def e4_a_rank_does_not_say_that_a_sum_is_stable(patch: Patch) -> None:
-    """The successor of a relay asks for it for ever."""
-    patch.setattr(Failover, "_released", lambda self, stream, record: False)
+    """The successor of a relay waits for it for ever."""
+    skip(patch, Links, "tell", carries(peer.Dropped))
 
 
 RELAYS: dict[str, Mutant] = {

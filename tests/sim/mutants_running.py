@@ -51,18 +51,18 @@ def r2_who_comes_first_does_not_wait_for_the_seed(patch: Patch) -> None:
 
 
 def r3_the_first_answer_that_is_reported_is_adopted(patch: Patch) -> None:
-    real = Takeover.look
+    real = Takeover.try_open
 
-    def look(self: Takeover, slot: Slot, unit: Any, now: float) -> None:
+    def look(self: Takeover, slot: Slot) -> None:
         gathering = slot.gathering
         if isinstance(slot, RunningValue) and gathering is not None:
-            if self._state.reporters(unit.policy) <= gathering.reports.keys():
+            if self._state.reporters(slot.unit.policy) <= gathering.reports.keys():
                 lowest = min((at for at in gathering.reports.values() if at), default=0)
                 for rank, at in gathering.reports.items():
                     gathering.reports[rank] = min(at, lowest)
-        real(self, slot, unit, now)
+        real(self, slot)
 
-    patch.setattr(Takeover, "look", look)
+    patch.setattr(Takeover, "try_open", look)
 
 
 def r3_a_rank_keeps_no_answer(patch: Patch) -> None:
@@ -70,7 +70,7 @@ def r3_a_rank_keeps_no_answer(patch: Patch) -> None:
 
 
 def r3_nobody_keeps_what_only_a_lost_rank_has_read(patch: Patch) -> None:
-    patch.setattr(Spares, "guard", lambda self, gone, left, now: None)
+    patch.setattr(Spares, "guard", lambda self, gone, left: None)
 
 
 def r3_what_an_adopted_value_has_is_added_again(patch: Patch) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
-from collections import deque
+import re
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -45,6 +46,7 @@ class Faults:
     breaks: float = 0.0  # the connection closes
     hangs: float = 0.0  # this direction delivers nothing more, and neither end is told
     mangles: float = 0.0  # the message is dropped or repeated; if sealed, also altered or truncated
+    full: float = 0.0  # the send fails, but the connection stays open
     late: float = 0.0  # the stream stalls for up to ``lateness``
     lateness: float = 1.5
     delay: float = 0.002  # mean of the exponential delay
@@ -54,14 +56,18 @@ class Faults:
         """Draw the rates of one channel."""
         return cls(
             breaks=rng.choice((0.0, 0.01, 0.03, 0.1)),
-            hangs=rng.choice((0.0, 0.0, 0.003)),
+            hangs=rng.choice((0.0, 0.0, 0.005)),
             mangles=rng.choice((0.0, 0.0, 0.02)),
+            full=rng.choice((0.0, 0.0, 0.02)),
             late=rng.choice((0.0, 0.0, 0.01, 0.05)),
             delay=rng.choice((0.0005, 0.002, 0.02)),
         )
 
 
 CALM = Faults()
+RECOVERY = re.compile(b"Report|Fetch|Dropped|Standing|Spare|Stored|Resend|Nack")
+WEIGHTS = {"handshake": 0.2, "idle": 0.2, "data": 1.0, "recovery": 2.5}
+"""Factors of the rates by kind of message: handshakes and pings would take most faults."""
 
 
 class Network:
@@ -76,8 +82,17 @@ class Network:
         self.places = []
         self.routes = itertools.count()
         self.lost = 0  # messages that were never delivered
-        self.faults = 0  # breaks, hangs, stalls and mangled messages
+        self.struck = Counter()  # faults, by kind of message
+        self.incidents = Counter()  # faults by type, pauses, and expired progress timers
+        self.frames = Counter()  # data frames, by whether the network was still faulty
+        self.histories = {}  # by route: the faults of its generation
+        self.on_send = lambda port, head: None
         self.carried = 0
+
+    @property
+    def faults(self) -> int:
+        """Number of faults so far."""
+        return self.struck.total()
 
     def heal(self) -> None:
         """Cause no further fault. Streams that hang stay so."""
@@ -85,9 +100,10 @@ class Network:
 
 
 class Stream:
-    """One direction of a connection. cut: breaks the whole connection."""
+    """One direction of a connection. cut: breaks the whole connection. history: the faults of its
+    generation, by type."""
 
-    def __init__(self, network, channel, deliver, cut):
+    def __init__(self, network, channel, deliver, cut, history):
         self.dead = False
         self._network = network
         self._channel = channel
@@ -95,26 +111,42 @@ class Stream:
         self._cut = cut
         self._queue = deque()
         self._last = 0.0
+        self._history = history
+        self._kind = None  # of the current message
 
     def send(self, head, body):
+        """Return False if the queue is full."""
         network, rng = self._network, self._network.rng
         faults = network.rates.get(self._channel, CALM)
         network.carried += 1
-        self.dead = self.dead or self._strikes(faults.hangs)
+        self._kind = self._classify(head)
+        if self._channel in ("pushes", "sums") and self._kind == "data":
+            network.frames[faults is not CALM] += 1
+        if self._strikes(faults, "full"):
+            return False
+        self.dead = self.dead or self._strikes(faults, "hangs")
         if self.dead:
             network.lost += 1
-            return
+            return True
         for message in (
-            self._mangle(head, body) if self._strikes(faults.mangles) else [(head, body)]
+            self._mangle(head, body) if self._strikes(faults, "mangles") else [(head, body)]
         ):
             delay = rng.expovariate(1 / faults.delay)
-            if self._strikes(faults.late):
+            if self._strikes(faults, "late"):
                 delay += rng.random() * faults.lateness
             self._last = max(self._last, network.clock.now + delay)
             self._queue.append(message)
             network.clock.at(self._last, self._arrive)
-        if self._strikes(faults.breaks):
+        if self._strikes(faults, "breaks"):
             self._cut()
+        return True
+
+    def _classify(self, head):
+        if self._kind is None:
+            return "handshake"
+        if self._channel in ("pushes", "sums"):
+            return "data"
+        return "recovery" if RECOVERY.search(head) else "data" if b"Release" in head else "idle"
 
     def truncate(self):
         """Lose the messages from a random one on."""
@@ -127,16 +159,22 @@ class Stream:
         if self._queue:
             self._deliver(*self._queue.popleft())
 
-    def _strikes(self, probability):
-        struck = probability > 0 and self._network.rng.random() < probability
-        self._network.faults += struck
-        return struck
+    def _strikes(self, faults, name):
+        network, probability = self._network, getattr(faults, name) * WEIGHTS[self._kind]
+        if self.dead or not probability or network.rng.random() >= probability:
+            return False
+        network.struck[self._kind] += 1
+        network.incidents[name] += 1
+        self._history[name] += 1
+        return True
 
     def _mangle(self, head, body):
         choices = [[], [(head, body)] * 2]
         if self._network.sealed and body is not None:
             choices += [[(self._flip(head), body)], [(head, self._flip(body))], [(head, body[:-1])]]
-        return self._network.rng.choice(choices)
+        messages = self._network.rng.choice(choices)
+        self._history["drops"] += not messages
+        return messages
 
     def _flip(self, data):
         altered = bytearray(data)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from gradsum.proto.control import Welcome
 from gradsum.server.network.workers import Workers
@@ -14,6 +15,7 @@ from tests.sim.sockets import Dialer, Memory, Router
 
 JOB = "sim"
 SETTINGS = Settings()
+NO_PROGRESS = "no data has been acknowledged"
 
 
 class Strict:
@@ -35,9 +37,33 @@ class Port:
         self.rng = rng
         self.fetch = fetch
         self.killed = False
+        self.muted = False  # it sends no sums
+        self.busy = False
         self.sockets = []
+        self._ready = []  # sockets that had events while it was busy
         self._flushing = False
         self._alarm = float("inf")
+
+    def notify(self, socket):
+        """Process the events of a socket, or leave them until the end of a pause."""
+        if self.busy:
+            self._ready.append(socket)
+        else:
+            self.poll(socket)
+
+    def pause(self, seconds):
+        """Neither receive nor send for a while, like a thread that waits for the GIL."""
+        self.busy = True
+        self.network.incidents["pauses"] += 1
+        self.clock.after(seconds, partial(self.resume, seconds))
+
+    def resume(self, seconds):
+        """End a pause."""
+        self.busy, ready, self._ready = False, self._ready, []
+        self.rng.shuffle(ready)
+        for socket in () if self.killed else ready:
+            self.poll(socket)
+        self.soon()
 
     def soon(self):
         """Schedule a flush; several events may share one."""
@@ -47,7 +73,7 @@ class Port:
 
     def _flush(self):
         self._flushing = False
-        if not self.killed and (due := self.flush()) < self._alarm:
+        if not (self.killed or self.busy) and (due := self.flush()) < self._alarm:
             self._alarm = due
             self.clock.at(due, self._wake)
 
@@ -66,12 +92,20 @@ class Port:
         for socket in list(self.sockets):
             socket.cut()
 
-    def check_fault(self, error):
-        """Correct peers break no rule, so a reset must not hide a bug."""
-        if error is not None and not any(
-            t in str(error) for t in ("acknowledged for", "unknown after")
-        ):
+    def check_rules(self, error):
+        """Check the reason for which a core ends a generation: correct peers break no rule."""
+        if error is not None and NO_PROGRESS not in str(error):
             raise AssertionError(f"a correct peer was disconnected: {error}")
+
+    def check_fault(self, error, history):
+        """Check that a fault of the network explains a reset, whose recovery would hide a bug."""
+        explained = error is None or history["mangles"]
+        if NO_PROGRESS in str(error):
+            self.network.incidents["timeouts"] += 1
+            silent = history["hangs"] or history["drops"] or history["cuts"]
+            explained = silent or history["late"] > 1 or self.muted
+        if not explained:
+            raise AssertionError(f"a reset without a cause: {error}; faults: {dict(+history)}")
 
 
 class ServerPort(Port):
@@ -93,6 +127,9 @@ class ServerPort(Port):
             encrypt=True,
         )
         self.workers._limited = Strict()
+        self.workers.disconnect = self._disconnect
+        self.doom = None  # is called once, when a sum is next sent
+        self._starved = None  # the reader of that sum, which gets neither it nor later ones
         self.network.hosts[str(incarnation)] = self
 
     @property
@@ -114,14 +151,23 @@ class ServerPort(Port):
 
     def carry_out(self, action):
         if isinstance(action, serving.Disconnect):
-            self.check_fault(action.error)
+            self.check_rules(action.error)
             self.workers.send_records(action.rank, action.records, self.clock.now)
             self.workers.disconnect(action.rank, self.clock.now, action.error)
         else:
             self.fetch(self, action.start)
 
+    def _disconnect(self, rank, now, error=None):
+        if generation := self.workers._by_rank.get(rank):
+            self.check_fault(error, self.network.histories[generation.control_route])
+        Workers.disconnect(self.workers, rank, now, error)
+
     def send_frame(self, frame):
-        self.workers.send_frame(frame, self.clock.now)
+        if self.doom is not None:
+            self.doom()
+            self.doom, self._starved = None, frame.peer
+        if not self.muted and frame.peer != self._starved:
+            self.workers.send_frame(frame, self.clock.now)
 
     def flush(self):
         for frame in self.engine.transmit(self.clock.now):
@@ -138,11 +184,12 @@ class WorkerPort(Port):
         super().__init__(**common)
         self.core = core
         self.done = lambda op, error: None
+        self._dialer = Dialer(self)
         self.servers = ServerConnections(
             core,
             Welcome("c", core.rank, 0, incarnation, token, 0.5, 10.0),
             replace(SETTINGS, connections=self.rng.choice((1, 1, 2, 3))),
-            Dialer(self),
+            self._dialer,
             Memory(self.network, placed, lambda payload: payload.toreadonly),
             lambda event, now: self.step(event),
         )
@@ -172,11 +219,22 @@ class WorkerPort(Port):
             case working.Fail():
                 self.done(action.op, action.error)
             case working.Reconnect():
-                self.check_fault(action.error)
+                self.check_rules(action.error)
                 self.servers.reconnect(action, self.clock.now)
             case working.FetchPlan():
                 self.fetch(self, action.start)
 
     def flush(self):
         self.servers.turn((), self.clock.now)
+        for connection in self.servers.by_server.values():
+            connection.reset = partial(self._reset, connection)
         return self.servers.flush(self.clock.now)
+
+    def _reset(self, connection, now, error=None):
+        if error is not None and "it reports" not in str(error):  # else the server has checked it
+            self.check_fault(error, self._dialer.histories[connection.info.control])
+        type(connection).reset(connection, now, error)
+
+    def resume(self, seconds):
+        self.servers.discount_pause(seconds)
+        super().resume(seconds)

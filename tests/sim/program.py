@@ -108,8 +108,12 @@ class Rank:
         yield lambda: coordinator.table.key("weights") is not None
         self.where = "weights"
         yield self.rng.random() * 0.2
+        root = coordinator.table[len(coordinator.table) - 1].policy.root
+        if root != self.rank and job.seed % 2:  # a root does not wait for its readers
+            yield lambda: root in coordinator.published | coordinator.gone
         self._hand_over(len(coordinator.table) - 1, 1, 99)
         yield lambda: not self._open
+        coordinator.published.add(self.rank)
         yield core.settled
 
     def _fence(self, window: int) -> Program:

@@ -3,12 +3,14 @@
 - A connection is two ordered streams. Different connections overtake each other freely.
 - A DEALER does not reconnect, and notices a closed connection some time later.
 - A ROUTER cannot close a connection, and notices a closed one only when it sends.
+- A send also fails on a live connection, as if its queue were full.
 - Payloads are not copied when they are sent: the receiver gets the sender's memory as it is at
   delivery, so memory that is overwritten too early shows as a wrong sum.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 
 from tests.sim.network import Stream
@@ -22,7 +24,7 @@ class Inbox:
     def deliver(self, route, head, body):
         if not self.port.killed:
             self._messages.append((route, head, body and memoryview(bytearray(body))))
-            self.port.poll(self)
+            self.port.notify(self)
 
     def receive(self):
         messages, self._messages = self._messages, []
@@ -35,15 +37,14 @@ class Router(Inbox):
         self.routes = {}
 
     def send(self, head, body=None, route=b""):
-        if route in self.routes:
-            self.routes[route].send(head, body)
-        return route in self.routes
+        self.port.network.on_send(self.port, head)
+        return route in self.routes and self.routes[route].send(head, body)
 
 
 class Dealer(Inbox):
     """ticket: of a data connection."""
 
-    def __init__(self, port, address, ticket=None):
+    def __init__(self, port, address, history, ticket=None):
         super().__init__(port)
         self.address = address
         self.socket = self
@@ -52,8 +53,11 @@ class Dealer(Inbox):
         self._router = server.control if ticket is None else server.data
         self._route = b"%d" % next(port.network.routes)
         up, down = ("up", "down") if ticket is None else ("pushes", "sums")
-        self._up = Stream(port.network, up, partial(self._router.deliver, self._route), self.cut)
-        self._down = Stream(port.network, down, partial(self.deliver, b""), self.cut)
+        self._up = Stream(
+            port.network, up, partial(self._router.deliver, self._route), self.cut, history
+        )
+        self._down = Stream(port.network, down, partial(self.deliver, b""), self.cut, history)
+        self._history = port.network.histories[self._route] = history
         port.sockets.append(self)
         server.sockets.append(self)
         self._router.routes[self._route] = self._down
@@ -61,8 +65,8 @@ class Dealer(Inbox):
             self._up.dead = True
 
     def send(self, head, body=None):
-        self._up.send(head, body)
-        return not self.broken
+        self.port.network.on_send(self.port, head)
+        return self._up.send(head, body) and not self.broken
 
     def cut(self):
         """Break the connection: each direction delivers some more of its messages."""
@@ -70,6 +74,7 @@ class Dealer(Inbox):
             return
         self.port.sockets.remove(self)
         self._server.sockets.remove(self)
+        self._history["cuts"] += 1
         self._up.truncate()
         self._down.truncate()
         after, rng = self.port.clock.after, self.port.rng
@@ -79,7 +84,7 @@ class Dealer(Inbox):
     def _notice(self):
         self.broken = True
         if not self.port.killed:
-            self.port.poll(self)
+            self.port.notify(self)
 
     close = cut
 
@@ -87,16 +92,18 @@ class Dealer(Inbox):
 class Dialer:
     def __init__(self, port):
         self._port = port
+        self.histories = {}  # by address: the faults of the latest generation
         self.keys = "keys" if port.network.sealed else None
 
     def resolve(self, endpoint, refresh=False):
         return endpoint
 
     def dial_control(self, address, role):
-        return Dealer(self._port, address)
+        self.histories[address] = Counter()
+        return Dealer(self._port, address, self.histories[address])
 
     def dial_data(self, address, ticket):
-        return Dealer(self._port, address, ticket)
+        return Dealer(self._port, address, self.histories[address], ticket)
 
 
 class Memory:

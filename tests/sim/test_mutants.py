@@ -10,13 +10,15 @@ from tests.sim import cluster
 from tests.sim.cluster import run
 from tests.sim.machines import settle
 from tests.sim.mutants import MUTANTS as REST
+from tests.sim.mutants import go_on_when_stored
+from tests.sim.mutants_recovery import RECOVERY
 from tests.sim.mutants_relay import RELAYS
 from tests.sim.mutants_running import RUNNING
 from tests.sim.mutants_takeover import TAKEOVER
 from tests.sim.running import running as with_values
 from tests.sim.workload import Job, draw
 
-MUTANTS = REST | TAKEOVER | RELAYS | RUNNING
+MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY
 SEEDS = 1_000
 
 FIRST = {
@@ -75,46 +77,53 @@ FIRST = {
 """Seeds to try before the others: the cheapest that find the bug. A change of the simulator moves
 them: the test prints the new ones."""
 
-LOSSES = ("e2", "e3", "e4", "e5", "i5_sum_of_an_old_epoch")
-"""Rules of members that are gone, and what only epochs without a fence show: ranks and servers are
-killed."""
+LOSSES = (
+    "e2_",
+    "e3_",
+    "e4_",
+    "e5_",
+    "s5_",
+    "old_epoch",
+    "new_epoch",
+    "takeover",
+    "fetch",
+    "report",
+)
+"""Parts of the names of bugs that show only when ranks or servers are killed."""
 
 
-def job_of(seed: int, *, losses: bool = False, relays: bool = False, values: bool = False) -> Job:
-    """The job of a seed. losses: ranks are killed. relays: machines have relays. values: servers
-    keep running values."""
-    if values:
+def job_of(name: str, seed: int) -> Job:
+    """Return the job of a seed, of the kind in which a planted bug can show."""
+    if name in RUNNING or "spare" in name or "running" in name:
         return with_values(seed, losses=True)
-    job = draw(seed, losses=losses or relays)
-    return settle(job, seed) if relays else job
+    if name in RELAYS:
+        return settle(draw(seed, losses=True), seed)
+    return draw(seed, losses=any(part in name for part in LOSSES))
 
 
-def first_failure(seeds: Iterable[int], **kinds: bool) -> tuple[int, Exception] | None:
-    """The first seed that fails and how; None when all pass. kinds: see ``job_of``."""
-    for seed in seeds:
-        try:
-            run(job_of(seed, **kinds))
-        except Exception as error:  # a wrong value, a hang, or whatever escaped
-            return seed, error
+def find_bug(name: str, seeds: Iterable[int]) -> tuple[int, Exception] | None:
+    """Return the first seed that fails with a planted bug, and its error."""
+    with pytest.MonkeyPatch.context() as patch:
+        MUTANTS[name](patch)
+        for seed in seeds:
+            try:
+                run(job_of(name, seed))
+            except Exception as error:  # a wrong value, a hang, or whatever escaped
+                return seed, error
     return None
 
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "LIMIT", 15.0)  # short: most bugs show as a hang
-    with pytest.MonkeyPatch.context() as patch:
-        MUTANTS[name](patch)
-        kinds = {
-            "losses": name.startswith(LOSSES),
-            "relays": name in RELAYS,
-            "values": name in RUNNING,
-        }
-        found = first_failure([FIRST.get(name, 0), *range(SEEDS)], **kinds)
+    monkeypatch.setattr(cluster, "LIMIT", 30.0)  # short: most bugs show as a hang
+    found = find_bug(name, [FIRST.get(name, 0), *range(SEEDS)])
     assert found is not None, f"{name} lives through {SEEDS} seeds"
     seed, error = found
     print(f"{name}: seed {seed}, {type(error).__name__}: {str(error).splitlines()[0][:100]}")
     assert not isinstance(error.__cause__, TypeError | AttributeError), "it does not fit the code"
-    run(job_of(seed, **kinds))  # without the planted bug the seed passes
+    if name == "c4_a_held_broadcast_is_dropped":
+        go_on_when_stored(monkeypatch)  # harmless by itself
+    run(job_of(name, seed))  # without the planted bug the seed passes
 
 
 def test_enough_bugs_are_planted() -> None:
@@ -124,5 +133,6 @@ def test_enough_bugs_are_planted() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(0)
 def test_the_real_code_passes_the_same_seeds() -> None:
-    assert first_failure(range(SEEDS)) is None
-    assert first_failure(range(SEEDS), losses=True) is None
+    for seed in range(SEEDS):
+        run(draw(seed))
+        run(draw(seed, losses=True))

@@ -15,7 +15,7 @@ BLOCK = 8
 @pytest.mark.parametrize("losses", [False, True], ids=["calm", "losses"])
 @pytest.mark.parametrize("start", QUICK[::BLOCK])
 def test_seeds(start: int, losses: bool) -> None:
-    """Messages lost, repeated and late; with losses, ranks and servers are killed."""
+    """Connections break, hang and stall; with losses, ranks and servers are killed."""
     answers = 0
     for seed in range(start, start + BLOCK):
         answers += run(running(seed, losses=losses)).answers.count

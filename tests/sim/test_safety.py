@@ -14,7 +14,7 @@ from tests.sim.workload import draw
 
 QUICK = range(100)
 LONG = range(1_000, 8_000)
-"""Each twice, with and without losses: more than a million lost, repeated and late messages."""
+"""Each twice, with and without losses: tens of millions of events in all."""
 BLOCK = 25
 
 REGRESSIONS: dict[int, str] = {
@@ -48,6 +48,9 @@ class Reach:
             checked=cluster.oracle.checked,
             epochs=plan.epoch - 1 if plan else 0,
         )
+        network = cluster.network
+        self.counts.update(network.struck + network.incidents)
+        self.counts.update(exposed=network.frames[True], calm=network.frames[False])
         for worker in cluster.workers:
             packed = any(stream.unit.packed for stream in worker.core.operations.streams.values())
             self.counts.update(resends=worker.core.counters["resends"], packed=packed)
@@ -63,7 +66,7 @@ def reach() -> Reach:
 
 @pytest.mark.parametrize("start", QUICK[::BLOCK])
 def test_seeds(start: int, reach: Reach) -> None:
-    """Messages lost, repeated, late, out of order; links made anew; fences; joins."""
+    """Connections that break, hang and stall; busy peers; fences; joins."""
     for seed in range(start, start + BLOCK):
         reach.add(seed)
 
@@ -110,17 +113,23 @@ def test_the_seeds_reach_what_they_are_meant_to_reach(reach: Reach) -> None:
     assert counts["checked"] > 2_000
     assert min(counts["epochs"], counts["packed"], counts["parked"]) > 10
     assert counts["narrow"] > 30
+    assert min(counts[name] for name in ("full", "hangs", "mangles", "pauses", "timeouts")) > 5
+    assert counts["data"] + counts["recovery"] > 2 * (counts["handshake"] + counts["idle"])
+    assert counts["exposed"] > 4 * counts["calm"], "most frames are sent before the faults end"
 
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("start", LONG[::500])
-def test_a_million_faults(start: int) -> None:
-    faults = 0
+def test_millions_of_events(start: int) -> None:
+    events = messages = faults = 0
     for seed in range(start, start + 500):
-        faults += run(draw(seed)).network.faults
-        faults += run(draw(seed, losses=True)).network.faults
-    assert faults * len(LONG[::500]) > 1_000_000
+        for losses in (False, True):
+            cluster = run(draw(seed, losses=losses))
+            events += cluster.clock.events
+            messages += cluster.network.carried
+            faults += cluster.network.faults
+    assert events > 2_000_000 and messages > 500_000 and faults > 20_000
 
 
 @pytest.mark.parametrize("start", QUICK[:75:BLOCK])

@@ -26,7 +26,7 @@ class Job:
     slice_bytes: int
     weights: tuple[float, ...]
     ahead: int  # windows that may be submitted before the oldest is done
-    chaos: float  # seconds of faults
+    chaos: float  # scale of the times of losses, in seconds; faults last four times as long
     last: tuple[int, ...]  # rank -> its last window; then it joins
     early: list[TensorSpec] = field(default_factory=list)
     late: list[tuple[int, TensorSpec]] = field(default_factory=list)  # appended in this window
@@ -43,6 +43,7 @@ class Job:
     relay_losses: tuple[tuple[float, int], ...] = ()  # (seconds after the start, machine)
     relay_follows: bool = False  # soon after a server is lost, a relay is, too
     additions: int = 0  # that a rank makes at most to each running value
+    aimed: bool = False  # members are lost in the middle of a round
     in_turn: bool = False  # after a worker a server is lost, once others can do without both
 
     @property
@@ -132,6 +133,7 @@ def _losses(job: Job, rng: random.Random) -> None:
     if rng.random() < 0.4:
         job.arrivals = tuple(job.chaos * rng.random() for _ in range(rng.randint(1, 2)))
         job.failures = tuple((rng.choice(spans) * rng.random(), i) for i in range(job.servers))
+    job.aimed = rng.random() < 0.6
 
 
 def _tensors(job: Job, rng: random.Random) -> None:
