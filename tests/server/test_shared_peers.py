@@ -7,10 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.peer import Attach
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.server.network.shared_peers import SharedPeers
-from gradsum.server.protocol.engine import Adopt
+from gradsum.server.protocol.events import Adopt
 from tests.proto.lender import Lender
 from tests.sim.build import OneServer, array, plan, values
 
@@ -21,14 +19,14 @@ class Host:
     """The peers of a server, and the processes that these have been."""
 
     def __init__(self) -> None:
-        self.peers = SharedPeers(SharedMemory(True))
+        self.memory = SharedMemory(True)
         self.lenders: list[Lender] = []
 
     def greet(self, rank: int, *payload: float) -> Lender:
         """A new process is this rank."""
         self.lenders.append(lender := Lender(bytes(array(*payload))))
-        self.peers.greet(rank, Attach(b"", lender.home, lender.probe))
-        assert rank in self.peers and lender.mapped
+        assert self.memory.accept(rank, lender.home, lender.probe) is not None
+        assert lender.mapped
         return lender
 
 
@@ -38,18 +36,17 @@ def host() -> Iterator[Host]:
     yield one
     for lender in one.lenders:
         lender.kill()
-    one.peers.memory.close()
+    one.memory.close()
 
 
 def test_e3_what_a_lost_rank_has_pushed_is_summed_and_then_unmapped(host: Host) -> None:
     server = OneServer(workers=3)
     lender = host.greet(2, 16, 32, 48, 64)
-    server.push(2, 1, host.peers.read(2, lender.place, 16))
+    server.push(2, 1, host.memory.read(2, lender.place, 16))
     lender.kill()
     server.step(Adopt(plan(2, epoch=2), 0))
-    host.peers.keep({0, 1})
+    host.memory.forget(2)
     assert lender.mapped, "the first payload is the sum so far"
-    assert not host.peers.memory.active
     server.push(0, 1, array(1, 2, 3, 4))
     assert not lender.mapped, "it was added to"
     server.push(1, 1, array(4, 8, 12, 16))
@@ -58,12 +55,13 @@ def test_e3_what_a_lost_rank_has_pushed_is_summed_and_then_unmapped(host: Host) 
 
 def test_a_rank_that_comes_back_as_another_process_leaves_no_memory_behind(host: Host) -> None:
     stays, first = host.greet(0, 1), host.greet(1, 2)
-    assert values(host.peers.read(1, first.place, 4)) == [2.0]
+    assert values(host.memory.read(1, first.place, 4)) == [2.0]
     first.kill()
     second = host.greet(1, 3)
     assert (stays.mapped, first.mapped, second.mapped) == (True, False, True)
     with pytest.raises(ProtocolError):
-        host.peers.read(1, first.place, 4)
-    assert values(host.peers.read(1, second.place, 4)) == [3.0]
-    host.peers.keep(())
+        host.memory.read(1, first.place, 4)
+    assert values(host.memory.read(1, second.place, 4)) == [3.0]
+    for rank in (0, 1):
+        host.memory.forget(rank)
     assert not (stays.mapped or second.mapped)

@@ -10,13 +10,14 @@ from hypothesis.stateful import RuleBasedStateMachine, rule
 from gradsum.server.protocol.slice_rounds import ABSENT, Push
 from gradsum.server.protocol.slot import Parking, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
-from tests.sim.build import array, values
+from tests.sim.build import OneServer, array, spec, values
 
 ADDER = Adder()
+SLOT = OneServer(spec(elements=1)).engine.state.slot(0, 0)
 
 
 def slot(base: int = 0) -> Slot:
-    return Slot(3, 1, "float32", base)
+    return Slot(SLOT.unit, 0, base, SLOT.roster)
 
 
 def give(
@@ -49,9 +50,9 @@ def test_s4_a_broadcast_is_held_while_the_last_one_is_owed() -> None:
     give(one, 0, 1.0)
     one.complete(1, (1, 2))
     assert one.judge(0, 2, False) is Verdict.HELD
-    one.acknowledge(1, 1, True)
+    one.acknowledge(1, 1)
     assert one.judge(0, 2, False) is Verdict.HELD
-    one.acknowledge(2, 1, True)
+    one.acknowledge(2, 1)
     assert one.judge(0, 2, False) is Verdict.COUNTED
 
 
@@ -72,13 +73,12 @@ def test_s4_the_last_acknowledgement_drops_the_round() -> None:
     one = slot()
     give(one, 0, 1.0)
     done = one.complete(1, (0, 1))
-    assert one.acknowledge(0, 7, True) is None  # another version
-    assert one.acknowledge(0, 1, True) is None
-    assert one.acknowledge(0, 1, True) is None  # repeated
-    assert one.acknowledge(1, 1, False) is done
-    assert done.acked == {0}
+    assert one.acknowledge(0, 7) is None  # another version
+    assert one.acknowledge(0, 1) is None
+    assert one.acknowledge(0, 1) is None  # repeated
+    assert one.acknowledge(1, 1) is done
     assert one.done is None
-    assert one.acknowledge(1, 1, True) is None
+    assert one.acknowledge(1, 1) is None
 
 
 def test_v5_a_round_of_absents_has_no_payload() -> None:
@@ -161,7 +161,7 @@ class Clocks(RuleBasedStateMachine):
         else:
             assert verdict is Verdict.COUNTED
             assert give(self.slot, rank, 4.0**rank, float(version)) is Verdict.COUNTED
-            self.slot.acknowledge(rank, version - 1, False)
+            self.slot.acknowledge(rank, version - 1)
             self.clock[rank] = version
         if not self.slot.missing(self.RANKS):
             assert self.slot.done is None  # all have acknowledged by their push
@@ -172,7 +172,7 @@ class Clocks(RuleBasedStateMachine):
     def acknowledge(self, rank: int) -> None:
         done = self.slot.done
         if done is not None:
-            self.slot.acknowledge(rank, done.version, True)
+            self.slot.acknowledge(rank, done.version)
             assert values(done.payload) == [21.0, 3.0 * done.version]  # S3
 
 

@@ -42,12 +42,20 @@ class Cluster:
         self.clock = Clock()
         channels = ("pushes", "sums", "up", "down")
         self.faults = {name: Faults.draw(self.rng) for name in channels}
+        if job.faults != "all":
+            self.faults = {name: Faults(delay=each.delay) for name, each in self.faults.items()}
+            if job.faults != "pauses":
+                fault = "late" if job.faults == "epochs" else job.faults
+                self.faults[self.rng.choice(channels)] = Faults(**{fault: 0.08})
         self.network = Network(self.clock, self.rng, self.faults)
+        self.network.sealed |= job.faults == "mangles" and self.rng.random() < 0.5
         self.oracle = Oracle(job.workers)
         self.coordinator = Coordinator(job, self.clock, self.rng)
         self.healed = False
         self.network.on_send = self._interfere
         self._pause_rate = self.rng.choice((0.0, 0.0, 0.02))
+        if job.faults != "all":
+            self._pause_rate = 0.05 * (job.faults == "pauses")
         self._next_pause = self._next_epoch = 0.0
         common: dict[str, Any] = {
             "clock": self.clock,
@@ -120,7 +128,7 @@ class Cluster:
         self.answers.check(self)
 
     def _interfere(self, port: Port, head: bytes) -> None:
-        """Now and then, pause the sender of a message, or change the epoch during a takeover."""
+        """Now and then, pause the sender of a message, or change the epoch."""
         now, rng = self.clock.now, self.rng
         if self.healed:
             return
@@ -131,6 +139,9 @@ class Cluster:
             self._next_epoch = now + 0.2
             if rng.random() < (0.4 if b"Fetch" in head else 0.1):
                 self.coordinator.force_epoch(port)
+        elif self.job.faults == "epochs" and now >= self._next_epoch and rng.random() < 0.05:
+            self._next_epoch = now + 0.1
+            self.coordinator.force_epoch(port)
 
     def _kill_in_round(self, rank: int, tries: int = 200) -> None:
         """Kill a worker when an open round has its push."""
@@ -233,7 +244,7 @@ class Cluster:
     def _reset_links(self) -> None:
         """Break a connection now and then, even an idle one."""
         every = self.rng.choice((float("inf"), 4.0, 0.7))
-        if every == float("inf"):
+        if every == float("inf") or self.job.faults != "all":
             return
 
         def reset() -> None:

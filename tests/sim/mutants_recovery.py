@@ -1,5 +1,6 @@
 """Planted bugs in connections and recovery (C1 to C5); see mutants.py."""
 
+from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.channel import Channel
 from gradsum.scheduler.transfer.links import Links
@@ -13,6 +14,7 @@ from gradsum.server.protocol.slot import Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.worker.network.connection import Connection
 from gradsum.worker.protocol.core import Core
+from gradsum.worker.protocol.events import Reconnect
 from gradsum.worker.protocol.failover import Failover
 from gradsum.worker.protocol.phases import Phase
 from gradsum.worker.protocol.receiver import Receiver
@@ -62,7 +64,20 @@ def c2_a_server_has_no_progress_timer(patch):
 
 
 def c2_a_busy_peer_counts_as_stalled(patch):
-    patch.setattr("gradsum.scheduler.transfer.links.PING_GAP", float("inf"))
+    """The progress timer advances with this worker's own pings."""
+    real = Core.drain
+
+    def drain(self, now):
+        envelopes = real(self, now)
+        for server, records in envelopes.items():
+            if peer.Ping() in records:
+                try:
+                    self.links.check_progress(server, now)
+                except ProtocolError as error:
+                    self._actions.append(Reconnect(server, error))
+        return envelopes
+
+    patch.setattr(Core, "drain", drain)
 
 
 def c2_silence_has_no_timeout(patch):

@@ -114,12 +114,14 @@ class Memory:
     def __init__(self, network, shared, reader):
         self._places = network.places
         self._shared = shared
+        self.peers = set()
         self._reader = reader
 
     def offer(self):
         return "home" if self._shared else "", b""
 
     def accept(self, peer, home, probe):
+        self.peers.add(peer)
         return 1 if home and self._shared else None
 
     def lay(self, payload):
@@ -130,4 +132,4 @@ class Memory:
         return memoryview(self._places[int(bytes(place))]())
 
     def forget(self, peer):
-        pass
+        self.peers.discard(peer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 import pytest
 
@@ -83,7 +84,8 @@ LOSSES = (
     "e4_",
     "e5_",
     "s5_",
-    "old_epoch",
+    "i5_",
+    "sum_of_a_newer",
     "new_epoch",
     "takeover",
     "fetch",
@@ -92,13 +94,51 @@ LOSSES = (
 """Parts of the names of bugs that show only when ranks or servers are killed."""
 
 
+LATE = {"faults": "late", "aimed": True}
+EPOCHS = LATE | {"faults": "epochs"}
+ORDERED = {"deterministic": True, "park": 100_000}
+FOCUS = {
+    "s6_parked": (ORDERED, ""),
+    "i5_": (EPOCHS, ""),
+    "v5_mask": (LATE, "fences absent"),
+    "e3_parked": (LATE | ORDERED, "losses"),
+    "e3_": (LATE, "losses"),
+    "e8_": (LATE, "fences late"),
+    "l1_a_sum": (LATE, "relay_losses"),
+    "l1_stable": (LATE, "relay_losses failures"),
+    "l2_": (LATE, "relay_follows"),
+    "l3_": (LATE, "machines losses"),
+    "r1_a_sum": (LATE | {"placed": True}, "failures"),
+    "r3_nobody": (LATE, "in_turn"),
+    "r3_memory": (LATE | {"placed": True}, "failures"),
+    "failed": ({"faults": "full"}, ""),
+    "c1_": ({"faults": "mangles"}, ""),
+    "progress_timer": ({"faults": "hangs"}, ""),
+    "c2_a_busy": ({"faults": "pauses"}, ""),
+    "drops_spare": (LATE, "losses failures"),
+    "takeover": (LATE, "failures"),
+    "fetch": (EPOCHS, "failures"),
+    "drops_records": (EPOCHS, ""),
+    "sum_of_a_newer": (LATE, "losses"),
+    "new_epoch": (LATE, "losses"),
+}
+"""For rare bugs, by the first part of the name that matches: options to set in each job, and those
+that a job of at least three workers must have to be worth a run."""
+
+
+def focus_of(name: str) -> tuple[dict, str]:
+    return next((focus for part, focus in FOCUS.items() if part in name), ({}, ""))
+
+
 def job_of(name: str, seed: int) -> Job:
     """Return the job of a seed, of the kind in which a planted bug can show."""
     if name in RUNNING or "spare" in name or "running" in name:
-        return with_values(seed, losses=True)
-    if name in RELAYS:
-        return settle(draw(seed, losses=True), seed)
-    return draw(seed, losses=any(part in name for part in LOSSES))
+        job = with_values(seed, losses=True)
+    elif name in RELAYS:
+        job = settle(draw(seed, losses=True), seed)
+    else:
+        job = draw(seed, losses=any(part in name for part in LOSSES))
+    return replace(job, **{"faults": "all"} | focus_of(name)[0])
 
 
 def find_bug(name: str, seeds: Iterable[int]) -> tuple[int, Exception] | None:
@@ -106,8 +146,11 @@ def find_bug(name: str, seeds: Iterable[int]) -> tuple[int, Exception] | None:
     with pytest.MonkeyPatch.context() as patch:
         MUTANTS[name](patch)
         for seed in seeds:
+            job, needed = job_of(name, seed), focus_of(name)[1].split()
+            if needed and (job.workers < 3 or not all(getattr(job, each) for each in needed)):
+                continue
             try:
-                run(job_of(name, seed))
+                run(job)
             except Exception as error:  # a wrong value, a hang, or whatever escaped
                 return seed, error
     return None

@@ -136,6 +136,7 @@ def test_e7_standing_is_confirmed_by_every_server_and_repeated_after_a_new_plan(
     worker.connect(1)
     assert [len(worker.heard(peer.Standing, s)) for s in (0, 1)] == [1, 2]
     worker.tell(0, peer.Standing((0,)))
+    worker.tell(1, peer.Standing((5,)))  # about other ranks
     assert not worker.core.joined_everywhere()
     worker.tell(1, peer.Standing((0,)))
     assert worker.core.joined_everywhere()

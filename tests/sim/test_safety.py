@@ -73,7 +73,7 @@ def test_seeds(start: int, reach: Reach) -> None:
 
 @pytest.mark.parametrize("seed", REGRESSIONS)
 def test_seeds_that_failed_once(seed: int) -> None:
-    run(draw(seed, domains=False))  # as they were when they failed
+    run(draw(seed, domains=False))
 
 
 def test_half_types_travel_with_their_exponent() -> None:
@@ -137,3 +137,14 @@ def test_e2_seeds_in_which_ranks_are_killed(start: int) -> None:
     """Survivors go on, with the same sums: a killed rank counts once or not, slice by slice."""
     for seed in range(start, start + BLOCK):
         run(draw(seed, losses=True))
+
+
+def test_memory_of_lost_workers_is_given_up():
+    job = draw(1, losses=True)
+    job.placed = True
+    cluster = run(job)
+    assert cluster.coordinator.gone
+    for workers in [server.workers for server in cluster.servers if not server.killed]:
+        assert workers._memory.peers == set(dict(cluster.coordinator.plan.members))
+        workers.disconnect_all(cluster.clock.now)
+        assert not workers._memory.peers and not workers._memory.active

@@ -10,6 +10,9 @@ from gradsum.scheduler.plan.table import TensorSpec
 
 CODED = "topk:0.01/4096"
 WIRES = ("float32", "float32", "float64", "int32", "int64")
+FAULTS = ("all",) * 8 + ("late", "epochs") * 2 + ("hangs", "mangles", "full", "pauses")
+"""Recovery from one fault also repairs what a bug has dropped. So half of the jobs have only one
+type of fault, and in those with "late" or "epochs" no connection breaks."""
 
 
 @dataclass(slots=True)
@@ -43,6 +46,7 @@ class Job:
     relay_losses: tuple[tuple[float, int], ...] = ()  # (seconds after the start, machine)
     relay_follows: bool = False  # soon after a server is lost, a relay is, too
     additions: int = 0  # that a rank makes at most to each running value
+    faults: str = "all"  # or the only type: see FAULTS
     aimed: bool = False  # members are lost in the middle of a round
     in_turn: bool = False  # after a worker a server is lost, once others can do without both
 
@@ -89,6 +93,7 @@ def draw(
         last=tuple(rng.randint(1, windows) if uneven else windows for _ in range(workers)),
         halves=halves,
         coded=coded,
+        faults=random.Random(seed ^ 0xFA17).choice(FAULTS),
         placed=random.Random(~seed).random() < 0.5,
     )
     _tensors(job, rng)
