@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from gradsum.server.protocol.slice_rounds import ABSENT, Push
+from gradsum.server.protocol.slice_rounds import Push
 from gradsum.server.protocol.slot import Parking, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
 from tests.sim.build import OneServer, array, spec, values
@@ -27,7 +27,7 @@ def give(
     parking: Parking | None = None,
     order: tuple[int, ...] | None = None,
 ) -> Verdict:
-    push = Push(array(*payload)) if payload else ABSENT
+    push = Push(array(*payload)) if payload else Push(None)
     return one.contribute(rank, push, ADDER, parking or Parking(1 << 20), order)
 
 
