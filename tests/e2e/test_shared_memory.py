@@ -165,16 +165,17 @@ def test_a_worker_from_elsewhere_that_claims_to_be_local_is_not(
 def test_a_sum_that_cannot_be_read_comes_by_tcp(
     service: Daemons, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    honest, blind = SharedMemory.read, None
+
+    def read(memory: SharedMemory, *where: Any) -> memoryview:
+        if memory is blind:
+            raise ProtocolError("a segment that is gone")
+        return honest(memory, *where)
+
+    monkeypatch.setattr(SharedMemory, "read", read)
     with members([service.settings(rank, 2) for rank in (0, 1)]) as job:
         sums_are_right(job, range(1, 3))
-        honest, blind = SharedMemory.read, job[0].session.memory
-
-        def read(memory: SharedMemory, *where: Any) -> memoryview:
-            if memory is blind:
-                raise ProtocolError("a segment that is gone")
-            return honest(memory, *where)
-
-        monkeypatch.setattr(SharedMemory, "read", read)
+        blind = job[0].session.memory
         sums_are_right(job, range(3, 6))
         assert [transports(plain) for plain in job] == [{"tcp"}, {"shm"}]
 
