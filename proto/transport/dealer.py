@@ -17,7 +17,7 @@ class Dealer:
     """``places``: the numeric addresses that ``socket`` is connected to. While there are none, it
     accepts no message."""
 
-    __slots__ = ("_addresses", "_names", "places", "socket")
+    __slots__ = ("_addresses", "_names", "_unusable", "places", "socket")
 
     def __init__(
         self,
@@ -33,6 +33,7 @@ class Dealer:
         self.places: tuple[Address, ...] = ()
         self._addresses = addresses
         self._names = names
+        self._unusable = 0  # calls of ``follow`` in a row that found no connection
         self.socket = new_dealer(
             context,
             max_message=max_message,
@@ -44,24 +45,32 @@ class Dealer:
         self.follow(silent=False)
 
     def follow(self, *, silent: bool) -> bool:
-        """Connect to the current addresses; True if they have changed. silent: no answer comes, so
-        the names are looked up again."""
+        """Connect to the current addresses; True if a connection is new. silent: no answer comes,
+        so the names are looked up again."""
         for host, _ in self._addresses:
             if silent or not self._names.where(host):
                 self._names.look_up(host)
         found = [Address(self._names.where(host), port) for host, port in self._addresses]
         places = tuple(dict.fromkeys(place for place in found if place.host))
-        if places == self.places:
+        kept = () if self._must_redial(silent) else [p for p in self.places if p in places]
+        if places == self.places == tuple(kept):
             return False
         for place in self.places:
-            if place not in places:
+            if place not in kept:
                 with contextlib.suppress(zmq.ZMQError):  # ZeroMQ has dropped a refused connection
                     self.socket.disconnect(place.endpoint)
         for place in places:
-            if place not in self.places:
+            if place not in kept:
                 connect(self.socket, place)
         self.places = places
         return True
+
+    def _must_redial(self, silent: bool) -> bool:
+        """ZeroMQ does not reconnect after a CURVE message has failed authentication. Return whether
+        to do so now, at doubling intervals."""
+        curve = silent and self.socket.mechanism == zmq.CURVE
+        self._unusable = self._unusable + 1 if curve and not self.socket.poll(0, zmq.POLLOUT) else 0
+        return self._unusable.bit_count() == 1
 
     @property
     def missing(self) -> str:

@@ -9,13 +9,17 @@ from collections.abc import Callable, Iterator
 import pytest
 import zmq
 
+from gradsum import cli
 from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.transport import sockets
 from gradsum.proto.transport.coordinator_link import CoordinatorLink
+from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, Socket, bind_router, new_context
+from tests.chaos.faults import Fault, Rule
+from tests.chaos.proxy import Proxy
 
 NAME = "coordinator.test"
 
@@ -135,3 +139,41 @@ def test_a_pulse_answers_while_no_python_runs(
     ctypes.PyDLL(None).usleep(200_000)
     assert router.recv_multipart(zmq.NOBLOCK) == [name, b"2"]
     link.close(0)
+
+
+@pytest.mark.slow
+def test_a_link_with_keys_reconnects_after_a_replayed_message(context, tmp_path, eventually):
+    assert cli.main(["keygen", str(tmp_path / "keys")]) == 0
+    router = context.socket(zmq.ROUTER)
+    router.curve_secretkey, router.curve_server = (
+        Keys(tmp_path / "keys", "coordinator").secret,
+        True,
+    )
+    proxy = Proxy(1)
+    proxy.listen(port := router.bind_to_random_port("tcp://127.0.0.1"))
+    link = CoordinatorLink(
+        context,
+        [Address(proxy.host, port)],
+        NameLookup(),
+        pulse=b"pulse",
+        heartbeat=0,
+        keys=Keys(tmp_path / "keys", "worker"),
+    )
+    try:
+        link.socket.send(b"first")
+        assert router.poll(30_000)
+        proxy.rules(Rule(Fault(repeat=1), way="down"))
+        router.send_multipart(router.recv_multipart())
+
+        def closed():
+            while link.socket.poll(0):
+                link.socket.recv()
+            return not link.socket.poll(0, zmq.POLLOUT)
+
+        eventually(closed, what="the replay closes the connection")
+        proxy.rules()
+        assert link.follow(silent=True)
+        eventually(lambda: hears(router, link), what="it is heard again")
+    finally:
+        link.close(0)
+        proxy.close()
