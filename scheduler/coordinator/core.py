@@ -36,6 +36,7 @@ from gradsum.scheduler.coordinator.journal_diff import JournalDiff, unkept
 from gradsum.scheduler.coordinator.record_requests import RecordRequests
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.coordinator.status import DETAILED, describe
+from gradsum.scheduler.members.admission import refuse_protocol
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.events import (
     Action,
@@ -160,6 +161,7 @@ class CoordinatorCore:
     def step(self, event: Event, now: float) -> list[Action]:
         """Take one event; returns the actions that follow, in order."""
         self._now, before = now, self._phases.phase
+        outdated = self.job is None and self.members.outdated  # a heartbeat removes these
         match event:
             case Received(peer, message):
                 self._received(peer, message)
@@ -188,7 +190,7 @@ class CoordinatorCore:
         if self._journal_diff is None:
             return actions
         over = any(isinstance(action, JobOver) for action in actions)
-        members = None if beat and self.phase is before else self.members
+        members = None if beat and self.phase is before and not outdated else self.members
         return [*map(Keep, self._journal_diff.compare(self._phases, members, over=over)), *actions]
 
     def foresee(self, event: Event) -> Named | None:
@@ -309,4 +311,8 @@ class CoordinatorCore:
             self._rendezvous.greet(member, self._now)
 
     def _heartbeat(self, member: Member, message: Heartbeat) -> None:
+        if self.job is None and (refusal := refuse_protocol(member.hello)):  # from an old journal
+            self._outbox.peer(member.peer, refusal)
+            self._departures.lose(member, refusal.message, self._now)
+            return
         self._resync.answer(member, message, self._now)

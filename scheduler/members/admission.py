@@ -79,6 +79,11 @@ def place_for(members: Membership, hello: Hello) -> Place:
     wrong = malformed(hello)
     if wrong is not None:
         return wrong
+    if old := members.outdated:  # they may finish their job, but cannot exchange data with this one
+        text = f"{old[0].title} speaks protocol version {old[0].hello.protocol}"
+        running = any(member.is_worker and member.closed is None for member in old)
+        refusal = Refusal(f"{text}, this process {PROTOCOL}", UPGRADE)
+        return Doubt(refusal, waits=not (running and hello.role == WORKER))
     if hello.role == RELAY:
         return _relay(members, hello)
     return members.server_place if hello.role == SERVER else _worker(members, hello)
@@ -103,13 +108,18 @@ def _relay(members: Membership, hello: Hello) -> Place:
     return Doubt(refusal, bool(hello.launcher)) if holder.closed is None else None
 
 
+def refuse_protocol(hello: Hello) -> Refusal | None:
+    """Return the refusal of a process that speaks another protocol."""
+    if hello.protocol == PROTOCOL:
+        return None
+    text = f"this process speaks protocol version {hello.protocol}, the coordinator {PROTOCOL}"
+    return Refusal(text, UPGRADE)
+
+
 def malformed(hello: Hello) -> Refusal | None:
     """The refusal of a Hello that no coordinator takes."""
-    if hello.protocol != PROTOCOL:
-        return Refusal(
-            f"this process speaks protocol version {hello.protocol}, the coordinator {PROTOCOL}",
-            UPGRADE,
-        )
+    if refusal := refuse_protocol(hello):
+        return refusal
     if hello.role not in (SERVER, WORKER, RELAY):
         return Refusal(f"unknown role {hello.role[:40]!r}", "roles are worker, server and relay")
     shard, shards = hello.rank or 0, hello.world or 1

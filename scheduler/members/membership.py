@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from gradsum.proto.control import Hello
+from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import listing
 from gradsum.scheduler.members.member import ROLES, Member, State
 from gradsum.scheduler.members.relays import Relays
@@ -34,6 +35,7 @@ class Membership:
         "_incarnation",
         "_make_token",
         "_next_server",
+        "_outdated",
         "_peers",
         "_tokens",
         "departed",
@@ -59,6 +61,7 @@ class Membership:
         self.size = workers
         self.places = places
         self.server_count = servers
+        self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
         self.sealed = False
         self.ending = False
@@ -272,6 +275,13 @@ class Membership:
             self._next_server = max(self._next_server, seat.rank + 1)
         if member.present:
             self._tokens[seat.token] = member
+            if seat.hello.protocol != PROTOCOL:
+                self._outdated.append(seat.token)
+
+    @property
+    def outdated(self) -> list[Member]:
+        """Present members of another protocol, from the journal of an earlier release."""
+        return [self._tokens[token] for token in self._outdated if token in self._tokens]
 
     def resume(self, incarnation: int, places: int) -> None:
         """Continue the numbering. places: the number of servers in the running job's plan."""
