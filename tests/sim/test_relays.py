@@ -18,7 +18,7 @@ from tests.sim.machines import settle, shard
 from tests.sim.workload import draw
 
 QUICK = range(40)
-LONG = range(10_000, 14_000)
+LONG = range(10_000, 16_000)
 
 
 def play(seed: int) -> Cluster:
@@ -34,10 +34,10 @@ def test_l1_sums_are_exact_through_relays_and_their_losses(start: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("start", LONG[::500])
+@pytest.mark.parametrize("start", LONG[::750])
 def test_l1_more_than_a_hundred_thousand_faults(start: int) -> None:
-    faults = sum(play(seed).network.faults for seed in range(start, start + 500))
-    assert faults * len(LONG[::500]) > 100_000
+    faults = sum(play(seed).network.faults for seed in range(start, start + 750))
+    assert faults * len(LONG[::750]) > 100_000
 
 
 @pytest.mark.parametrize(

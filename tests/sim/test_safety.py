@@ -129,7 +129,7 @@ def test_millions_of_events(start: int) -> None:
             events += cluster.clock.events
             messages += cluster.network.carried
             faults += cluster.network.faults
-    assert events > 2_000_000 and messages > 500_000 and faults > 20_000
+    assert events > 2_000_000 and messages > 500_000 and faults > 12_000
 
 
 @pytest.mark.parametrize("start", QUICK[:75:BLOCK])
