@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import select
 import socket
 import threading
 import time
@@ -168,6 +169,8 @@ class Drizzle:
                         self._data.send_multipart(frames, zmq.DONTWAIT)
                 else:
                     raw.sendall(encoded)
+                    if select.select([raw], [], [], 0)[0]:
+                        raw.recv(1 << 16)  # the control port answers each message with Reset
                 self.sent += 10
                 time.sleep(0.01)
 
