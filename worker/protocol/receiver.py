@@ -98,6 +98,9 @@ class Receiver:
             self._delivery.unasked(header)
         round_ = stream.round
         if unsure or round_ is None or round_.version != header.version:
+            # For a worker, only the next version of a broadcast can be ahead of its round.
+            if self._delivery.immediate and (stream.writes or header.version > stream.base + 1):
+                raise ProtocolError(f"{header} is the sum of a round that has not begun here")
             self._park(frame)
             return
         flight = round_.flights[index]
