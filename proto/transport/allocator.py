@@ -2,13 +2,15 @@
 
 Fresh pages cost more than the sum itself: the first touch of 4 MiB is about 50 times slower than
 warm memory, and without this every received slice would lie in fresh pages. Only gradsum's daemons
-do this; in a worker the allocator belongs to the training script.
+set options; in a worker they belong to the training script.
 """
 
 from __future__ import annotations
 
 import ctypes
 from typing import Final
+
+import numpy as np
 
 _M_TRIM_THRESHOLD: Final = -1  # options of mallopt(3)
 _M_MMAP_THRESHOLD: Final = -3
@@ -27,3 +29,10 @@ def keep_freed_memory() -> bool:
     options = [(_M_MMAP_THRESHOLD, _MMAP_ABOVE), (_M_TRIM_THRESHOLD, _KEEP), (_M_ARENA_MAX, 1)]
     taken = [bool(mallopt(*option)) for option in options]  # set all, even if one is refused
     return all(taken)
+
+
+def raise_dynamic_thresholds() -> None:
+    """Free one large untouched block, after which glibc reuses smaller ones and keeps up to twice
+    its size (mallopt(3)). Freeing any tensor of that size has the same effect, and thresholds that
+    the program has set stay as they are."""
+    np.empty(_MMAP_ABOVE - (64 << 10), np.uint8)

@@ -21,6 +21,7 @@ from gradsum.proto.data import Frame
 from gradsum.proto.plans import ServerInfo
 from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.allocator import raise_dynamic_thresholds
 from gradsum.proto.transport.pipes import Dialer, Pipe
 from gradsum.settings_table import Settings
 from gradsum.worker.protocol.events import Connected, Disconnected, Records
@@ -218,6 +219,8 @@ class Connection:
         self.open, self.local = True, channel.local
         self._opened, self.due = now, now + self._silence
         self._memory.active |= channel.local
+        if not channel.local:
+            raise_dynamic_thresholds()
         return [Connected(self.info.number, channel.local)]
 
     # -- sending -------------------------------------------------------------------------------
