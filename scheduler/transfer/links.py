@@ -22,7 +22,9 @@ from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
 
 T = TypeVar("T")
 
-GRANT_DELAY: Final = 0.002  # s that a grant waits for a data frame to carry it
+GRANT_DELAY: Final = 0.004
+MAX_GRANT_DELAY: Final = 0.02
+"""A grant waits for a data frame to carry it for the time of two slices, within these seconds."""
 RELEASE_DELAY: Final = 0.05  # s that releases wait for one
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
@@ -93,6 +95,8 @@ class Links(Generic[T]):
         pipe = (bound or 0) // max(len(self.by_peer), 1)
         self.queue.bound = self._schedule.bound(bound, self._slice_bytes)
         self._window = self._bounds.window(self._slice_bytes, self._slices, pipe)
+        two_slices = 2 * self._slice_bytes / (self.uplink.rate or math.inf)
+        self._grant_delay = min(max(two_slices, GRANT_DELAY), MAX_GRANT_DELAY)
         self._skew.slack = self._bounds.slack(self._slice_bytes, pipe)
 
     def describe(self, worked: float) -> dict[str, float]:
@@ -237,10 +241,11 @@ class Links(Generic[T]):
             inflow = link.inflow
             seen, hold, limit = grant = inflow.grant(self._window, self._skew)
             told_seen, told_hold, _ = inflow.told
-            if 2 * max(told_hold - seen, 0) < hold - seen:  # the sender is running out of credit
+            usual = min(hold - seen, self._skew.slack) if self._skewed else hold - seen
+            if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now
             elif seen > told_seen and link.grant_due == math.inf:
-                link.grant_due = now + GRANT_DELAY
+                link.grant_due = now + self._grant_delay
             if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
                 envelopes[number] = self._fill_envelope(link, grant)
             if not link.releases:
