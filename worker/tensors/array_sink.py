@@ -7,6 +7,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from gradsum.proto import kernels
 from gradsum.worker.tensors.division import write_plain
 
 ARRAY_DTYPES: Final = frozenset(
@@ -26,8 +27,13 @@ class ArraySink:
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write the piece of the sum that starts at byte ``offset``."""
-        size = self._flat.itemsize
-        piece = self._flat[offset // size : (offset + len(payload)) // size]
-        write_plain(piece, payload, members if self.average else 1)
+        flat, native, divisor = self._flat, kernels.native, members if self.average else 1
+        if native is not None and divisor == 1:
+            native.copy(flat, offset, payload)
+        elif native is not None and flat.dtype == np.float32:
+            native.divide(flat, offset, payload, kernels.FLOAT32, divisor)
+        else:
+            size = flat.itemsize
+            write_plain(flat[offset // size : (offset + len(payload)) // size], payload, divisor)
 
     def whole(self) -> None: ...
