@@ -24,9 +24,9 @@ MAX_SLICE_TIME: Final = 0.015  # s up to which slices grow for busy processors
 THREAD_SHARE: Final = 0.5
 """Part of a thread's time for the fixed work of slices. It must be well below 1: a thread that
 limits the rate never appears more than fully busy."""
-BUSY_SHARE: Final = 0.025
+BUSY_SHARE: Final = 0.02
 """The same on a busy machine, where a thread gets only a fraction of a core."""
-BUSY: Final = 0.85  # load from which a machine counts as busy
+BUSY: Final = 0.92  # load from which processors, and not links, limit a machine
 
 SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
 COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound
@@ -87,7 +87,7 @@ def _preferred_size(
     size = rate * min(SLICE_TIME, COPIES_TIME / workers)
     if busy:
         amortized = min(max(rate, peak) * 2 * work / BUSY_SHARE, rate * MAX_SLICE_TIME)
-        size = max(size, min(amortized, nbytes / (4 * workers)))  # a round is still a pipeline
+        size = max(size, min(amortized, nbytes / (2 * workers)))  # a round is still a pipeline
     copies = min(COPIED, max(nbytes * ROUND_SHARE, SMALLEST))
     return min(max(size, TINY, min(SMALLEST, copies / workers)), LARGEST)
 
