@@ -105,8 +105,11 @@ class Uplink:
         alone, self._alone = self._alone, False
         if alone:
             self._trips.append(now - self._since)
-        self._best.add(nbytes, now)
-        if self._rates.add(nbytes, now) or (alone and len(self._trips) < SAMPLES):
+        sampled = False
+        if left or now - self._since >= SPAN:  # else this burst is too short for a sample
+            self._best.add(nbytes, now)
+            sampled = self._rates.add(nbytes, now)
+        if sampled or (alone and len(self._trips) < SAMPLES):
             self._reckon()
         self._empty = not left
         if not left:

@@ -195,11 +195,14 @@ class Links(Generic[T]):
                 self._fit_windows()
         if self._skewed:
             self._skew.update(self._inflows.values(), now)
+        if paused or queue.idle:
+            self._more = False
+            return []
         frames: list[Frame] = []
         served: dict[int, Link[T]] = {}
         nbytes = omitted = 0
         scanned = packed = None  # the readers of a sum follow each other, and share one scan
-        for lane, priority, item in () if paused else queue.departures():
+        for lane, priority, item in queue.departures():
             frame = self._build(lane.number, item)
             if frame is None:
                 continue
@@ -239,8 +242,15 @@ class Links(Generic[T]):
             if not link.connected:
                 continue
             inflow = link.inflow
+            told_seen, told_hold, told_limit = inflow.told
+            if (
+                told_hold == told_limit == inflow.seen + self._window
+                and told_seen == inflow.seen
+                and not (link.records or link.releases)
+            ):
+                link.release_due = math.inf
+                continue  # data frames have carried everything
             seen, hold, limit = grant = inflow.grant(self._window, self._skew)
-            told_seen, told_hold, _ = inflow.told
             usual = min(hold - seen, self._skew.slack) if self._skewed else hold - seen
             if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now

@@ -55,6 +55,7 @@ class TransferQueue(Generic[T]):
         self.bound: int | None = None
         self.arrived = 0  # bytes that receivers have acknowledged
         self.in_flight = 0  # bytes that they have not
+        self.idle = True  # known to have no queued item
         self._urgent = urgent
         self._count = 0
 
@@ -74,6 +75,7 @@ class TransferQueue(Generic[T]):
     def push(self, number: int, priority: int, item: T) -> None:
         """Queue an item for a lane."""
         self._count += 1
+        self.idle = False
         heappush(self.lanes[number].heap, (priority if self._urgent else 0, self._count, item))
 
     def grant(self, lane: Lane[T], seen: int, hold: int, limit: int) -> None:
@@ -101,6 +103,7 @@ class TransferQueue(Generic[T]):
                 busy += lane.share
         part = math.inf if self.bound is None else self.bound / busy
         heapify(heads)
+        blocked = False
         while heads:
             lane = heappop(heads)[1]
             if (
@@ -109,11 +112,13 @@ class TransferQueue(Generic[T]):
                 or len(lane.frames) >= MAX_IN_FLIGHT
                 or (lane.sent >= lane.hold and not lane.overtakes())
             ):
+                blocked = True
                 continue
             priority, _, item = heappop(lane.heap)
             yield lane, priority, item
             if lane.heap:
                 heappush(heads, (lane.heap[0], lane))
+        self.idle = not blocked
 
     def charge(self, lane: Lane[T], priority: int, nbytes: int, zeros: int = 0) -> None:
         """Count a frame of ``nbytes`` as sent, of which ``zeros`` are not transmitted."""

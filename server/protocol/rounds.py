@@ -127,7 +127,7 @@ class Rounds:
             self._links.by_peer[rank].inflow.progress += slot.length + FRAME_COST
         if policy.kind != SUM:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
-        elif slot.done is not None:  # the push has overtaken the release
+        elif slot.done is not None and rank in slot.done.owed:  # it has overtaken the release
             self._egress.drop(slot, slot.acknowledge(rank, header.version - 1))
         if slot.open is not None:
             slot.open.priority = min(slot.open.priority, header.priority)
