@@ -111,7 +111,11 @@ class AutoReplan:
             busy=self._load.busy,
             peak=self._load.peak,
         )
-        if size is not None:
+        if size is not None and self._load.busy:  # double only until processors have idle time
+            for_links = slices_for(rates, plan.slice_bytes, work, self._table.nbytes) or 0
+            size = min(size, max(for_links, plan.slice_bytes * (2 if self._load.saturated else 1)))
+        if size is not None and size != plan.slice_bytes:
+            self._load.restart()
             self._outbox.log(
                 "info",
                 f"slices of {size} bytes fit links of {min(rates):.3g} B/s and "

@@ -15,7 +15,7 @@ from gradsum.scheduler.transfer.slice_size import BUSY
 CALM: Final = 0.5  # load below which smaller slices are worth another try
 RETRY_AFTER: Final = 60.0  # s of low load before the first such try
 EVERY: Final = 0.5  # s between two samples
-SAMPLES: Final = 9  # latest samples, whose median counts
+SAMPLES: Final = 9  # latest samples that are kept
 MIN_SAMPLES: Final = 3
 
 
@@ -37,6 +37,16 @@ class ProcessorLoad:
         """Whether the first samples show a high load, but are too few to rely on."""
         return len(self._samples) < MIN_SAMPLES and max(self._samples, default=0.0) >= BUSY
 
+    @property
+    def saturated(self) -> bool:
+        """Whether the processors have had no idle time since the last ``restart``."""
+        samples = sorted(self._samples)
+        return len(samples) >= MIN_SAMPLES and samples[len(samples) // 4] >= BUSY
+
+    def restart(self) -> None:
+        """Discard the samples, which belong to another slice size."""
+        self._samples.clear()
+
     def due(self, now: float) -> bool:
         """Return whether it is time for a sample."""
         return now >= self._next
@@ -48,10 +58,9 @@ class ProcessorLoad:
         self._samples.append(load)
         if len(self._samples) < MIN_SAMPLES:
             return
-        usual = median(self._samples)
-        if usual >= CALM:
+        if median(self._samples) >= CALM:
             self._loaded_at = now
-            self.busy |= usual >= BUSY
+            self.busy |= self.saturated
         elif self.busy and now >= self._loaded_at + self._retry_after:
             self.busy = False
             self._retry_after *= 2

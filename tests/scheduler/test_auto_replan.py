@@ -125,7 +125,7 @@ def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay
         job.load = load
         job.last(SAMPLES * EVERY, **slow)
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [64 << 10, 256 << 10, 256 << 10, 256 << 10, 256 << 10]
+    assert sizes == [64 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
 
 
 def test_rates_that_scatter_on_busy_processors_do_not_shrink_slices():
@@ -146,3 +146,12 @@ def test_smaller_slices_are_tried_again_less_and_less_often():
             load.add_sample(0.1, MB, now := now + EVERY)
         waits.append(round((now - start) / RETRY_AFTER))
     assert waits == [1, 2, 4]
+
+
+def test_slices_stop_growing_once_processors_have_idle_time():
+    job, sizes = Job(auto_slices=True), []
+    for load in (0.5, 1.0, 0.8, 0.8):
+        job.load = load
+        job.last(SAMPLES * EVERY, **dict.fromkeys("abcxy", 20 * MB))
+        sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
+    assert sizes == [64 << 10, 128 << 10, 128 << 10, 128 << 10]
