@@ -14,6 +14,8 @@ from collections import deque
 from typing import Final, Protocol
 
 import numpy as np
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from gradsum.errors import ProtocolError
 
@@ -76,11 +78,6 @@ class Cipher:
     """Encrypts the body by AES-GCM, with the head as associated data."""
 
     def __init__(self, secret: bytes, spent: SpentBuffers | None = None) -> None:
-        # Imported here, since it would delay the start of every process without keys.
-        from cryptography.exceptions import InvalidTag
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-        self._algorithm, self._invalid = AESGCM, InvalidTag
         self._secret = secret
         self._spent = spent or SpentBuffers()
         self._messages = 0
@@ -88,7 +85,7 @@ class Cipher:
 
     def _derive_key(self) -> None:
         label = b"gradsum 2 key" + self._messages.to_bytes(8, "little")
-        self._aead = self._algorithm(hmac.digest(self._secret, label, "sha256")[:KEY_BYTES])
+        self._aead = AESGCM(hmac.digest(self._secret, label, "sha256")[:KEY_BYTES])
         self._budget = REKEY_BYTES
 
     def _next_nonce(self, nbytes: int) -> bytes:
@@ -112,7 +109,7 @@ class Cipher:
         nonce = self._next_nonce(len(plain))
         try:
             self._aead.decrypt_into(nonce, body, head, plain)
-        except self._invalid:
+        except InvalidTag:
             raise CorruptFrame("a data frame has failed authentication") from None
         self._spent.keep(body)
         return head, plain or None

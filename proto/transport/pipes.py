@@ -57,7 +57,9 @@ class Pipe:
         self._broken = False
         if address is not None:
             name = f"inproc://gradsum-pipe-{next(_monitors)}"
-            self._monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, name)
+            self._monitor = socket.get_monitor_socket(
+                zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED, name
+            )
             self._monitor.getsockopt(zmq.EVENTS)  # its descriptor signals only after an empty read
         poller.register(socket, monitor=self._monitor)
 
@@ -109,7 +111,7 @@ class Pipe:
 
     @property
     def broken(self) -> bool:
-        """Whether the connection of a DEALER has closed. Ask whenever ``receive`` is empty."""
+        """Whether the connection of a DEALER has failed. Ask whenever ``receive`` is empty."""
         if self._monitor is not None:
             self._broken = bool(int(self._monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
         return self._broken

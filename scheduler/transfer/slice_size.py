@@ -24,7 +24,7 @@ MAX_SLICE_TIME: Final = 0.015  # s up to which slices grow for busy processors
 THREAD_SHARE: Final = 0.5
 """Part of a thread's time for the fixed work of slices. It must be well below 1: a thread that
 limits the rate never appears more than fully busy."""
-BUSY_SHARE: Final = 0.02
+BUSY_SHARE: Final = 0.025
 """The same on a busy machine, where a thread gets only a fraction of a core."""
 BUSY: Final = 0.92  # load from which processors, and not links, limit a machine
 

@@ -242,7 +242,7 @@ def linked(fault: Callable[[random.Random], Fault]) -> Do:
         everywhere, way = rng.random() < 0.4, rng.choice(("", "up", "down"))
         bad, seconds = fault(rng), cluster.pace * rng.uniform(0.3, 2.0)
         if everywhere and cluster.keys and (bad.repeat or bad.late):
-            # Not to the coordinator: libzmq does not reconnect after a replayed CURVE message.
+            # Not to the coordinator: with keys, each such message would end its connection.
             servers = (*cluster.servers, *cluster.relays.values())
             cluster.links(*(Rule(bad, "", port, way) for each in servers for port in each.ports))
         elif everywhere and not bad.cut:

@@ -34,4 +34,5 @@ def test_the_wheel_has_every_file() -> None:
     packed = {f for p in tools["package-data"]["gradsum.deploy"] for f in (ROOT / "deploy").glob(p)}
     folders = [folder for folder in (ROOT / "deploy").iterdir() if folder.name in FOLDERS]
     assert len(folders) == len(FOLDERS)
+    packed.remove(ROOT / "deploy" / "plan_costs.json")
     assert packed == {file for folder in folders for file in folder.rglob("*") if file.is_file()}

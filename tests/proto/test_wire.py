@@ -97,7 +97,7 @@ def test_timers_are_those_of_the_code() -> None:
         "reconnect": [connection.RETRY, connection.RETRY_LATEST],
         "progress": [bandwidth.MIN_TIMEOUT, bandwidth.MAX_TIMEOUT, links.PING_GAP],
         "backlog": [backlog.TIMEOUT],
-        "grant delay": [links.GRANT_DELAY],
+        "grant delay": [links.GRANT_DELAY, links.MAX_GRANT_DELAY],
         "release delay": [links.RELEASE_DELAY],
         "pull": [sender.PULL_FIRST, sender.PULL_LATEST],
     }

@@ -6,6 +6,7 @@ import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
+from gradsum.scheduler.transfer.links import GRANT_DELAY
 from gradsum.worker.protocol import events as working
 from tests.sim.build import WINDOW, OneServer, OneWorker, array, spec, values
 
@@ -107,7 +108,7 @@ def test_f2_who_runs_ahead_of_the_slowest_is_held_and_let_go_by_time() -> None:
     server.push(1, 1, payload, key=0)
     server.push(0, 1, payload, key=0)
     server.push(0, 1, payload, key=1)
-    server.tick(0.003)  # no frame has carried the grant
+    server.tick(1.5 * GRANT_DELAY)  # no frame has carried the grant
     held = server.heard(0, peer.Credit)[-1]
     assert held.hold == held.seen < held.limit
     for _ in range(3):

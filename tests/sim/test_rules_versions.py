@@ -126,7 +126,7 @@ def test_i4_nothing_is_served_before_a_plan() -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"epoch": 0}, {"epoch": 2}, {"version": 2}, {"key": 1}],
+    [{"epoch": 0}, {"epoch": 2}, {"key": 1}],
     ids=str,
 )
 def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(change: dict[str, int]) -> None:
@@ -138,6 +138,14 @@ def test_i5_a_sum_is_taken_only_for_the_awaited_version_of_the_plan(change: dict
     worker.sum(1, array(2, 2, 2, 2))
     assert worker.done == [op]
     assert op.sink.values.tolist() == [2, 2, 2, 2]
+
+
+def test_i5_a_sum_of_a_round_that_has_not_begun_ends_the_generation():
+    worker = OneWorker()
+    worker.submit(1, array(1, 1, 1, 1))
+    with pytest.raises(ProtocolError, match="has not begun"):
+        worker.sum(2, array(9, 9, 9, 9))
+    assert not worker.done and not worker.core._receiver.parked
 
 
 def test_i5_only_the_owner_of_a_slice_is_believed() -> None:

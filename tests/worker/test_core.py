@@ -154,12 +154,29 @@ def test_a_broadcast_that_comes_before_its_reader_is_there_is_not_asked_for_agai
     numbers = np.arange(300, dtype="float32")
     worker.sum(1, numbers.tobytes()[1024:], index=1, present=1, members=1)
     worker.sum(1, numbers.tobytes()[:1024], index=0, present=1, members=1)
-    worker.sum(2, numbers.tobytes()[:1024], index=0, present=1, members=1)  # only a part
     op = worker.submit(1, None)
     assert worker.done == [op]
     assert got(op) == numbers.tolist()
+    worker.sum(2, numbers.tobytes()[:1024], index=0, present=1, members=1)  # only a part
     worker.submit(2, None)
     assert worker.done == [op]
+
+
+def test_the_writer_of_a_broadcast_never_asks_for_it():
+    """A relay whose root is lost would be told "gone" while its push is on the way."""
+    worker = OneWorker(spec(policy=BROADCAST), rank=1)
+    worker.submit(1, bytearray(16), sink=False)
+    worker.tick(2.0)
+    assert len(worker.sent) == 1 and not worker.heard(peer.Pull)
+
+
+def test_a_broadcast_that_arrives_after_it_has_failed_is_released():
+    worker = OneWorker(spec(policy=BROADCAST))
+    worker.submit(1, None)
+    worker.tell(0, peer.Nack(0, 0, 1, "gone"))
+    worker.sum(1, bytes(16), present=1, members=1)
+    assert len(worker.failed) == 1 and not worker.done
+    assert worker.heard(peer.Release) == [release(0, 0, 1)]
 
 
 def test_a_root_is_done_when_every_slice_is_stored() -> None:

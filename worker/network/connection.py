@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any, Final
@@ -35,7 +36,7 @@ log = logging.getLogger("gradsum.worker")
 
 
 class Connection:
-    """Used by one thread. heard: the server's last control message in an open generation. due: when
+    """Used by one thread. heard: the server's last sign of life. due: when
     ``expire`` has to be called."""
 
     def __init__(
@@ -67,7 +68,8 @@ class Connection:
         # The coordinator drops a member after a whole lease of silence (E9).
         self._silence = max(settings.lease / 2, 4 * settings.heartbeat)
         self._failures = 0
-        self._opened = now
+        self._opened: float | None = None
+        self._accepted = False  # whether Accept has arrived since the last open generation
         self._channel: Channel | None = None
         self._control: Pipe | None = None
         self._data: list[Pipe] = []
@@ -90,7 +92,10 @@ class Connection:
             self.reset(now)
 
     def _extend_handshake(self, now: float) -> None:
-        self.due = now + min(HANDSHAKE * (1 + self._failures / 2), self._silence)
+        """Set the deadline of the next step. At first all workers connect at once, and starting
+        again would only add to the server's load."""
+        limit = math.inf if self._opened is None else HANDSHAKE * (1 + self._failures / 2)
+        self.due = now + min(limit, self._silence)
 
     def reset(self, now: float, error: ProtocolError | None = None) -> None:
         """End this generation. error: the fault to log."""
@@ -108,7 +113,7 @@ class Connection:
                 self.info.data,
                 error,
             )
-        if self.open and now - self._opened > RETRY_LATEST:
+        if self.open and now - (self._opened or now) > RETRY_LATEST:
             self._failures = 0
         self.due = now + min(RETRY * 2**self._failures, RETRY_LATEST)
         self._failures = min(self._failures + 1, 64)
@@ -151,6 +156,8 @@ class Connection:
         if address is None:
             self.reset(now)
             return
+        if not self._accepted:  # only once, so that a blocked data port shows as silence (E9)
+            self._accepted, self.heard = True, now
         read = partial(self._memory.read, self._name)
         self._channel = Channel(self.info.number, record, read, server=False, spent=self._spent)
         for each in record.tickets:  # one by one, so that ``close`` finds them after an error
@@ -187,7 +194,7 @@ class Connection:
             except ProtocolError as error:
                 self.reset(now, error)
                 return
-            self.heard, self.due = now, now + self._silence
+            self.heard, self.due, self._accepted = now, now + self._silence, False
             self._feed(Records(self.info.number, envelope.epoch, envelope.records), now)
 
     def _receive_data(self, channel: Channel, index: int, pipe: Pipe, now: float) -> None:

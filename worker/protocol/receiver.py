@@ -105,6 +105,8 @@ class Receiver:
             return
         flight = round_.flights[index]
         if not flight.advance(Trigger.SUM):
+            if flight.phase is Phase.FAILED and stream.broadcast:  # the root's relay still had it
+                self._sender.acknowledge(flight)
             self._counters["ignored"] += 1
             return
         self._actions += self._delivery.sum(flight, header, payload)

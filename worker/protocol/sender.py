@@ -87,10 +87,10 @@ class Sender:
                         self.enqueue(flight, Trigger.RECOVER)
 
     def pull_stalled(self, now: float) -> None:
-        """Ask each server about one slice of every round that makes no progress (S5)."""
+        """Ask each server about one slice of every awaited sum that makes no progress (S5)."""
         for stream in self._operations.streams.values():
             round_ = stream.round
-            if round_ is None or now < round_.pull_due:
+            if round_ is None or not stream.reads or now < round_.pull_due:
                 continue
             if round_.left != round_.left_at_pull:
                 round_.left_at_pull = round_.left

@@ -97,6 +97,15 @@ def c62_results_belong_to_the_caller(stage: Stage) -> None:
 
 @scenario(ranks=(1, 2), limit=60.0)
 def c86_init_and_shutdown_again_and_again(stage: Stage) -> None:
+    def count_files():
+        """Count once the handshakes have opened all sockets."""
+        stage.session.member.wait_until(
+            lambda core: core.plan and all(link.connected for link in core.links.by_peer.values()),
+            30.0,
+            "connections",
+        )
+        return len(os.listdir("/proc/self/fd"))
+
     files = threads = 0
     for cycle in range(25):
         start = time.monotonic()
@@ -108,9 +117,9 @@ def c86_init_and_shutdown_again_and_again(stage: Stage) -> None:
         assert seconds < 2.0, f"cycle {cycle} took {seconds:.2f} s"
         if cycle == 10:
             gc.collect()
-            files, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
+            files, threads = count_files(), threading.active_count()
     gc.collect()
-    assert len(os.listdir("/proc/self/fd")) - files <= 5
+    assert count_files() - files <= 5
     assert threading.active_count() - threads <= 5
     gradsum.shutdown()
     gradsum.shutdown()
