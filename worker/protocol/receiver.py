@@ -98,8 +98,8 @@ class Receiver:
             self._delivery.unasked(header)
         round_ = stream.round
         if unsure or round_ is None or round_.version != header.version:
-            # For a worker, only the next version of a broadcast can be ahead of its round.
-            if self._delivery.immediate and (stream.writes or header.version > stream.base + 1):
+            # For a worker, only a broadcast can be ahead of its round.
+            if self._delivery.immediate and stream.writes:
                 raise ProtocolError(f"{header} is the sum of a round that has not begun here")
             self._park(frame)
             return
