@@ -111,11 +111,11 @@ class AutoReplan:
             busy=self._load.busy,
             peak=self._load.peak,
         )
-        if size is not None and self._load.busy:  # double only until processors have idle time
+        if size is not None and self._load.busy:
             for_links = slices_for(rates, plan.slice_bytes, work, self._table.nbytes) or 0
-            size = min(size, max(for_links, plan.slice_bytes * (2 if self._load.saturated else 1)))
+            size = min(size, max(for_links, self._load.limit_growth(plan.slice_bytes)))
         if size is not None and size != plan.slice_bytes:
-            self._load.restart()
+            self._load.restart(grown=size > plan.slice_bytes)
             self._outbox.log(
                 "info",
                 f"slices of {size} bytes fit links of {min(rates):.3g} B/s and "

@@ -11,23 +11,25 @@ from statistics import median
 from typing import Final
 
 from gradsum.scheduler.transfer.slice_size import BUSY
+from gradsum.scheduler.transfer.slice_work import BREAK_EVEN
 
 CALM: Final = 0.5  # load below which smaller slices are worth another try
 RETRY_AFTER: Final = 60.0  # s of low load before the first such try
 EVERY: Final = 0.5  # s between two samples
 SAMPLES: Final = 9  # latest samples that are kept
 MIN_SAMPLES: Final = 3
+GAIN: Final = 1.1  # of the rate by larger slices, below which the links are the limit
 
 
 class ProcessorLoad:
     """Watches the busiest machine of a job. ``busy``: whether its processors limit the job."""
 
-    __slots__ = ("_loaded_at", "_next", "_retry_after", "_samples", "busy", "peak")
-
     def __init__(self) -> None:
         self.busy = False
         self.peak = 0.0  # bytes/s: the highest rate of a member since it has been busy
         self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._rates: deque[float] = deque(maxlen=SAMPLES)
+        self._rate_before = 0.0  # with the previous, smaller slice size
         self._next = 0.0
         self._loaded_at = 0.0
         self._retry_after = RETRY_AFTER
@@ -43,9 +45,17 @@ class ProcessorLoad:
         samples = sorted(self._samples)
         return len(samples) >= MIN_SAMPLES and samples[len(samples) // 4] >= BUSY
 
-    def restart(self) -> None:
-        """Discard the samples, which belong to another slice size."""
+    def limit_growth(self, slice_bytes: int) -> int:
+        """Return the largest slice size to try next. Threads that wake up for every frame can
+        saturate a machine whose links are full, too, so further growth has to raise the rate."""
+        pays = slice_bytes < BREAK_EVEN or median(self._rates or [0.0]) > GAIN * self._rate_before
+        return 2 * slice_bytes if self.saturated and pays else slice_bytes
+
+    def restart(self, *, grown: bool) -> None:
+        """Discard the samples, as the slice size changes."""
+        self._rate_before = median(self._rates or [0.0]) if grown else 0.0
         self._samples.clear()
+        self._rates.clear()
 
     def due(self, now: float) -> bool:
         """Return whether it is time for a sample."""
@@ -56,6 +66,7 @@ class ProcessorLoad:
         self.peak = max(self.peak, rate) if self.busy or self.undecided else rate
         self._next = now + EVERY
         self._samples.append(load)
+        self._rates.append(rate)
         if len(self._samples) < MIN_SAMPLES:
             return
         if median(self._samples) >= CALM:

@@ -155,3 +155,13 @@ def test_slices_stop_growing_once_processors_have_idle_time():
         job.last(SAMPLES * EVERY, **dict.fromkeys("abcxy", 20 * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
     assert sizes == [64 << 10, 128 << 10, 128 << 10, 128 << 10]
+
+
+@pytest.mark.parametrize(("rate", "limit"), [(102, 1 << 20), (130, 2 << 20)])
+def test_slices_grow_again_only_if_that_has_raised_the_rate(rate, limit):
+    load = ProcessorLoad()
+    load.add_sample(1.0, 100 * MB, 0.0)
+    load.restart(grown=True)
+    for sample in range(1, SAMPLES):
+        load.add_sample(1.0, rate * MB, sample * EVERY)
+    assert load.limit_growth(1 << 20) == limit
