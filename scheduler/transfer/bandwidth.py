@@ -119,6 +119,10 @@ class Uplink:
         """Abandon the current sample, as a connection has ended; ``left`` bytes are in flight."""
         self._since, self._empty = None, not left
 
+    def forget_trips(self) -> None:
+        """Discard the round trips, which include the transfer of a larger slice."""
+        self._trips.clear()
+
     def _reckon(self) -> None:
         """There is a new sample.
 

@@ -82,10 +82,13 @@ class Links(Generic[T]):
         self._timeouts: dict[int, int] = {}  # by peer: progress timeouts in a row
         self._measured = 0  # acknowledged bytes that the uplink has been told of
         self._more = False
+        self._slice_bytes = 0
         self.resize(0)
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
         """Size the windows for a plan. slices: its window, 0 to follow the settings."""
+        if slice_bytes < self._slice_bytes:
+            self.uplink.forget_trips()
         self._slice_bytes, self._slices = slice_bytes, slices
         self._fit_windows()
         self._pending |= self.by_peer

@@ -162,3 +162,15 @@ def test_what_may_be_under_way_covers_the_way_there_and_back() -> None:
                 uplink.arrived(62_500, int(part < 39), now + trip + 0.0025 * part)
     assert near.bound == pytest.approx(near.rate * (UNDER_WAY + 0.001), rel=1e-5)
     assert far.bound == pytest.approx(far.rate * (UNDER_WAY + 0.080), rel=1e-5)
+
+
+def test_round_trips_of_larger_slices_do_not_inflate_the_bound():
+    uplink = Uplink()
+    for start in range(4):
+        uplink.departed(start)
+        uplink.arrived(1_000_000, 0, start + 0.5)
+    assert uplink.bound > 1_000_000
+    uplink.forget_trips()
+    uplink.departed(5.0)
+    uplink.arrived(20_000, 0, 5.01)
+    assert uplink.bound == pytest.approx(26_000, abs=1)
