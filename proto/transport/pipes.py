@@ -54,7 +54,7 @@ class Pipe:
         self._poller = poller
         self._heads: dict[bytes, zmq.Frame] = {}  # of the last batch's messages without a body
         self._monitor: Socket | None = None
-        self._broken = False
+        self._broken = self.closed = False
         if address is not None:
             name = f"inproc://gradsum-pipe-{next(_monitors)}"
             self._monitor = socket.get_monitor_socket(
@@ -118,6 +118,7 @@ class Pipe:
 
     def close(self) -> None:
         """Close the socket and discard unsent messages."""
+        self.closed = True
         self._poller.unregister(self.socket)
         if self._monitor is not None:
             self.socket.disable_monitor()  # first: an event without a reader blocks the I/O thread
@@ -135,6 +136,7 @@ class Dialer:
         self._context = context
         self._poller = poller
         self._names = names
+        self._pipes: list[Pipe] = []
 
     def resolve(self, endpoint: str, *, refresh: bool = False) -> Address | None:
         """Return the numeric address, or None while it is looked up. refresh: look it up again."""
@@ -162,8 +164,15 @@ class Dialer:
         socket.setsockopt(zmq.RECONNECT_IVL, NEVER)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
         pipe = Pipe(socket, self._poller, address)
+        self._pipes = [*(each for each in self._pipes if not each.closed), pipe]
         connect(socket, address)
         return pipe
+
+    def close(self) -> None:
+        """Close the pipes that an exception has left open; their context would wait for them."""
+        for pipe in self._pipes:
+            if not pipe.closed:
+                pipe.close()
 
 
 class TicketGate:

@@ -139,4 +139,5 @@ class ServersIO:
     def close(self) -> None:
         """Close all sockets."""
         self._end_job()
+        self._dialer.close()
         self._names.close()

@@ -164,3 +164,16 @@ def test_a_message_with_further_parts_is_consumed_and_marked_invalid(port):
     assert pipe.send(b"next")
     assert [head for _, head, _ in port.receive(port.server, 2)] == [b"", b"next"]
     pipe.close()
+
+
+def test_a_dialer_closes_the_pipes_that_its_caller_has_lost():
+    context, poller = new_context(), Poller()
+    router, address = bind_router(context, "127.0.0.1", 0, max_message=1000)
+    dialer = Dialer(context, poller, None, NameLookup())
+    dialer.dial_control(address, "server").close()
+    socket = dialer.dial_control(address, "server").socket
+    dialer.close()
+    assert socket.closed and len(poller) == 0
+    router.close(0)
+    poller.close()
+    context.term()

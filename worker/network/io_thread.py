@@ -84,9 +84,9 @@ class IOThread(threading.Thread):
         self._context = new_context(settings.io_threads)
         self._poller = Poller(self._wake)
         self._names = NameLookup(lambda: self.post(self._follow))
-        dialer = Dialer(self._context, self._poller, self._keys, self._names)
+        self._dialer = Dialer(self._context, self._poller, self._keys, self._names)
         self.server_io = ServerIO(
-            settings, dialer, memory, coordinator_protocol, job, recorder, timeline
+            settings, self._dialer, memory, coordinator_protocol, job, recorder, timeline
         )
         self._watchdog = Watchdog(
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
@@ -246,12 +246,15 @@ class IOThread(threading.Thread):
     def _close(self) -> None:
         if self._coordinator.socket is not None:
             try:
-                self._flush(time.monotonic())
-            except (zmq.ZMQError, KeyError):
+                self._coordinator.flush()
+                if self._job.failure is None:  # else a connection may be in mid-message
+                    self._flush(time.monotonic())
+            except zmq.ZMQError:
                 log.debug("the last messages could not be sent")
             self._coordinator.close()
         if self.server_io.servers is not None:
             self.server_io.servers.close()
+        self._dialer.close()
         self._poller.close()
         self._memory.close()
         self._context.term()
