@@ -12,6 +12,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from tests.held_port import held_port
+
 hypothesis.settings.register_profile("shared machine", deadline=None)
 hypothesis.settings.load_profile("shared machine")
 
@@ -57,6 +59,13 @@ def eventually() -> Callable[..., None]:
             time.sleep(0.01)
 
     return poll
+
+
+@pytest.fixture
+def unused_address() -> Iterator[str]:
+    """A loopback address that this test owns, and on which nothing listens."""
+    with held_port() as port:
+        yield f"127.0.0.1:{port}"
 
 
 def _open_files() -> dict[str, str]:

@@ -271,10 +271,10 @@ def test_c91_listening_beyond_loopback_needs_to_be_asked_for(
 
 
 def test_nobody_is_told_an_address_that_means_all_interfaces(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], unused_address: str
 ) -> None:
     for address in ("0.0.0.0", "0", "::"):
-        assert cli.main(["server", "--coordinator", "127.0.0.1:9", "--advertise", address]) == 2
+        assert cli.main(["server", "--coordinator", unused_address, "--advertise", address]) == 2
         assert f"--advertise {address} means all interfaces" in capsys.readouterr().err
 
 
@@ -300,8 +300,10 @@ def test_launch_refuses_what_cannot_work(
     assert message in capsys.readouterr().err
 
 
-def test_a_port_file_is_for_one_server(capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["server", "--coordinator", "127.0.0.1:1", "--shards", "2", "--port-file", "address"]
+def test_a_port_file_is_for_one_server(
+    capsys: pytest.CaptureFixture[str], unused_address: str
+) -> None:
+    words = ["server", "--coordinator", unused_address, "--shards", "2", "--port-file", "address"]
     assert cli.main(words) == 2
     assert "--port-file cannot be combined with --shards 2" in capsys.readouterr().err
 

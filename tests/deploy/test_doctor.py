@@ -14,7 +14,6 @@ from gradsum.config import load
 from gradsum.deploy import doctor
 from gradsum.deploy.doctor import FAIL, OK, WARN, Finding, Look
 from gradsum.proto import kernels, machine_limits
-from gradsum.proto.transport.ports import free_port
 from gradsum.settings_table import Settings
 
 
@@ -127,8 +126,10 @@ def test_a_missing_package_is_a_failure_unless_it_is_optional(
     assert (levels["torch"], levels["uvloop"], levels["numpy"]) == (WARN, WARN, FAIL)
 
 
-def test_an_unreachable_coordinator_fails_the_run(capsys: pytest.CaptureFixture[str]) -> None:
-    address = f"127.0.0.1:{free_port()}"
+def test_an_unreachable_coordinator_fails_the_run(
+    capsys: pytest.CaptureFixture[str], unused_address: str
+) -> None:
+    address = unused_address
     assert doctor.run(load({"coordinator": address}, {}), 0.3, as_json=True) == 1
     found = {row["name"]: row for row in json.loads(capsys.readouterr().out)["checks"]}
     assert found["coordinator"]["level"] == FAIL
@@ -149,8 +150,8 @@ def server(**changes: Any) -> dict[str, Any]:
     return known | {"connected": True} | changes
 
 
-def test_both_directions_to_a_server_are_looked_at() -> None:
-    closed = server(address=f"tcp://127.0.0.1:{free_port()}")
+def test_both_directions_to_a_server_are_looked_at(unused_address: str) -> None:
+    closed = server(address=f"tcp://{unused_address}")
     finding = doctor._server(closed, "127.0.0.1:7700", look())
     assert (finding.name, finding.level) == ("server 2", FAIL)
     assert "cannot be reached" in finding.text

@@ -60,8 +60,10 @@ def test_each_job_is_shown(
 
 
 @pytest.mark.slow
-def test_a_server_for_several_jobs_has_no_single_port(processes: Processes) -> None:
-    words = ("server", "--coordinator", "127.0.0.1:9", "--jobs", "2", "--http", "127.0.0.1:7780")
+def test_a_server_for_several_jobs_has_no_single_port(
+    processes: Processes, unused_address: str
+) -> None:
+    words = ("server", "--coordinator", unused_address, "--jobs", "2", "--http", unused_address)
     code, _, err = processes.end(processes.gradsum(*words))
     assert code == 2
     assert "port 0" in err

@@ -108,10 +108,14 @@ def test_a_job_can_be_watched_from_its_start_to_its_end(
     "words",
     [
         ("coordinator", "--workers", "1", "--servers", "1", "--bind", "127.0.0.1:0"),
-        ("server", "--coordinator", "127.0.0.1:9"),
+        ("server",),
     ],
 )
-def test_a_port_in_use_ends_the_start(processes: Processes, words: tuple[str, ...]) -> None:
+def test_a_port_in_use_ends_the_start(
+    processes: Processes, words: tuple[str, ...], unused_address: str
+) -> None:
+    if words == ("server",):
+        words += ("--coordinator", unused_address)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         code, _, err = processes.end(processes.gradsum(*words, "--http", f"127.0.0.1:{port}"))
@@ -128,8 +132,10 @@ def test_each_shard_has_a_port_of_its_own() -> None:
 
 
 @pytest.mark.slow
-def test_a_launcher_without_a_coordinator_has_no_monitoring(processes: Processes) -> None:
-    words = ("launch", "--coordinator", "127.0.0.1:9", "--http", "127.0.0.1:0", "--", "true")
+def test_a_launcher_without_a_coordinator_has_no_monitoring(
+    processes: Processes, unused_address: str
+) -> None:
+    words = ("launch", "--coordinator", unused_address, "--http", "127.0.0.1:0", "--", "true")
     code, _, err = processes.end(processes.gradsum(*words))
     assert code == 2
     assert "add it to gradsum coordinator" in err

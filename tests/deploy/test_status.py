@@ -11,7 +11,6 @@ import pytest
 from gradsum.config import load
 from gradsum.deploy import jobs, status
 from gradsum.errors import ConfigError, Unreachable
-from gradsum.proto.transport.ports import free_port
 
 COMMON = {"host": "a", "pid": 7, "state": "here", "age": 0.25, "epoch": 1, "connected": True}
 PICTURE: dict[str, Any] = {
@@ -131,19 +130,21 @@ def test_what_jobs_say_of_themselves_cannot_control_a_terminal(
     assert (row[0], row[1], row[-2], row[-1]) == ("train", "failed", "lost", "?[2J")
 
 
-def test_a_real_coordinator_answers(coordinator: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_real_coordinator_answers(
+    coordinator: str, capsys: pytest.CaptureFixture[str], unused_address: str
+) -> None:
     settings = load({"coordinator": coordinator}, {})
     assert status.run(settings, 5.0, as_json=True) == 0
     answer = json.loads(capsys.readouterr().out)
     assert (answer["workers"], answer["servers_expected"], answer["job"]) == (2, 1, None)
     assert status.run(settings, 5.0, as_json=False) == 0
     assert "0 of 2 workers, 0 of 1 servers" in capsys.readouterr().out
-    answer = status.ask(f"127.0.0.1:{free_port()},{coordinator}", 5.0)
+    answer = status.ask(f"{unused_address},{coordinator}", 5.0)
     assert answer["workers"] == 2
 
 
-def test_nobody_there_is_said_within_the_deadline() -> None:
-    address = f"127.0.0.1:{free_port()}"
+def test_nobody_there_is_said_within_the_deadline(unused_address: str) -> None:
+    address = unused_address
     start = time.monotonic()
     with pytest.raises(Unreachable, match=address):
         status.ask(address, 0.5)

@@ -203,14 +203,16 @@ def test_a_job_whose_rank_fails_leaves_the_files_of_all(processes: Processes) ->
     assert said["skipped"] == {}
 
 
-def test_a_folder_that_cannot_be_written_ends_the_job_with_its_name(processes: Processes) -> None:
+def test_a_folder_that_cannot_be_written_ends_the_job_with_its_name(
+    processes: Processes, unused_address: str
+) -> None:
     (processes.folder / "file").write_text("")
     code, out, err = launched(processes, MEMBER, "sum:a:3", GRADSUM_TRACE="file/below")
     assert (code, out) == (2, "")
     said = f"cannot write to the folder {processes.folder / 'file/below'}"
     assert err.count(said) == 1
     assert "Traceback" not in err
-    server = processes.gradsum("server", "--coordinator", "127.0.0.1:9", "--trace", "file/below")
+    server = processes.gradsum("server", "--coordinator", unused_address, "--trace", "file/below")
     code, _, err = processes.end(server)
     assert code == 2
     assert said in err

@@ -20,7 +20,6 @@ from pathlib import Path
 import pytest
 
 from gradsum import cli
-from gradsum.proto.transport.ports import free_port
 from tests.deploy.processes import Processes, interruptible
 
 LIMIT = 60.0
@@ -93,9 +92,13 @@ def terminals() -> Iterator[Callable[..., Terminal]]:
 
 @pytest.mark.slow
 def test_it_follows_the_terminal_and_a_coordinator_that_comes_back(
-    processes: Processes, tmp_path: Path, terminals: Callable[..., Terminal], eventually: Eventually
+    processes: Processes,
+    tmp_path: Path,
+    terminals: Callable[..., Terminal],
+    eventually: Eventually,
+    unused_address: str,
 ) -> None:
-    address, file = f"127.0.0.1:{free_port()}", tmp_path / "address"
+    address, file = unused_address, tmp_path / "address"
     words = ("coordinator", "--bind", address, "--workers", "2", "--port-file", str(file))
     coordinator = processes.gradsum(*words, "--servers", "1")
     eventually(file.exists, limit=LIMIT)
@@ -159,8 +162,10 @@ def test_one_picture(coordinator: str, capsys: pytest.CaptureFixture[str]) -> No
     assert (view["job"], view["step"], view["workers"], view["waits"]) == (None, None, [], [])
 
 
-def test_without_a_coordinator_it_ends_with_3(capsys: pytest.CaptureFixture[str]) -> None:
-    where, start = f"127.0.0.1:{free_port()}", time.monotonic()
+def test_without_a_coordinator_it_ends_with_3(
+    capsys: pytest.CaptureFixture[str], unused_address: str
+) -> None:
+    where, start = unused_address, time.monotonic()
     for options in ([], ["--once"], ["--once", "--json"]):
         assert cli.main(["top", "--coordinator", where, "--timeout", "0.1", *options]) == 3
         assert f"no answer from the coordinator at {where}" in capsys.readouterr().err

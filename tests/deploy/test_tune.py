@@ -10,7 +10,6 @@ import pytest
 
 from gradsum import cli
 from gradsum.deploy import tune
-from gradsum.proto.transport.ports import free_port
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump
 from gradsum.scheduler.tuning.tuner import Setting
 
@@ -64,8 +63,8 @@ def test_tuning_that_is_off_is_2_with_the_remedy(
     assert "--tune" in error
 
 
-def test_nobody_there_is_3(capsys: pytest.CaptureFixture[str]) -> None:
-    where = f"127.0.0.1:{free_port('127.0.0.1')}"
+def test_nobody_there_is_3(capsys: pytest.CaptureFixture[str], unused_address: str) -> None:
+    where = unused_address
     assert cli.main(["tune", "--coordinator", where, "--timeout", "0.2"]) == 3
     assert where in capsys.readouterr().err
 

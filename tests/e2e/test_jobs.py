@@ -272,9 +272,11 @@ def test_every_kind_of_server_serves_every_coordinator(
         house.close()
 
 
-def test_an_agent_without_a_coordinator_ends_as_a_server_does(tmp_path: Path) -> None:
+def test_an_agent_without_a_coordinator_ends_as_a_server_does(
+    tmp_path: Path, unused_address: str
+) -> None:
     house = House(tmp_path, GRADSUM_CONNECT_TIMEOUT="1")
-    house.address = "127.0.0.1:1"
+    house.address = unused_address
     try:
         agent = house.agent(2)
         assert agent.wait(START) == 3

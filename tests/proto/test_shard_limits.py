@@ -26,10 +26,12 @@ def test_auto_follows_the_usable_cores(monkeypatch, cores, counts):
         ("launch --relay-shards auto --port-range 7710-7711 -- true", "2 processes need 4"),
     ],
 )
-def test_wrong_options_are_refused_before_anything_starts(monkeypatch, capsys, command, error):
+def test_wrong_options_are_refused_before_anything_starts(
+    monkeypatch, capsys, command, error, unused_address
+):
     monkeypatch.setattr(machine_limits, "cores", lambda: 8)
     monkeypatch.setattr("gradsum.cli._start_log", lambda *_: None)
     monkeypatch.setenv("OPENBLAS_NUM_THREADS", "1")
-    monkeypatch.setenv("GRADSUM_COORDINATOR", "127.0.0.1:1")
+    monkeypatch.setenv("GRADSUM_COORDINATOR", unused_address)
     assert main(command.split()) == 2
     assert error in capsys.readouterr().err

@@ -26,9 +26,9 @@ PUSH = data.Header(data.PUSH, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1, b"")
 
 
 @contextmanager
-def serving(folder: Path) -> Iterator[Shard]:
+def serving(folder: Path, coordinator: str) -> Iterator[Shard]:
     """A shard without a coordinator, in a thread; it must end when it is told to."""
-    settings = load({"coordinator": "127.0.0.1:9", "flight": str(folder)}, {})
+    settings = load({"coordinator": coordinator, "flight": str(folder)}, {})
     shard = Shard(settings, once=False)
     shard._protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 100.0)
     ended: list[int] = []
@@ -57,13 +57,16 @@ def answer(address: str, message: bytes) -> bytes:
 
 @pytest.mark.slow
 def test_a_message_that_brings_out_a_bug_is_passed_over_and_told_of(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    unused_address: str,
 ) -> None:
     def admits(engine: Engine, *who: Any) -> bool:
         raise ZeroDivisionError("planted")
 
     monkeypatch.setattr(Engine, "admits", admits)
-    with serving(tmp_path) as shard:
+    with serving(tmp_path, unused_address) as shard:
         hello = shard._protocol.hello
         for _ in range(4):
             raw = answer(hello.control, peer.encode_handshake(ATTACH))
@@ -79,7 +82,7 @@ def test_a_message_that_brings_out_a_bug_is_passed_over_and_told_of(
 
 @pytest.mark.slow
 def test_e4_a_bug_in_the_middle_of_a_sum_ends_the_server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unused_address: str
 ) -> None:
     """A rank may be counted whose numbers were not added; the others begin these sums anew."""
     attached = threading.Event()
@@ -93,7 +96,7 @@ def test_e4_a_bug_in_the_middle_of_a_sum_ends_the_server(
 
     monkeypatch.setattr(Engine, "step", step)
     monkeypatch.setattr(Engine, "admits", lambda engine, attach: True)
-    shard = Shard(load({"coordinator": "127.0.0.1:9", "flight": str(tmp_path)}, {}), once=False)
+    shard = Shard(load({"coordinator": unused_address, "flight": str(tmp_path)}, {}), once=False)
 
     def exchange(dealer: zmq.Socket[bytes], message: bytes) -> bytes:
         dealer.send(message)

@@ -24,9 +24,9 @@ def test_a_script_for_accelerate_also_runs_as_a_single_process() -> None:
 
 
 def test_accelerate_that_started_one_of_two_processes_is_told_so_at_once(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, unused_address: str
 ) -> None:
-    monkeypatch.setenv("GRADSUM_COORDINATOR", "127.0.0.1:1")  # init() would wait for it
+    monkeypatch.setenv("GRADSUM_COORDINATOR", unused_address)  # init() would wait for it
     with pytest.raises(TypeError, match="wrap the model first.* gradsum launch or torchrun"):
         gradsum.torch.attach(torch.nn.Linear(2, 1))
     assert not gradsum.is_initialized()

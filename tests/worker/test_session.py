@@ -12,10 +12,12 @@ from gradsum.worker.session.session import Session
 from tests.worker.test_job_state import PLAN
 
 
-def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan() -> None:
+def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan(
+    unused_address: str,
+) -> None:
     """An abandoned fence, or one that a later one replaces, lets nobody go: the others have given
     this rank its share of the next step."""
-    session = Session(config.load({"coordinator": "127.0.0.1:1"}, {}))
+    session = Session(config.load({"coordinator": unused_address}, {}))
     job, gate = session._job, session._job.step_gate
     job.adopt(PLAN)
     gate.leave_soon()
