@@ -19,8 +19,8 @@ BLOCK = 25
 
 REGRESSIONS: dict[int, str] = {
     1: "V2: a plan with operations at hand, before the connections exist: KeyError",
-    7: "F3: a sum behind a window of lost sums waited for ever",
-    15: "F3: the same for a window of a few hundred bytes",
+    7: "C5: a sum behind a window of lost sums waited for ever",
+    15: "C5: the same for a window of a few hundred bytes",
     17: "S6: the park budget went below zero when a plan came after frames of its epoch",
     28: "E8: a plan whose packing named keys that the table did not have yet: IndexError",
 }

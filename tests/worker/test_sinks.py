@@ -136,3 +136,10 @@ def test_pieces_of_any_size_give_the_same(values: list[float], elements: int) ->
     total = torch.tensor(values)
     got = fill(TensorSink(torch.empty(len(values)), "float32", True), total, 7, piece=4 * elements)
     assert torch.equal(got, total / 7)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_the_result_of_a_half_sum_can_be_resized(dtype):
+    sink = TensorSink(torch.empty(2, dtype=dtype), "bfloat16", False)
+    sink.write(0, memoryview(bytes([0x80, 0x3F, 0x00, 0x40])), 2, 0)
+    assert sink.finish().resize_(100)[:2].tolist() == [1.0, 2.0]

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
@@ -109,6 +110,8 @@ class TensorSink:
             self._code = kernels.TYPES.get(self._wire)
         elif dtype is torch.bfloat16:
             dense = dense.view(torch.int16)
+        if self._wire in HALVES:  # numpy() of the result itself would forbid resizing it later
+            dense = from_dlpack(to_dlpack(dense))
         self._array = array = dense.numpy().reshape(-1)
         return array
 
