@@ -77,6 +77,7 @@ def describe(found: Answer) -> Iterator[str]:
     yield f"all-reduce over a perfect ring: {ring}"
     yield ""
     yield from _table(found, several)
+    yield "all-reduce and the two lower bounds count only the links; the step counts processors too"
     yield ""
     yield from plan_ahead.describe(found.ahead, found.knee)
     yield ""
