@@ -138,6 +138,7 @@ def admitted(plain: Plain) -> zmq.Socket[bytes]:
         pipe._poller.unregister(pipe.socket)
         pipe.socket.disable_monitor()
         pipe._monitor.close(0)
+        pipe.closed = True  # the test owns its socket from here on
         connection.reset(now)
         return pipe.socket
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
+from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
@@ -111,7 +111,7 @@ class TensorSink:
         elif dtype is torch.bfloat16:
             dense = dense.view(torch.int16)
         if self._wire in HALVES:  # numpy() of the result itself would forbid resizing it later
-            dense = from_dlpack(to_dlpack(dense))
+            dense = torch.asarray(to_dlpack(dense), device="cpu")
         self._array = array = dense.numpy().reshape(-1)
         return array
 
