@@ -35,6 +35,10 @@ DISTANT: Final = Fault(latency=0.005)
 """Replaces BAD with keys, where each repeated or reordered message ends its connection."""
 BRITTLE: Final = Fault(breaks=0.002, repeat=0.001)
 """The links to servers and relays, where any fault ends the generation (C1)."""
+RECONNECT: Final = 0.6
+"""Seconds after a reset by which a member has reconnected to the coordinator, or is evicted. Sums
+flow again sooner, and a fault in between would keep that connection closed."""
+
 FAULTS_A_JOB: Final = 12
 JOBS_A_CLUSTER: Final = 5
 SEEDS_A_LANE: Final = 10_001  # odd, so that half of the lanes start with keys
@@ -137,6 +141,8 @@ class Run:
             try:
                 line += KINDS[name].do(cluster, rng)
                 seconds = cluster.require_progress()
+                if "reset" in line:
+                    time.sleep(RECONNECT)
                 line += f"; all went on in {seconds:.2f} s"
             finally:
                 print(line, flush=True)
