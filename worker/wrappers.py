@@ -14,9 +14,9 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.training.byteps_ddp import Parallel
 from gradsum.worker.training.elastic_state import State as _State
+from gradsum.worker.training.local_sgd.local_steps import LocalSteps
+from gradsum.worker.training.local_sgd.stale_optimizer import wrap_stale
 from gradsum.worker.training.optimizer import Distributed, wrap
-from gradsum.worker.training.outer.local_steps import LocalSteps
-from gradsum.worker.training.outer.stale_optimizer import wrap_stale
 
 
 def DistributedOptimizer(

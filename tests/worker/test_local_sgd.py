@@ -11,10 +11,10 @@ from torch import nn
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import join_call
 from gradsum.worker.calls.client import Client
+from gradsum.worker.training.local_sgd.local_steps import LocalSteps
+from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
+from gradsum.worker.training.local_sgd.stale_optimizer import Stale, wrap_stale
 from gradsum.worker.training.optimizer import wrap
-from gradsum.worker.training.outer.local_steps import LocalSteps
-from gradsum.worker.training.outer.outer_optimizer import OuterOptimizer
-from gradsum.worker.training.outer.stale_optimizer import Stale, wrap_stale
 from tests.worker.models import assert_close, assert_equal, data, net, weights
 from tests.worker.naive import NaiveCluster
 

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from gradsum.worker.training.outer.clock import Clock
-from gradsum.worker.training.outer.staleness import Staleness
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.staleness import Staleness
 
 
 @pytest.mark.parametrize("window", [1, 2, 4])

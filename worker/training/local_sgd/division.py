@@ -9,9 +9,9 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.wire_bytes import require_dense
-from gradsum.worker.training.outer.clock import Clock
-from gradsum.worker.training.outer.flat import Flat
-from gradsum.worker.training.outer.fragment import Advance, Fragment
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.flat import Flat
+from gradsum.worker.training.local_sgd.fragment import Advance, Fragment
 
 
 def trained(

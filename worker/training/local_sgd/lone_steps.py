@@ -15,7 +15,7 @@ import torch
 
 from gradsum.trace import Span, StepArgs
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.outer.staleness import Staleness
+from gradsum.worker.training.local_sgd.staleness import Staleness
 
 
 class LoneSteps(ABC):

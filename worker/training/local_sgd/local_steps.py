@@ -15,11 +15,11 @@ from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import entries, require_same, same_settings
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.training.outer.clock import Clock
-from gradsum.worker.training.outer.division import divide, trained
-from gradsum.worker.training.outer.fragment import Advance
-from gradsum.worker.training.outer.outer_optimizer import OuterOptimizer, average
-from gradsum.worker.training.outer.outer_steps import OuterSteps
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.division import divide, trained
+from gradsum.worker.training.local_sgd.fragment import Advance
+from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer, average
+from gradsum.worker.training.local_sgd.outer_steps import OuterSteps
 from gradsum.worker.training.wrappable import require_alone
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.outer.fragment import Fragment
-from gradsum.worker.training.outer.lone_steps import LoneSteps
+from gradsum.worker.training.local_sgd.fragment import Fragment
+from gradsum.worker.training.local_sgd.lone_steps import LoneSteps
 
 
 class OuterSteps(LoneSteps):

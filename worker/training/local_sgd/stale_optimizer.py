@@ -20,12 +20,12 @@ from gradsum.worker.calls.same_names import entries, require_same, same_settings
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.training.added_class import add_class, reduced
-from gradsum.worker.training.outer.clock import Clock
-from gradsum.worker.training.outer.division import alike, divide
-from gradsum.worker.training.outer.lone_steps import LoneSteps
-from gradsum.worker.training.outer.outer_optimizer import average
-from gradsum.worker.training.outer.outer_steps import OuterSteps
-from gradsum.worker.training.outer.running_steps import Running, RunningSteps
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.division import alike, divide
+from gradsum.worker.training.local_sgd.lone_steps import LoneSteps
+from gradsum.worker.training.local_sgd.outer_optimizer import average
+from gradsum.worker.training.local_sgd.outer_steps import OuterSteps
+from gradsum.worker.training.local_sgd.running_steps import Running, RunningSteps
 from gradsum.worker.training.wrappable import require_alone
 
 

@@ -16,8 +16,8 @@ from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.tensors.wire_bytes import spec_of
-from gradsum.worker.training.outer.flat import Flat
-from gradsum.worker.training.outer.lone_steps import LoneSteps
+from gradsum.worker.training.local_sgd.flat import Flat
+from gradsum.worker.training.local_sgd.lone_steps import LoneSteps
 
 ROOT: Final = 0
 """The rank whose parameters are the start."""

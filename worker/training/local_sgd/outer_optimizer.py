@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from gradsum.worker.training.outer.flat import Tensors
+from gradsum.worker.training.local_sgd.flat import Tensors
 
 
 def average(_parameters: Tensors, outer: Tensors, change: Tensors) -> None:

@@ -18,8 +18,8 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.wire_bytes import spec_of
-from gradsum.worker.training.outer.clock import Clock
-from gradsum.worker.training.outer.flat import Flat, Tensors
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.flat import Flat, Tensors
 
 Advance: TypeAlias = Callable[[Tensors, Tensors, Tensors], None]
 """Moves outer parameters by a mean change: (model's parameters, outer ones, their change)."""
