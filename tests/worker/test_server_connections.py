@@ -143,3 +143,14 @@ def test_e9_a_silent_server_is_reported_unless_this_process_was_paused(worker):
     worker.servers.turn((), worker.now + pause)
     assert worker.servers.describe(worker.now + pause)[SILENT] == {}
     assert worker.servers.by_server[0].open
+
+
+def test_e9_a_sum_ends_the_silence_of_its_server(worker):
+    """Otherwise two short outages with working steps in between add up to an eviction."""
+    worker.adopt(1)
+    _, channel, route = worker.accept()
+    worker.now += 1.0
+    header = data.Header(data.SUM, 1, 0, 0, 1, 0, 5, 0, 5, 2, 2, b"")
+    worker.data.send(*channel.encode(data.Frame(0, header, memoryview(b"sum 0")), None)[1:], route)
+    worker.wait(lambda: worker.sums)
+    assert worker.servers.describe(worker.now + SETTINGS.lease)[SILENT] == {"0": SETTINGS.lease}

@@ -204,11 +204,11 @@ class Connection:
         for _, head, body in messages:
             events: Sequence[Frame | Connected]
             try:
-                events = (
-                    channel.decode(index, head, body)
-                    if self.open
-                    else self._verify_proof(channel, index, head, now)
-                )
+                if self.open:
+                    events = channel.decode(index, head, body)
+                    self.heard, self._accepted = now, False
+                else:
+                    events = self._verify_proof(channel, index, head, now)
             except ProtocolError as error:
                 self.reset(now, error)
                 return
