@@ -67,6 +67,16 @@ def late_gradients(side: bool) -> None:
             assert torch.equal(found, torch.full_like(found, -total)), (step, found[:4], -total)
 
 
+def large_broadcast() -> None:
+    """Five batches pass through two pinned buffers, behind kernels that are still running."""
+    torch.cuda._sleep(CYCLES)
+    state = {
+        str(n): torch.full((9 << 20,), n + gradsum.rank() / 2, device=DEVICE) for n in range(5)
+    }
+    gradsum.broadcast_parameters(state, 0)
+    assert all(bool((tensor == int(name)).all()) for name, tensor in state.items())
+
+
 def dtypes() -> None:
     """push_pull and broadcast of tensors on the device, strided and cast ones too."""
     rank = gradsum.rank()
@@ -135,6 +145,7 @@ def main() -> None:
     for side in (False, True):
         late_gradients(side)
     dtypes()
+    large_broadcast()
     differences = {how: like_one_process(how) for how in ("optimizer", "cross-barrier", "ddp")}
     if gradsum.rank() == 0:
         print(json.dumps(found | {"differences": differences}), flush=True)

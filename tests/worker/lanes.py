@@ -43,7 +43,7 @@ class LatePoint:
     """The end of some work on a lane."""
 
     def __init__(self, lane: Lane, work: Callable[[], None], after: Sequence[Any]) -> None:
-        self._lane = lane
+        self._lane = self.stream = lane
         self._work = work
         self._after = after
         self._polls = lane.polls

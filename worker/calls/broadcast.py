@@ -3,7 +3,9 @@
 Rules:
 
 - Bits are sent, not sums, so every dtype and every NaN arrives unchanged.
-- All tensors of a call are in flight together.
+- All CPU tensors of a call are in flight together. Those of a device are sent in batches, through
+  ``BUFFERS`` pinned buffers. Ranks may form different batches, but they keep the order of the
+  tensors, so the first unfinished tensor never waits for a buffer.
 - Tensors are overwritten in place and keep their strides.
 - A broadcast of optimizer state does not change parameters.
 - Names or shapes that differ between ranks raise MismatchError on every rank (I1).
@@ -11,23 +13,27 @@ Rules:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
 
 import torch
 
-from gradsum.errors import UsageError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.integers import whole
 from gradsum.ranges import listing
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.pushpull import MOST_URGENT
 from gradsum.worker.calls.same_names import Entry, entries, require_same, require_same_once
+from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
 from gradsum.worker.tensors.coder import SAVED
 from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.parameter_names import is_pair, plain_name
 from gradsum.worker.tensors.serialization import decode, encode
-from gradsum.worker.tensors.sinks import BitSink
+from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import (
     dtype_name,
     host_copy,
@@ -38,6 +44,9 @@ from gradsum.worker.tensors.wire_bytes import (
 )
 
 Named: TypeAlias = Mapping[str, Any] | Iterable[tuple[str, torch.Tensor]]
+
+BUFFERS: Final = 2
+"""Batches in flight: one crosses the network while the other is copied."""
 
 
 def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Parameter.") -> None:
@@ -60,22 +69,65 @@ def tensors(
 
 
 class Flight:
-    """The broadcasts of one call, in flight."""
+    """The broadcasts of one call. ``wait`` starts the batches after the first ``BUFFERS``."""
 
-    def __init__(self, parts: list[tuple[Handle, BitSink | None]]) -> None:
-        self._parts = parts
+    def __init__(
+        self, client: Client, pairs: list[tuple[str, torch.Tensor]], policy: Policy
+    ) -> None:
+        self._session = client.session
+        self._is_root = client.session.rank == policy.root
+        specs = [client.fitting(spec_of(name, tensor, policy)) for name, tensor in pairs]
+        self._entries = enumerate(client.enter(specs), MOST_URGENT)
+        self._pending = deque(split_batches([tensor for _, tensor in pairs]))
+        self._reuses_buffers = len(self._pending) > BUFFERS
+        self._started: deque[tuple[Batch, list[Handle]]] = deque()
+        self._start_batches()
 
     def done(self) -> bool:
         """Whether ``wait`` would return, or raise, at once."""
-        return all(handle.done() for handle, _ in self._parts)
+        return not self._pending and all(h.done() for _, handles in self._started for h in handles)
 
     def wait(self) -> None:
         """On the root: wait until everything was sent. On other ranks: until it has arrived."""
-        for handle, _ in self._parts:
-            handle.wait()
-        for _, target in self._parts:
-            if target is not None:
-                target.finish()
+        try:
+            while self._started:
+                batch, handles = self._started[0]
+                present = [handle.wait().present for handle in handles]
+                if not self._is_root:
+                    batch.write_tensors(present)
+                self._started.popleft()
+                batch.release_buffer(wait=self._reuses_buffers)
+                self._start_batches()
+        except GradsumError:
+            with suppress(GradsumError):
+                self._abandon_batches()
+            raise
+
+    def _start_batches(self) -> None:
+        while self._pending and len(self._started) < BUFFERS:
+            batch = self._pending.popleft()
+            if self._is_root:
+                handles = [self._submit(data, None, ready) for data, ready in batch.read_tensors()]
+            else:
+                handles = [self._submit(None, sink) for sink in batch.create_sinks()]
+            self._started.append((batch, handles))
+
+    def _abandon_batches(self) -> None:
+        """Submit the remaining tensors without waiting. A job can survive a failed broadcast, and
+        all ranks must then have counted the same number of rounds for each name (V2)."""
+        while self._pending:
+            for tensor in self._pending.popleft().tensors:
+                if self._is_root:
+                    self._submit(wire_bytes(host_copy(tensor)), None)
+                else:
+                    self._submit(None, Discard())
+
+    def _submit(
+        self, source: memoryview | None, sink: Sink | None, ready: Ready | None = None
+    ) -> Handle:
+        """Start the round of the next tensor."""
+        urgency, entry = next(self._entries)
+        return entry.submit(self._session, source, sink, urgency, ready)
 
 
 def begin(
@@ -84,17 +136,7 @@ def begin(
     """Start to broadcast named tensors."""
     policy = Policy(kind=BROADCAST, root=root, ranks=tuple(sorted(ranks)))
     place = _place(root, *ranks)
-    specs = [client.fitting(spec_of(f"{place}/{name}", t, policy)) for name, t in pairs]
-    entries = client.enter(specs)
-    flight: list[tuple[Handle, BitSink | None]] = []
-    for urgency, (entry, (_, tensor)) in enumerate(zip(entries, pairs, strict=True)):
-        if client.session.rank == root:
-            source = wire_bytes(host_copy(tensor))
-            flight.append((entry.submit(client.session, source, None, MOST_URGENT + urgency), None))
-        else:
-            sink = BitSink(tensor)
-            flight.append((entry.submit(client.session, None, sink, MOST_URGENT + urgency), sink))
-    return Flight(flight)
+    return Flight(client, [(f"{place}/{name}", tensor) for name, tensor in pairs], policy)
 
 
 def _place(*ranks: int) -> str:

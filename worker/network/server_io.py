@@ -7,6 +7,7 @@ by the I/O thread only.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
 from typing import Any
 
@@ -28,6 +29,35 @@ from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.rounds import Op
 
 
+class StagedOps:
+    """Operations whose bytes are not ready yet.
+
+    ``Ready`` objects whose ``stream`` is the same object complete in order, so only the first
+    pending one is queried. Those without that attribute are queried individually.
+    """
+
+    def __init__(self) -> None:
+        self._queues: dict[int, deque[Op]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
+    def add(self, op: Op) -> None:
+        """Queue an operation behind the others of its stream."""
+        stream = getattr(op.ready, "stream", None)
+        self._queues.setdefault(id(op.ready if stream is None else stream), deque()).append(op)
+
+    def pop_ready(self) -> list[Op]:
+        """Remove and return the operations whose bytes are ready."""
+        found = []
+        for stream, queue in list(self._queues.items()):
+            while queue and ((ready := queue[0].ready) is None or ready.done()):
+                found.append(queue.popleft())
+            if not queue:
+                del self._queues[stream]
+        return found
+
+
 class ServerIO:
     """staged: operations whose bytes are still being copied from a device."""
 
@@ -43,7 +73,7 @@ class ServerIO:
     ) -> None:
         self.core: Core | None = None
         self.servers: ServerConnections | None = None
-        self.staged: list[Op] = []
+        self.staged = StagedOps()
         self._settings = settings
         self._dialer = dialer
         self._memory = memory
@@ -63,14 +93,15 @@ class ServerIO:
         if error is None:
             self.feed(protocol.Submit(op), now)
             if op.ready is not None:
-                self.staged.append(op)
+                self.staged.add(op)
         else:
             self._job.finish(op.handle, error)
 
     def turn(self, events: Collection[Any], now: float) -> None:
         """Process finished copies from devices, and the messages on these sockets."""
         if self.staged:
-            self._look_at_staged(now)
+            for op in self.staged.pop_ready():
+                self.feed(protocol.Staged(op), now)
         if self.servers is not None:
             self.servers.turn(events, now)
 
@@ -85,14 +116,6 @@ class ServerIO:
         found = {"links": {}} if self.servers is None else self.servers.describe(now)
         wait = None if self.core is None else self.core.operations.longest_wait(now)
         return found if wait is None else found | {WAITS: tuple(wait)}
-
-    def _look_at_staged(self, now: float) -> None:
-        waiting, self.staged = self.staged, []
-        for op in waiting:
-            if op.ready is not None and not op.ready.done():
-                self.staged.append(op)
-            else:
-                self.feed(protocol.Staged(op), now)
 
     # -- the core -----------------------------------------------------------------------------
 

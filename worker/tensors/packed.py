@@ -16,7 +16,7 @@ import torch
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.places import ALIGNED, Staging, typed
+from gradsum.worker.tensors.places import Staging, align_size, typed
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import Leaving, Target, wire_type
 from gradsum.worker.tensors.wire_bytes import wire_bytes
@@ -60,7 +60,7 @@ class _Round:
         out = _offsets([part.spec.nbytes for part in parts])
         back = _offsets([each.numel() * each.element_size() for each in self._sources])
         self._out = out[-1]
-        self._back = out[-1] if any(casts) else 0  # sums arrive where the pushes lay
+        self._back = out[-1] if any(casts) else 0  # sums overwrite the pushed bytes
         self._pinned = staging.take(lanes, self._back + back[-1])
         self._end = self._back + back[-1]
         self._offsets = back[:-1]
@@ -152,8 +152,8 @@ class _Place:
 
 
 def _offsets(sizes: Sequence[int]) -> list[int]:
-    """Where each piece begins, and at last where all of them end."""
+    """Return the aligned offset of each piece, followed by the total size."""
     found = [0]
     for size in sizes:
-        found.append(found[-1] + -(-size // ALIGNED) * ALIGNED)
+        found.append(found[-1] + align_size(size))
     return found

@@ -3,16 +3,20 @@
 A dense CPU tensor is its own place. The sum of a CUDA tensor arrives in pinned memory, and is
 copied to the device as soon as it is complete. Rules:
 
-- Pinned memory belongs to a tensor's name, or to a bucket, and is kept between rounds, as its
-  allocation takes milliseconds. It goes when the optimizer or the job does. It is never part of a
-  saved file.
-- The sum arrives where the push lay, unless elements are cast for the network.
-- A buffer is free as soon as the copy to the device was started. The next copy into it waits for
-  that on the device, not on the host.
+- Pinned buffers are reused, since an allocation takes milliseconds. Gradients and their buckets
+  have a ``Staging`` each, which is freed with the optimizer. All other tensors use
+  ``shared_staging()``, so memory grows with the bytes in flight, not with names or sizes.
+- Taking a buffer never blocks. Ranks may start sums in different orders, so waiting for another
+  sum's buffer could deadlock.
+- The sum overwrites the pushed bytes, unless elements are cast for the network.
+- A buffer is returned as soon as the copy to the device was started.
 """
 
 from __future__ import annotations
 
+import threading
+import weakref
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Final, Protocol
@@ -25,7 +29,7 @@ from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.wire_bytes import in_place
 
 ALIGNED: Final = 16
-"""Bytes. The largest element, and what copies of CUDA like."""
+"""Alignment of tensors in a buffer, in bytes: the size of the largest element type."""
 
 
 class Place(Protocol):
@@ -64,19 +68,33 @@ class HostPlace:
         return self._target
 
 
+def align_size(nbytes: int) -> int:
+    """Round a size up to a multiple of ``ALIGNED``."""
+    return -(-nbytes // ALIGNED) * ALIGNED
+
+
+def block_size(nbytes: int) -> int:
+    """Return the bytes that torch pins for an allocation: the next power of two."""
+    return 1 << (max(nbytes, ALIGNED) - 1).bit_length()
+
+
 class Pinned:
-    """Pinned memory. landed: the end of the last copy from it to the device."""
+    """A pinned buffer for one device. landed: the end of the last copy from it to the device."""
 
-    __slots__ = ("host", "landed")
+    __slots__ = ("host", "landed", "lanes")
 
-    def __init__(self, host: torch.Tensor) -> None:
-        self.host = host
+    def __init__(self, lanes: Lanes, nbytes: int) -> None:
+        self.lanes = lanes
+        self.host = lanes.host(block_size(nbytes))
         self.landed: Ready | None = None
+
+    def is_idle(self) -> bool:
+        """Whether the device has finished reading the buffer."""
+        return self.landed is None or self.landed.done()
 
 
 class Staging:
-    """The pinned memory of one tensor or bucket: one buffer, or more if several rounds of it are in
-    flight."""
+    """The pinned memory of one gradient or bucket: one buffer for each round in flight."""
 
     __slots__ = ("_free",)
 
@@ -84,25 +102,66 @@ class Staging:
         self._free: list[Pinned] = []
 
     def take(self, lanes: Lanes, nbytes: int) -> Pinned:
-        """A buffer to copy into from the device, behind ``landed``."""
+        """Return a buffer of at least ``nbytes``. A copy into it must wait for ``landed``."""
         while self._free:
             found = self._free.pop()
             if found.host.numel() >= nbytes:
                 return found
-        return Pinned(lanes.host(nbytes))
+        return Pinned(lanes, nbytes)
 
     def take_clean(self, lanes: Lanes, nbytes: int) -> Pinned:
-        """A buffer of zeros that the host may write now."""
+        """Return a buffer that starts with ``nbytes`` zeros and that the host may write now."""
         found = self.take(lanes, nbytes)
-        if found.landed is not None and not found.landed.done():
-            found = Pinned(lanes.host(nbytes))
-        with torch.inference_mode():  # it may have been made in this mode
-            found.host.zero_()
+        if not found.is_idle():
+            found = Pinned(lanes, nbytes)
+        with torch.inference_mode():  # it may have been allocated in this mode
+            found.host[:nbytes].zero_()
         return found
 
     def give(self, pinned: Pinned) -> None:
-        """The buffer can be used for another round."""
+        """Make a buffer available for another round. The caller must not access it again."""
         self._free.append(pinned)
+
+
+class SharedStaging(Staging):
+    """A thread-safe pool of pinned buffers for tensors of any name and size.
+
+    For each device and power of two, it holds as many buffers as were ever in use at once. It does
+    not evict any: torch would keep them pinned in its cache.
+    """
+
+    __slots__ = ("__weakref__", "_lock", "_queues")
+
+    def __init__(self) -> None:
+        self._queues: defaultdict[tuple[Lanes, int], deque[Pinned]] = defaultdict(deque)
+        self._lock = threading.Lock()
+
+    def take(self, lanes: Lanes, nbytes: int) -> Pinned:
+        """Return an idle buffer, so that a push never waits for the copy of an unrelated sum."""
+        with self._lock:
+            queue = self._queues[lanes, block_size(nbytes)]
+            if queue and queue[0].is_idle():  # copies complete in order
+                return queue.popleft()
+        return Pinned(lanes, nbytes)
+
+    def give(self, pinned: Pinned) -> None:
+        with self._lock:
+            self._queues[pinned.lanes, pinned.host.numel()].append(pinned)
+
+
+_shared: weakref.ref[SharedStaging] | None = None
+_creating: Final = threading.Lock()
+
+
+def shared_staging() -> SharedStaging:
+    """Return the pool of this process. The tensor names of a job keep it alive."""
+    global _shared
+    with _creating:
+        pool = None if _shared is None else _shared()
+        if pool is None:
+            pool = SharedStaging()
+            _shared = weakref.ref(pool)
+        return pool
 
 
 def typed(host: torch.Tensor, like: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
@@ -179,7 +238,7 @@ def place_of(target: torch.Tensor) -> Place:
     lanes = devices.lanes_of(target.device)
     if lanes is None:
         return HostPlace(target)
-    return DevicePlace(lanes, target, target, Staging(), [lanes.mark()])
+    return DevicePlace(lanes, target, target, shared_staging(), [lanes.mark()])
 
 
 class LaterPlace:

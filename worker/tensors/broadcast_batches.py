@@ -1,0 +1,137 @@
+"""Splits the tensors of a broadcast into batches, and copies each through one pinned buffer.
+
+Buffers are not zeroed: a tensor is copied to the device only after all its bytes have arrived. CPU
+tensors take no room in a buffer. All copies are started by the calling thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import torch
+
+from gradsum.worker.protocol.rounds import Ready, Sink
+from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.lanes import Lanes
+from gradsum.worker.tensors.places import Pinned, align_size, block_size, shared_staging, typed
+from gradsum.worker.tensors.sinks import BitSink
+from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
+
+BATCH_BYTES: Final = 64 << 20
+"""The size of a buffer, unless one tensor is larger or all together are smaller."""
+
+
+def split_batches(tensors: Sequence[torch.Tensor]) -> list[Batch]:
+    """Group consecutive tensors into batches. All need a buffer of the same size."""
+    sizes = [align_size(t.nbytes) for t in tensors if devices.lanes_of(t.device) is not None]
+    capacity = block_size(max([min(sum(sizes), BATCH_BYTES), *sizes]))
+    batches = [Batch(capacity)]
+    for tensor in tensors:
+        while not batches[-1].add_tensor(tensor):
+            batches.append(Batch(capacity))
+    return batches
+
+
+class Batch:
+    """Tensors of one device that fit into a buffer, and the CPU tensors between them."""
+
+    def __init__(self, capacity: int) -> None:
+        self.tensors: list[torch.Tensor] = []
+        self._capacity = capacity
+        self._used = 0
+        self._lanes: Lanes | None = None
+        self._staging = shared_staging()
+        self._pinned: Pinned | None = None
+        self._offsets: dict[int, int] = {}  # of the device's tensors, by index
+        self._views: dict[int, torch.Tensor] = {}
+        self._cpu_sinks: list[BitSink] = []
+
+    def add_tensor(self, tensor: torch.Tensor) -> bool:
+        """Append a tensor. Return False if it does not fit or is on another device."""
+        lanes = devices.lanes_of(tensor.device)
+        if lanes is not None:
+            if self._lanes not in (None, lanes) or self._used + tensor.nbytes > self._capacity:
+                return False
+            self._lanes = lanes
+            self._offsets[len(self.tensors)] = self._used
+            self._used += align_size(tensor.nbytes)
+        self.tensors.append(tensor)
+        return True
+
+    def _take_buffer(self) -> None:
+        if self._lanes is not None:
+            self._pinned = self._staging.take(self._lanes, self._capacity)
+            host = self._pinned.host
+            self._views = {i: typed(host[at:], self.tensors[i]) for i, at in self._offsets.items()}
+
+    def read_tensors(self) -> list[tuple[memoryview, Ready | None]]:
+        """On the root: return the bytes of each tensor, and the event that makes them valid."""
+        self._take_buffer()
+        views = self._views
+        ready = None if self._lanes is None else self._copy_to_host(self._lanes)
+        return [
+            (wire_bytes(views[i]), ready) if i in views else (wire_bytes(host_copy(tensor)), None)
+            for i, tensor in enumerate(self.tensors)
+        ]
+
+    def _copy_to_host(self, lanes: Lanes) -> Ready:
+        sources = [self.tensors[i].data for i in self._views]
+
+        def work() -> None:
+            for view, source in zip(self._views.values(), sources, strict=True):
+                lanes.cross(view, source.resolve_conj().resolve_neg())
+
+        return lanes.leave(work, sources, [lanes.mark()])
+
+    def create_sinks(self) -> list[Sink]:
+        """On other ranks: return a sink for each tensor."""
+        self._take_buffer()
+        sinks: list[Sink] = []
+        for index, tensor in enumerate(self.tensors):
+            if index in self._views:
+                sinks.append(_BufferSink(wire_bytes(self._views[index])))
+            else:
+                self._cpu_sinks.append(BitSink(tensor))
+                sinks.append(self._cpu_sinks[-1])
+        return sinks
+
+    def write_tensors(self, present: Sequence[bool]) -> None:
+        """Copy the received bytes to the tensors. present: whether each tensor has arrived."""
+        for sink in self._cpu_sinks:
+            sink.finish()
+        if self._pinned is None:
+            return
+        lanes = self._pinned.lanes
+        copies = [(self.tensors[i].data, view) for i, view in self._views.items() if present[i]]
+
+        def work() -> None:
+            for target, view in copies:
+                lanes.cross(target, view)
+
+        targets = [target for target, _ in copies]
+        end = self._pinned.landed = lanes.land(work, targets, [lanes.mark()])
+        for target in targets:
+            lanes.lead(end, target)
+
+    def release_buffer(self, *, wait: bool) -> None:
+        """Return the buffer to the pool. wait: first block until the device has read it."""
+        pinned, self._pinned = self._pinned, None
+        if pinned is not None:
+            if wait and pinned.landed is not None:
+                pinned.landed.wait()
+            self._staging.give(pinned)
+
+
+class _BufferSink:
+    """Writes the root's bytes to a part of a pinned buffer."""
+
+    average = True
+
+    def __init__(self, memory: memoryview) -> None:
+        self._memory = memory
+
+    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+        self._memory[offset : offset + len(payload)] = payload
+
+    def whole(self) -> None: ...
