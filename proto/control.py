@@ -92,12 +92,14 @@ class TableMessage(NamedTuple):
 
 class Register(NamedTuple):
     """Up: tensor names that this rank will use. Long lists come in several requests. The names of a
-    non-empty group are compared between ranks once the request marked ``last`` has arrived."""
+    non-empty group are compared between ranks once the request marked ``last`` has arrived.
+    pool: a name, and the bytes that this rank reserves for all tensors of that pool together."""
 
     req: int
     group: str
     specs: tuple[Any, ...]
     last: bool = True
+    pool: tuple[str, int] = ("", 0)
 
 
 class Registered(NamedTuple):

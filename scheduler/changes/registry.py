@@ -5,6 +5,8 @@
   the error shows all sides. The name cannot be used any more, since it is unknown which of its
   rounds count.
 - A request is accepted as a whole or rejected as a whole.
+- A tensor counts towards the job's memory limit with its size. The tensors of a pool count
+  together, with the largest reservation that a rank has made for it.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ class Registry:
         "_max_bytes",
         "_max_tensors",
         "_plan",
+        "_pools",
         "_relay_room",
         "_room",
         "_size",
@@ -94,26 +97,43 @@ class Registry:
         self._room = room
         self._relay_room = relay_room
         self._plan = plan
+        self._pools: dict[str, int] = {}  # reserved bytes
         self._claims: dict[str, dict[int, TensorSpec]] = {}
         self._disputed: set[str] = set()
 
     def register(
-        self, rank: int, group: str, raw: Sequence[Any], last: bool = True
+        self,
+        rank: int,
+        group: str,
+        raw: Sequence[Any],
+        last: bool = True,
+        pool: tuple[str, int] = ("", 0),
     ) -> Accepted | Rejected:
         """Register a rank's names: new ones are appended, known ones compared."""
-        specs = self._checked(rank, raw)
+        specs = self._checked(rank, raw, pool)
         if isinstance(specs, Rejected):
             self.groups.give_up(rank, group)
             return specs
         start = len(self.table)
-        self._append(self._fresh(specs))
+        self._append(self._fresh(specs), pool)
         self._claim(rank, group, specs, last)
         return Accepted(tuple(self._key(spec.name) for spec in specs), start)
 
-    def _append(self, fresh: Iterable[TensorSpec]) -> None:
+    def _append(self, fresh: Sequence[TensorSpec], pool: tuple[str, int]) -> None:
+        added, name = self._added_bytes(fresh, pool), pool[0]
+        self.nbytes += added
+        if name and added:
+            self._pools[name] = self._pools.get(name, 0) + added
         for spec in fresh:
             self.table.append(spec)
-            self.nbytes += spec.held
+
+    def _added_bytes(self, fresh: Sequence[TensorSpec], pool: tuple[str, int]) -> int:
+        """Return the bytes that a request adds to the size of the job."""
+        sizes, (name, reserved) = [spec.held for spec in fresh], pool
+        if not name:
+            return sum(sizes)
+        before = self._pools.get(name, 0)
+        return max(before, reserved, *sizes) - before
 
     def _claim(self, rank: int, group: str, specs: Sequence[TensorSpec], last: bool) -> None:
         for spec in specs:
@@ -123,7 +143,7 @@ class Registry:
 
     def foresee(self, member: Member, message: Register) -> Named | None:
         """What ``register`` will do with a request, for the journal; None if it will reject it."""
-        specs = self._checked(member.rank, message.specs)
+        specs = self._checked(member.rank, message.specs, message.pool)
         if isinstance(specs, Rejected):
             return None
         start, fresh = len(self.table), self._fresh(specs)
@@ -138,6 +158,7 @@ class Registry:
             start,
             tuple(fresh),
             keys,
+            message.pool,
         )
 
     def restore(
@@ -150,20 +171,22 @@ class Registry:
             if holders.setdefault(each.rank, each.incarnation) != each.incarnation:
                 self.groups.admit(each.rank)  # another process has this rank
                 holders[each.rank] = each.incarnation
-            self._append(map(parse_spec, each.specs))
+            self._append([parse_spec(spec) for spec in each.specs], each.pool)
             self._claim(each.rank, each.group, [self.table[key] for key in each.keys], each.last)
         for rank in [rank for rank in late if late[rank] != holders.get(rank)]:
             self.groups.admit(rank)  # it has registered nothing yet
         self.groups.restore(equal, late)
 
-    def _checked(self, rank: int, raw: Sequence[Any]) -> list[TensorSpec] | Rejected:
+    def _checked(
+        self, rank: int, raw: Sequence[Any], pool: tuple[str, int]
+    ) -> list[TensorSpec] | Rejected:
         """The specs of a request, or why it is rejected."""
         try:
             specs = [self._aligned(rank, parse_spec(item)) for item in raw]
             for spec in specs:
                 self._require_domain(rank, spec)
                 require_possible(spec, self._plan(), self._size)
-            self._require_room(self._fresh(specs))
+            self._require_room(specs, pool)
         except GradsumError as error:
             return Rejected(error)
         clashes = (self._clash(rank, spec) for spec in specs)
@@ -211,8 +234,12 @@ class Registry:
                 hint="only ranks of the domain register the tensor, push it and get its sums",
             )
 
-    def _require_room(self, fresh: Sequence[TensorSpec]) -> None:
-        if not fresh:
+    def _require_room(self, specs: Sequence[TensorSpec], pool: tuple[str, int]) -> None:
+        if pool[0] and not specs:
+            raise ProtocolError(f"the reservation for pool {pool[0][:40]!r} names no tensor")
+        fresh = self._fresh(specs)
+        added = self._added_bytes(fresh, pool)
+        if not fresh and not added:
             return
         count = len(self.table) + len(fresh)
         if count > self._max_tensors:
@@ -220,12 +247,12 @@ class Registry:
                 f"too many tensors: needs {count}, have {self._max_tensors}",
                 hint="raise max_tensors on the coordinator",
             )
-        total = self.nbytes + sum(spec.held for spec in fresh)
+        total = self.nbytes + added
         for limit, hint in limits(self._max_bytes, self._room, self._relay_room):
             if limit and total > limit:
                 raise ProtocolError(
                     f"too many bytes in this job: needs {total}, have {limit}",
-                    tensor=max(fresh, key=lambda spec: spec.held).name,
+                    tensor=max(fresh or specs, key=lambda spec: spec.held).name,
                     hint=hint,
                 )
 

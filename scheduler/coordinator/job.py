@@ -185,7 +185,9 @@ class Job:
         if error := self._closed(member):
             self._outbox.worker(member.rank, failed(message.req, error))
             return
-        result = self.registry.register(member.rank, message.group, message.specs, message.last)
+        result = self.registry.register(
+            member.rank, message.group, message.specs, message.last, message.pool
+        )
         if isinstance(result, Rejected):
             answer: Registered | Failed = failed(message.req, result.error)
             for rank in result.others:

@@ -60,6 +60,7 @@ class Named(NamedTuple):
     start: int
     specs: tuple[Any, ...]
     keys: tuple[int, ...]
+    pool: tuple[str, int] = ("", 0)
 
 
 class Equal(NamedTuple):

@@ -217,7 +217,9 @@ class NaiveSession:
     def transports(self) -> dict[int, str]:
         return {}
 
-    def register(self, specs: Sequence[TensorSpec], group: str = "") -> list[int]:
+    def register(
+        self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
+    ) -> list[int]:
         cluster = self.cluster
         for spec in specs:
             parse_spec(spec)

@@ -4,7 +4,8 @@ Rules:
 
 - Calls have no names. A call is identified by its group, dtype, number of elements and turn (V2);
   every rank must make the same calls in the same order, as for all collectives.
-- Calls of equal size take turns under AT_ONCE names, so they do not wait for each other.
+- Calls of equal size take turns under AT_ONCE names, so they do not wait for each other. The
+  names of a group share one reservation of the servers' memory (``pools``).
 - A call of all workers is a fence point. A call of a smaller group is not, since the groups make
   different numbers of calls.
 - The names that a group registers last as long as the job. After NAMES of them, new kinds of calls
@@ -18,7 +19,8 @@ is the result of a callback.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable
+import itertools
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Self, TypeVar, cast
 
 import torch
@@ -29,6 +31,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.calls.pushpull import MOST_URGENT
 from gradsum.worker.tensors.interfaces import Handle, Session
 from gradsum.worker.tensors.places import Staging
@@ -106,10 +109,10 @@ class AllReduce:
     def _start(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
-        entry = self._client.enter([spec])[0]
+        pool = pool_of(self._client, spec)
         if staging is None:
             staging = self._staging.setdefault((tensor.dtype, tensor.numel()), Staging())
-        return entry.sum(
+        started = pool.enter(spec).sum(
             self._client.session,
             tensor,
             tensor,
@@ -117,6 +120,8 @@ class AllReduce:
             urgency=MOST_URGENT,
             staging=staging,
         )
+        pool.track(spec, started.handle)
+        return started
 
     def _spec(self, tensor: torch.Tensor) -> TensorSpec:
         kind = (tensor.dtype, tensor.numel())
@@ -138,18 +143,31 @@ def _short(ranks: tuple[int, ...]) -> str:
 def future_of(
     handle: Handle, result: Callable[[], T], device: torch.device
 ) -> torch.futures.Future[T]:
-    """A future that gets the value of ``result()`` when the round ends. device: the one whose
-    streams the future waits for, if it has any."""
-    devices: list[Any] = [device] if device.type != "cpu" else []
-    raw: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+    """Return a future that gets the value of ``result()`` when the round ends, or its error.
+    device: that of the result."""
+    return future_of_all([handle], result, [device])
 
-    def settle() -> None:
+
+def future_of_all(
+    handles: Sequence[Handle], result: Callable[[], T], devices: Sequence[torch.device]
+) -> torch.futures.Future[T]:
+    """Like ``future_of``, for several rounds. It completes when all have ended, with the first
+    error if any. ``torch.futures.collect_all`` would lose the devices."""
+    accelerators: list[Any] = [each for each in dict.fromkeys(devices) if each.type != "cpu"]
+    raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
+    ended = itertools.count(1)
+
+    def complete() -> None:
+        if next(ended) < len(handles):
+            return
         try:
-            handle.wait(0.0)
-            with own_lane(device):
+            for handle in handles:
+                handle.wait(0.0)
+            with own_lane(devices[0]):
                 raw.set_result(result())
         except Exception as error:
             raw.set_exception(error)
 
-    handle.tell(settle)
+    for handle in handles:
+        handle.tell(complete)
     return raw.then(lambda done: cast(T, done.value()))

@@ -14,7 +14,6 @@ import itertools
 import threading
 import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
@@ -40,10 +39,11 @@ class Client:
         """The Compressor that ``compression="auto"`` stands for, once that is known."""
         self.fusions: dict[tuple[str | None, Any], Any] = {}  # of lists, by name and compression
         self.repeated: dict[str | None, RepeatedSum] = {}  # by the name of the call
+        self.pools: dict[str, Any] = {}  # see pools.py
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.closing: weakref.WeakSet[Any] = weakref.WeakSet()
-        """What has a ``close`` method to be called before this process leaves the job."""
+        """Objects to ``close`` before this process leaves the job, or to ``abort`` if it failed."""
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         """The OuterSteps of optimizers that step alone, by name, in the order of their creation."""
         self._entries: dict[str, Entry] = {}
@@ -77,11 +77,14 @@ class Client:
 
     def close(self) -> None:
         """Make all delayed steps, and leave the job."""
-        with suppress(GradsumError):  # a failed job has told so already
+        try:
             self.settle()
             self.session.check()
             for each in list(self.closing):
                 each.close()
+        except GradsumError:  # the failure has been reported already
+            for each in list(self.closing):
+                each.abort()
         self.session.close()
 
     def settle(self) -> None:
@@ -145,7 +148,7 @@ class Client:
                 break
         return renamed
 
-    def enter(self, specs: Sequence[TensorSpec]) -> list[Entry]:
+    def enter(self, specs: Sequence[TensorSpec], pool: tuple[str, int] = ("", 0)) -> list[Entry]:
         """The entries for the specs; new ones are registered in one call.
 
         Raises MismatchError if this rank has used a name with another dtype, shape or policy.
@@ -154,7 +157,7 @@ class Client:
             known = [self._entries.get(spec.name) for spec in specs]
         fresh = [spec for spec, entry in zip(specs, known, strict=True) if entry is None]
         if fresh:
-            keys = self.session.register(fresh)
+            keys = self.session.register(fresh, "", pool)
             with self._lock:
                 for key, spec in zip(keys, fresh, strict=True):
                     entry = Entry(key, spec, self.session.begun(key))

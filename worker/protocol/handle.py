@@ -72,7 +72,7 @@ NOWHERE: Final = Waited()
 class Handle:
     """A submitted tensor on its way. A bare lock is its event: thousands are made in a step."""
 
-    __slots__ = ("_done", "_error", "_open", "_tell", "_timeout", "_waited", "op")
+    __slots__ = ("__weakref__", "_done", "_error", "_open", "_tell", "_timeout", "_waited", "op")
 
     def __init__(self, op: Op, timeout: float, waited: Waited = NOWHERE) -> None:
         """waited: counts the time for which ``wait`` blocks."""

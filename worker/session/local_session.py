@@ -100,7 +100,9 @@ class LocalSession:
         """There is no server."""
         return {}
 
-    def register(self, specs: Sequence[TensorSpec], group: str = "") -> list[int]:
+    def register(
+        self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
+    ) -> list[int]:
         """Keys of the names; MismatchError for a name with another spec."""
         self.check()
         keys = []

@@ -109,7 +109,9 @@ class Session:
 
     # -- tensors ------------------------------------------------------------------------------
 
-    def register(self, specs: Sequence[TensorSpec], group: str = "") -> list[int]:
+    def register(
+        self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
+    ) -> list[int]:
         """The keys of tensors by name; blocking, one round trip.
 
         Raises MismatchError with both sides when ranks disagree, NotBuilt for a policy of later.
@@ -122,7 +124,7 @@ class Session:
         for start in range(0, max(len(specs), 1), REGISTER_AT_ONCE):
             part = tuple(specs[start : start + REGISTER_AT_ONCE])
             last = start + REGISTER_AT_ONCE >= len(specs)
-            message = control.Register(0, group, part, last)
+            message = control.Register(0, group, part, last, pool)
             keys += self.member.ask(message, f"registering {len(part)} tensors")
         with self._lock:
             for key, spec in zip(keys, specs, strict=True):

@@ -123,9 +123,11 @@ class Session(Protocol):
     def transports(self) -> dict[int, str]:
         """The transport to each server: "shm" or "tcp"."""
 
-    def register(self, specs: Sequence[TensorSpec], group: str = "") -> list[int]:
+    def register(
+        self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
+    ) -> list[int]:
         """Register tensors and return their keys (I1). The names of a non-empty group are compared
-        between ranks."""
+        between ranks. pool: the name of their pool, if any, and the bytes to reserve for it."""
 
     def submit(
         self,

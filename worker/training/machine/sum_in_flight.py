@@ -1,4 +1,4 @@
-"""One tensor that is summed in two levels, as those see it who wait for it."""
+"""The handle of a tensor that is summed in two levels."""
 
 from __future__ import annotations
 
@@ -48,8 +48,10 @@ class SumInFlight:
         self.exponent = exponent
         self.target: torch.Tensor | None = None
         """The tensor to copy the result to; None if it stays in ``whole``."""
+        self.reduction: torch.distributed.Work | None = None
+        """The collective that sums this rank's part inside the machine."""
         self.reduced: torch.futures.Future[Any] | None = None
-        """Done when this rank's part has been summed inside the machine."""
+        """Its future. On a GPU that is done as soon as the kernel is enqueued."""
         self.part: Sum | None = None
         """This rank's part, which the service sums."""
         self._session = session
@@ -111,16 +113,23 @@ class SumInFlight:
         while not event.wait(max(0.0, min(_CHECK, deadline - time.monotonic()))):
             self._session.check()
             if time.monotonic() >= deadline:
-                inside = self.reduced is None or not self.reduced.done()
-                raise StallTimeout(
-                    f"tensor {self.name!r} is not summed after {limit:g} s: waiting for "
-                    + ("a worker of this machine" if inside else "other machines"),
-                    tensor=self.name,
-                    hint="all ranks must sum the same tensors in the same order: look for a step "
-                    "that only some of them make; gradsum status shows who is missing",
-                )
+                raise self.timeout_error(limit)
         if self._error is not None:
             raise self._error.renew()
+
+    def is_reduced(self) -> bool:
+        """Return whether the sum inside the machine has completed, also on the device."""
+        return self.reduction is not None and self.reduction.is_completed()
+
+    def timeout_error(self, seconds: float) -> StallTimeout:
+        """Return an error that says at which level the sum is stalled."""
+        return StallTimeout(
+            f"tensor {self.name!r} is not summed after {seconds:g} s: waiting for "
+            + ("other machines" if self.is_reduced() else "a worker of this machine"),
+            tensor=self.name,
+            hint="all ranks must sum the same tensors in the same order: look for a step "
+            "that only some of them make; gradsum status shows who is missing",
+        )
 
     def finish(self) -> torch.Tensor:
         """After ``wait``: the tensor that holds the sum."""

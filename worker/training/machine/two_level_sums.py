@@ -28,6 +28,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.places import Staging
@@ -79,9 +80,12 @@ def begin_sum(
     told to ``collect``. It must not be read or written before ``finish``."""
     if sums is not None and sums.takes(tensor):
         return sums.sum_in_place(tensor, spec, average=average, urgency=urgency)
-    return client.enter([spec])[0].sum(
+    pool = pool_of(client, spec)
+    started = pool.enter(spec).sum(
         client.session, tensor, tensor, average=average, urgency=urgency, staging=staging
     )
+    pool.track(spec, started.handle)
+    return started
 
 
 class TwoLevelSums:
@@ -159,7 +163,10 @@ class TwoLevelSums:
             with torch.inference_mode():
                 whole.mul_(2.0**-exponent)
         each = SumInFlight(session, name, whole, length, entry, average, urgency, exponent)
-        each.reduced = self._machine.reduce(whole)
+        if entry is not None:
+            pool_of(self._client, entry.spec).track(entry.spec, each)
+        each.reduction = self._machine.reduce(whole)
+        each.reduced = each.reduction.get_future()
         self._open.add(each)
         self._begun.append(each)
         self._pushes.add(each)
@@ -186,7 +193,7 @@ class TwoLevelSums:
         if real <= 0 or len(self._policy.ranks) == 1:
             return None
         spec = spec_of(f"{name}/{self._machine.place}", part[:real], self._policy, 1, wire)
-        (entry,) = self._client.enter([spec])
+        entry = pool_of(self._client, spec).enter(spec)
         if entry.coder is not None:
             self.coders.add(entry.coder)
         return entry
@@ -213,6 +220,9 @@ class TwoLevelSums:
     def _arrived(self, each: SumInFlight, handle: Handle) -> None:
         try:
             handle.wait(0.0)
+        except StallTimeout as error:  # on a GPU the push waits for the machine's sum
+            limit = self._client.session.settings.stall_timeout
+            self.fail(error if each.is_reduced() else each.timeout_error(limit))
         except GradsumError as error:
             self.fail(error)
         else:
@@ -274,9 +284,10 @@ class TwoLevelSums:
         return call
 
     def fail(self, error: GradsumError) -> GradsumError:
-        """One sum has failed on this rank, so the calls inside the machine no longer match. Returns
-        the error."""
+        """End all sums with an error, and return it. After a failure the collectives of the
+        machine's ranks no longer match, so those on a GPU are aborted."""
         self._failure = self._failure or error
+        self._machine.start_abort()
         for each in list(self._open):
             self._end(each, error)
         return error
