@@ -2,7 +2,8 @@
 
 Two ranks are simulated in one process, with the codings of the service: each rank's gradients are
 coded, added, divided and coded once more. The digits CNN and the character transformer of examples/
-train for equal numbers of steps, with several seeds.
+train for equal numbers of steps, with several seeds. So does an MLP on digits that are split by
+class, where the gradients of the ranks differ strongly.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ FORMS: Final = (
     "int8",
     "fp8",
     "dithering:7",
+    "dithering:1+ef",
     "onebit+ef",
     "topk:0.01+ef",
     "randomk:0.1+ef",
@@ -102,6 +104,23 @@ def digits(form: str, seed: int) -> float:
     return 100 * accuracy_of(model, data)
 
 
+def skewed_digits(form: str, seed: int) -> float:
+    """Return the accuracy in percent of an MLP whose ranks see different classes."""
+    torch.manual_seed(seed)
+    layers = nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 64), nn.ReLU(), nn.Linear(64, 10)
+    data, model = Data(), nn.Sequential(nn.Flatten(), *layers)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=momentum(form))
+    service, shards = Summed(model, form), data.labels.argsort(stable=True).view(RANKS, -1)
+
+    def loss(rank: int) -> torch.Tensor:
+        return loss_of(model, data, shards[rank, torch.randint(shards.shape[1], (16,))])
+
+    for _ in range(460):  # ten epochs
+        service.backward(loss)
+        optimizer.step()
+    return 100 * accuracy_of(model, data)
+
+
 def text(form: str, seed: int, steps: int, *, falling: bool) -> float:
     """The loss in the last ten steps, or in the last twentieth. falling: whether the learning rate
     rises for 20 steps and then falls to zero, as a cosine."""
@@ -134,12 +153,20 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=150, help="of the transformer")
     parser.add_argument("--falling", action="store_true", help="let its learning rate fall")
+    parser.add_argument("--model", action="append", choices=("digits", "skewed", "text"))
     args = parser.parse_args()
     torch.set_num_threads(1)
+    models: dict[str, Callable[[str, int], float]] = {
+        "digits": digits,
+        "skewed": skewed_digits,
+        "text": lambda form, seed: text(form, seed, args.steps, falling=args.falling),
+    }
     for form in args.forms:
-        accuracy = [digits(form, seed) for seed in range(args.seeds)]
-        loss = [text(form, seed, args.steps, falling=args.falling) for seed in range(args.seeds)]
-        print(f"{form:16} digits {mean(accuracy):5.1f} %   text {mean(loss):.3f}", flush=True)
+        results = [
+            f"{name} {mean(models[name](form, seed) for seed in range(args.seeds)):.2f}"
+            for name in args.model or models
+        ]
+        print(f"{form:16}", *results, sep="   ", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Codings: forms in which the numbers of a tensor travel in fewer bytes, each in a file."""
+"""Codings: the compressed formats of tensors, one in each file."""

@@ -1,102 +1,161 @@
-"""Coding: what every form has in common.
+"""Coding: the interface of all compressed formats, implemented with numpy.
 
-- A tensor is cut into blocks of equally many numbers, and slices are whole blocks. In a push each
-  block takes the same number of bytes, so that slices and their owners follow from the table.
-- Servers add in float32, and code the sum once for all readers. That may take more bytes than a
-  push, where several ranks have pushed other numbers.
-- A block with infinities or NaNs arrives as such: they are never lost in silence.
-- Equal numbers give equal bytes, so that repeats, and ranks that agree, do not differ.
+- A tensor is cut into blocks of equal length, and slices consist of whole blocks. Every block of a
+  push has the same number of bytes, so slices and their owners follow from the tensor table.
+- Servers add in float32 and encode the sum once for all readers. This reply may exceed a push.
+- A block with an infinity or a NaN decodes to at least one element that is not finite.
+- Equal values and seeds give equal bytes.
+
+worker/tensors/device_codings.py implements the same formats with torch.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, ClassVar
+from enum import Enum, auto
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
 Array = np.ndarray[Any, Any]
 
 TINY = np.float32(2.0**-110)
-"""Blocks without a larger number arrive as zeros: their steps would be infinite."""
+"""Blocks without a larger magnitude are quantized to zeros: their inverse scale would overflow."""
 
 AT_ONCE = 1 << 16
-"""Numbers coded at once: few calls, and the data stays in the cache."""
+"""Elements encoded at once: few calls, and the data stays in the cache."""
+
+GOLDEN = 0x9E3779B1
+"""Multiplying by it spreads consecutive integers over 32 bits."""
+
+
+class Layout(Enum):
+    """The fields of a reply."""
+
+    BLOCKS = auto()  # blocks of the coding's ``reply_coding``
+    SPARSE = auto()  # a uint16 count for each block; uint16 indices; float32 values
+    DENSE = auto()  # float32 values
+
+
+class Reply(NamedTuple):
+    """The sum of a slice as byte arrays. Replies of one layout can be joined field by field."""
+
+    layout: Layout
+    elements: int
+    fields: tuple[Array, ...]
 
 
 class Coding(ABC):
-    """One form with its parameters. block: numbers in a block; room: its bytes in a push."""
+    """One format with its parameters. block: elements in a block; room: its bytes in a push."""
 
     block: ClassVar[int]
     room: int
     wraps: ClassVar[bool] = False
-    """Whether the last block is filled up with its own numbers, and not with zeros."""
+    """Whether the last block is padded by repeating its elements, instead of with zeros."""
     chooses: ClassVar[bool] = False
-    """Whether a push has the largest numbers, and no others."""
+    """Whether a push holds only the elements of largest magnitude."""
 
     @abstractmethod
     def encode(self, numbers: Array, turn: int) -> Array:
-        """The bytes of blocks of float32, a row for each. turn: for what is to be random, the same
-        on all ranks in one version of a tensor, and different in others."""
+        """Encode rows of float32 as rows of bytes. Random codings seed row i with ``turn + i``."""
 
     @abstractmethod
     def decode(self, coded: Array) -> Array:
-        """The numbers of coded blocks, as float32."""
+        """Decode rows of bytes to rows of float32."""
+
+    def adapt_to_feedback(self) -> Coding:
+        """Return the variant of this coding to use with error feedback."""
+        return self
+
+    @property
+    def reply_coding(self) -> Coding:
+        """The coding of sums. Its block size divides that of this one."""
+        return self
 
     def valid(self, coded: Array) -> bool:
-        """Whether blocks from another process can be decoded."""
+        """Return whether blocks from another process can be decoded."""
         return True
 
     def valid_sum(self, payload: Array, blocks: int) -> bool:
-        """The same for ``reply``, if it is to have so many blocks."""
-        return payload.size == blocks * self.room
+        """Return whether the payload is a reply to pushes of ``blocks`` blocks."""
+        coding = self.reply_coding
+        return payload.size == blocks * self.block // coding.block * coding.room
 
     def add(self, coded: Array, total: Array) -> None:
-        """Add coded blocks to others."""
+        """Add encoded blocks to ``total``."""
         np.add(total, self.decode(coded), out=total)
 
     def part(self, total: Array, first: Array) -> Array:
-        """A sum of some ranks in the form of a push, flat. first: the first push in it."""
+        """Encode a partial sum as a flat push. first: the first push in it."""
         return self.encode(total, 0).reshape(-1)
 
+    def encode_sum(self, total: Array) -> Array:
+        """Encode blocks of a reply."""
+        return self.encode(total, 0)
+
     def reply(self, total: Array, first: Array) -> Array:
-        """The sum of all ranks in the form for readers, flat."""
-        return self.part(total, first)
+        """Encode the sum of all ranks as a flat payload. first: the first push in it."""
+        coding = self.reply_coding
+        blocks, rows = total.reshape(-1, coding.block), AT_ONCE // coding.block
+        coded = np.empty((len(blocks), coding.room), np.uint8)
+        for start in range(0, len(blocks), rows):
+            coded[start : start + rows] = coding.encode_sum(blocks[start : start + rows])
+        return coded.reshape(-1)
+
+    def split_reply(self, payload: Array) -> Reply:
+        """Split a valid reply into its fields, without decoding or copying them."""
+        coding = self.reply_coding
+        return Reply(Layout.BLOCKS, payload.size // coding.room * coding.block, (payload,))
 
     def read(self, payload: Array) -> Array:
-        """The numbers of ``reply``."""
-        return self.decode(payload.reshape(-1, self.room))
+        """Decode a valid reply to rows of float32."""
+        layout, _, fields = self.split_reply(payload)
+        if layout is Layout.BLOCKS:
+            coding = self.reply_coding
+            return coding.decode(fields[0].reshape(-1, coding.room)).reshape(-1, self.block)
+        if layout is Layout.DENSE:
+            return fields[0].view("<f4").reshape(-1, self.block)
+        counts, indices = fields[0].view("<u2"), fields[1].view("<u2")
+        total = np.zeros((len(counts), self.block), "f4")
+        total[np.repeat(np.arange(len(counts)), counts), indices] = fields[2].view("<f4")
+        return total
+
+
+def make_block_seeds(blocks: int, turn: int) -> Array:
+    """Return a column with a uint32 seed for each block."""
+    rows = np.arange(blocks, dtype="u4")[:, None]
+    seeds: Array = (rows + np.uint32(turn & 0xFFFFFFFF)) * np.uint32(GOLDEN)
+    return seeds
 
 
 def largest(numbers: Array) -> Array:
-    """The largest absolute value of each block, NaN if it has one: by bits, which is faster."""
+    """Return the largest magnitude of each block, or NaN. Comparing the bits is faster."""
     bits: Array = (numbers.view("u4") & np.uint32(0x7FFFFFFF)).max(axis=1)
     return bits.view("f4")
 
 
 def scaled(numbers: Array, most: float) -> tuple[Array, Array]:
-    """The numbers of each block, multiplied so that the largest becomes ``most``, and the float32
-    of each block that undoes it."""
+    """Scale each block to a largest magnitude of ``most``. Also returns the inverse factors."""
     top, size = largest(numbers), np.float32(most)
     with np.errstate(all="ignore"):
         return numbers * np.where(top > TINY, size / top, np.float32(0))[:, None], top / size
 
 
 def headed(head: Array, size: int) -> tuple[Array, Array]:
-    """Room for coded blocks, which begin with a float32 each, and the part after it."""
+    """Allocate blocks that begin with a float32 each. Returns them and a view of their bodies."""
     coded = np.empty((len(head), 4 + size), np.uint8)
     coded[:, :4] = head.astype("<f4", copy=False).view(np.uint8).reshape(-1, 4)
     return coded, coded[:, 4:]
 
 
 def with_head(head: Array, body: Array) -> Array:
-    """Blocks of bytes that begin with a float32 each."""
+    """Prepend a float32 to each row of bytes."""
     coded, rest = headed(head, body.shape[1])
     rest[:] = body
     return coded
 
 
 def head_of(coded: Array) -> Array:
-    """The float32 with which each block begins, as a column."""
+    """Return the float32 with which each block begins, as a column."""
     found: Array = np.ascontiguousarray(coded[:, :4]).view("<f4")
     return found

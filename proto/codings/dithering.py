@@ -1,48 +1,90 @@
-"""dithering: a few steps of equal height, up or down at random so that the mean is right."""
+"""dithering: uniform quantization with stochastic rounding, which is unbiased.
+
+The random numbers are a hash of the seed, the index and the value. They therefore differ between
+ranks, and are the same on every device and under every loss scale that is a power of two.
+"""
 
 from __future__ import annotations
 
-import zlib
+from typing import Final
 
 import numpy as np
 
-from gradsum.proto.codings.coding import Array, Coding, head_of, scaled, with_head
+from gradsum.proto.codings.coding import (
+    GOLDEN,
+    Array,
+    Coding,
+    head_of,
+    make_block_seeds,
+    scaled,
+    with_head,
+)
+
+MIXERS: Final = (0x21F0AAAD, 0x735A2D97)
+"""The multipliers of the hash."""
+MANTISSA: Final = (1 << 23) - 1
 
 
 class Dithering(Coding):
-    """steps: between zero and the largest number of a block."""
+    """steps: levels on each side of zero. stochastic: False rounds pushes to the nearest level."""
 
     block = 256
 
-    def __init__(self, steps: int) -> None:
-        self._steps = steps
-        self._bits = next(bits for bits in (2, 4, 8) if 2 * steps + 1 <= 1 << bits)
-        self.room = 4 + self.block * self._bits // 8
+    def __init__(self, steps: int, *, stochastic: bool = True) -> None:
+        self.steps = steps
+        self.stochastic = stochastic
+        self.bits = next(bits for bits in (2, 4, 8) if 2 * steps + 1 <= 1 << bits)
+        self.room = 4 + self.block * self.bits // 8
+        codes = np.arange(256)[:, None] >> np.arange(0, 8, self.bits) & (1 << self.bits) - 1
+        self._levels = (codes - steps).astype("f4")  # of each byte
+
+    def adapt_to_feedback(self) -> Coding:
+        """The error of stochastic rounding can exceed its input, which makes residuals grow."""
+        return Dithering(self.steps, stochastic=False)
 
     def encode(self, numbers: Array, turn: int) -> Array:
-        fitted, scale = scaled(numbers, self._steps)
-        random = np.random.Generator(np.random.SFC64([turn, zlib.crc32(numbers.data)]))
-        with np.errstate(all="ignore"):
-            level = np.floor(fitted + random.random(numbers.shape, "f4"))
-            code = (level + np.float32(self._steps)).astype(np.uint8)
-        return with_head(scale, self._pack(code))
+        seeds = make_block_seeds(len(numbers), turn) if self.stochastic else None
+        return self._quantize(numbers, seeds)
+
+    def encode_sum(self, total: Array) -> Array:
+        """Round stochastically, since nothing feeds this error back. All blocks have the same seed,
+        so that the result does not depend on the slice size."""
+        return self._quantize(total, np.zeros((1, 1), "u4"))
 
     def decode(self, coded: Array) -> Array:
+        found: Array = np.take(self._levels, coded[:, 4:], axis=0).reshape(-1, self.block)
         with np.errstate(all="ignore"):
-            level = self._unpack(coded[:, 4:]).astype("f4") - np.float32(self._steps)
-            found: Array = level * head_of(coded)
+            found *= head_of(coded)
         return found
 
-    def _pack(self, code: Array) -> Array:
-        each = 8 // self._bits
-        parts = code.reshape(len(code), -1, each)
-        packed = parts[:, :, 0].copy()
-        for place in range(1, each):
-            packed |= parts[:, :, place] << np.uint8(place * self._bits)
-        return packed
+    def _quantize(self, numbers: Array, seeds: Array | None) -> Array:
+        levels, scale = scaled(numbers, self.steps)
+        with np.errstate(all="ignore"):
+            if seeds is None:
+                np.rint(levels, out=levels)
+            else:
+                levels += _draw_noise(levels, seeds + (scale.view("u4")[:, None] & MANTISSA))
+                np.floor(levels, out=levels)
+                np.clip(levels, -self.steps, self.steps, out=levels)  # float32 may round past them
+            levels += np.float32(self.steps)
+            return with_head(scale, self._pack(levels.astype(np.uint8)))
 
-    def _unpack(self, packed: Array) -> Array:
-        mask = np.uint8((1 << self._bits) - 1)
-        shifts = np.arange(0, 8, self._bits, dtype=np.uint8)
-        found: Array = packed[:, :, None] >> shifts & mask
-        return found.reshape(len(packed), -1)
+    def _pack(self, codes: Array) -> Array:
+        per_byte = 8 // self.bits
+        packed = words = codes.view(f"<u{per_byte}")
+        for index in range(1, per_byte):
+            packed = packed | words >> index * (8 - self.bits)
+        return packed.astype(np.uint8, copy=False)
+
+
+def _draw_noise(levels: Array, seeds: Array) -> Array:
+    """Return a number in [0, 1) for each element."""
+    bits = levels.view("u4") ^ np.arange(levels.shape[1], dtype="u4") * np.uint32(GOLDEN)
+    bits += seeds
+    bits *= np.uint32(MIXERS[0])
+    bits ^= bits >> 16
+    bits *= np.uint32(MIXERS[1])
+    bits >>= 8
+    noise: Array = bits.view("i4").astype("f4")
+    noise *= np.float32(2.0**-24)
+    return noise

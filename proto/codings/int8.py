@@ -1,4 +1,4 @@
-"""int8: whole numbers from -127 to 127, with a common scale for each block."""
+"""int8: integers from -127 to 127, with a common scale for each block."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ def parse(text: str) -> Form:
             hint = "options are ef and nesterov:MU, each once, such as topk:0.01+ef+nesterov:0.9"
             raise _wrong(text, place, option, hint)
         place += len(option) + 1
-    return Form(name, coding, feedback, momentum)
+    return Form(name, coding.adapt_to_feedback() if feedback else coding, feedback, momentum)
 
 
 def _momentum(text: str, place: int, number: str) -> float:

@@ -1,7 +1,8 @@
-"""randomk: some numbers of each block, at places that are drawn anew in each step.
+"""randomk: some elements of each block, at indices that are drawn anew in each step.
 
-All ranks draw the same places, so a sum is as small as a push, and exact at its places. The numbers
-are not scaled up to make up for those left out.
+Ranks with the same seed draw the same indices, so the sum is as small as a push. If their seeds
+differ, the sum is sent like that of topk. It is exact in both cases. Values are not scaled up to
+compensate for those left out.
 """
 
 from __future__ import annotations
@@ -10,31 +11,30 @@ from typing import Final
 
 import numpy as np
 
-from gradsum.proto.codings.coding import Array, Coding
+from gradsum.proto.codings.coding import Array, Coding, Reply, make_block_seeds
+from gradsum.proto.codings.sparse import pack_sum, split_sum, valid_sum
 
-_BITS: Final = 12
+INDEX_BITS: Final = 12
+SEED_SHIFTS: Final = (0, 10, 20)  # one for each round of the permutation
 
 
 class RandomK(Coding):
-    """keep: numbers of a block. Each block begins with the seed of its places."""
+    """keep: elements to send of each block. Each block begins with the seed of its indices."""
 
-    block = 1 << _BITS
+    block = 1 << INDEX_BITS
 
     def __init__(self, keep: int) -> None:
-        self._keep = keep
+        self.keep = keep
         self.room = 4 + 4 * keep
 
     def encode(self, numbers: Array, turn: int) -> Array:
-        seeds = (np.arange(len(numbers), dtype="u4") + np.uint32(turn & 0xFFFFFFFF)) * np.uint32(
-            0x9E3779B1
-        )
         finite = np.isfinite(numbers).all(axis=1, keepdims=True)
         if not finite.all():  # all ranks have to see that, wherever it is
             numbers = np.where(finite, numbers, np.float32(np.nan))
-        return self._coded(numbers, seeds[:, None])
+        return self._gather(numbers, make_block_seeds(len(numbers), turn))
 
-    def _coded(self, numbers: Array, seeds: Array) -> Array:
-        values = np.take_along_axis(numbers, self._places(seeds), axis=1)
+    def _gather(self, numbers: Array, seeds: Array) -> Array:
+        values = np.take_along_axis(numbers, self._draw_indices(seeds), axis=1)
         coded = np.empty((len(numbers), self.room), np.uint8)
         coded[:, :4] = seeds.astype("<u4").view(np.uint8)
         coded[:, 4:] = values.astype("<f4", copy=False).view(np.uint8)
@@ -43,21 +43,39 @@ class RandomK(Coding):
     def decode(self, coded: Array) -> Array:
         total = np.zeros((len(coded), self.block), "f4")
         values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
-        np.put_along_axis(total, self._places(_seeds(coded)), values, axis=1)
+        np.put_along_axis(total, self._draw_indices(_seeds(coded)), values, axis=1)
         return total
 
     def part(self, total: Array, first: Array) -> Array:
-        return self._coded(total, _seeds(first)).reshape(-1)
+        return self._gather(total, _seeds(first)).reshape(-1)
 
-    def _places(self, seeds: Array) -> Array:
-        """The first places of a permutation: odd factors, sums and shifts are bijective."""
+    def reply(self, total: Array, first: Array) -> Array:
+        """Four zero bytes and the blocks of a push, if those can hold the whole sum."""
+        coded = self._gather(total, _seeds(first))
+        values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
+        if np.count_nonzero(values != 0) != np.count_nonzero(total != 0):
+            return pack_sum(total)
+        return np.concatenate((np.zeros(4, np.uint8), coded.reshape(-1)))
+
+    def valid_sum(self, payload: Array, blocks: int) -> bool:
+        if payload[:4].any():
+            return valid_sum(payload, blocks, self.block)
+        return payload.size == 4 + blocks * self.room
+
+    def split_reply(self, payload: Array) -> Reply:
+        if payload[:4].any():
+            return split_sum(payload, self.block)
+        return super().split_reply(payload[4:])
+
+    def _draw_indices(self, seeds: Array) -> Array:
+        """The first indices of a permutation: odd factors, sums and shifts are bijective."""
         mask = np.uint32(self.block - 1)
-        place = np.arange(self._keep, dtype="u4")[None, :]
-        for turn in (0, 10, 20):
+        index = np.arange(self.keep, dtype="u4")[None, :]
+        for turn in SEED_SHIFTS:
             factor, start = seeds >> np.uint32(turn) | np.uint32(1), seeds >> np.uint32(31 - turn)
-            place = place * factor + start & mask
-            place ^= place >> np.uint32(_BITS // 2)
-        return place.astype(np.intp)
+            index = index * factor + start & mask
+            index ^= index >> np.uint32(INDEX_BITS // 2)
+        return index.astype(np.intp)
 
 
 def _seeds(coded: Array) -> Array:

@@ -21,6 +21,8 @@ NAMES = [
     "int8",
     "fp8",
     "onebit",
+    "onebit+ef",
+    "dithering:1+ef",
     "topk:0.01",
     "randomk:0.01",
     "dithering:1",
@@ -238,3 +240,60 @@ def test_bytes_are_those_of_the_format() -> None:
     numbers[0, :3] = 127, -64, 0.4
     coded = parse("int8").coding.encode(numbers, 0)[0].tobytes()
     assert coded == struct.pack("<f", 1.0) + bytes([127, 192, 0]) + bytes(253)
+
+
+@pytest.mark.parametrize("name", ["randomk:0.01", "randomk:0.9"])
+@pytest.mark.parametrize("seeds", [(5, 5, 5), (5, 5, 900), (1, 2, 3)])
+def test_the_sum_of_randomk_is_exact_whatever_the_seeds(name, seeds):
+    coding = parse(name).coding
+    values = np.random.default_rng(5).standard_normal((3, 2, coding.block)).astype("f4")
+    pushes = list(map(coding.encode, values, seeds))
+    total = sum(map(coding.decode, pushes))
+    reply = coding.reply(total, pushes[0])
+    assert coding.valid_sum(reply, 2)
+    assert not any(coding.valid_sum(reply[:size], 2) for size in (*range(12), -1))
+    assert np.array_equal(coding.read(reply), total)
+    assert reply.size <= 4 + (pushes[0] if len(set(seeds)) == 1 else total).nbytes
+
+
+@pytest.mark.parametrize("name", ["onebit+ef", "dithering:1+ef", "dithering:7+ef", "int8+ef"])
+def test_with_feedback_replies_average_to_the_true_sum(name):
+    coding, steps = parse(name).coding, 400
+    gradients = np.random.default_rng(6).standard_normal((2, 1, coding.block)).astype("f4")
+    gradients[1] *= 3  # the sign of the sum is always that of this rank
+    residuals, received = np.zeros_like(gradients), 0
+    for step in range(steps):
+        residuals += gradients
+        pushes = [coding.encode(each, step) for each in residuals]
+        sent = np.stack([coding.decode(push) for push in pushes])
+        residuals -= sent
+        received += coding.read(coding.reply(sent.sum(0), pushes[0]))
+    expected = gradients.sum(0)
+    assert np.linalg.norm(received / steps - expected) < 0.1 * np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_reply_depends_neither_on_slices_nor_on_the_loss_scale(name):
+    coding = parse(name).coding
+    pushes = np.random.default_rng(7).standard_normal((2, 4, coding.block)).astype("f4")
+    expected = sums(coding, pushes)
+    assert np.array_equal(sums(coding, pushes * 1024), expected * 1024)
+    coded = [coding.encode(push, 5)[3:] for push in pushes]
+    reply = coding.reply(sum(map(coding.decode, coded)), coded[0])
+    assert np.array_equal(coding.read(reply), expected[3:])
+
+
+def test_dithering_never_rounds_past_its_last_level():
+    coding = parse("dithering:127").coding
+    values = np.random.default_rng(8).uniform(-2, 2, (8192, 1)).astype("f4").repeat(256, 1)
+    assert coding.encode(values, 0)[:, 4:].max() == 254
+
+
+def test_replies_have_the_bytes_of_the_format():
+    total = np.resize(np.array([-2, 0, 2, 2], "f4"), (1, 1024))
+    block = struct.pack("<f", 2) + bytes([0b10_10_01_00]) * 64
+    assert parse("onebit+ef").coding.reply(total, total).tobytes() == 4 * block
+    coding = parse("randomk:0.0003").coding
+    push = coding.encode(np.full((1, 4096), 3, "f4"), 1)
+    reply = coding.reply(coding.decode(push), push)
+    assert reply.tobytes() == struct.pack("<iIf", 0, 0x9E3779B1, 3)
