@@ -12,7 +12,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.coder import coder_of
 from gradsum.worker.tensors.interfaces import Handle, Result, Session
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.places import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import exchange
 
@@ -45,7 +45,7 @@ class Entry:
         """begun: versions that had ended when this rank joined a running job."""
         self.key = key
         self.spec = spec
-        self.staging = Staging()
+        self.staging: Staging = shared_staging()
         self.coder = coder_of(spec)
         self._count = max(spec.first - 1, begun)
         self._lock = threading.Lock()

@@ -24,6 +24,9 @@ import torch
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.interfaces import IO_THREAD
 
+CODING_THREAD: Final = "gradsum-coding"
+"""The name of the thread that launches the kernels of codings."""
+
 RELAXED: Final = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED"""
 
@@ -61,11 +64,14 @@ class Lanes(Protocol):
 
 
 class CudaPoint:
-    """An event on a stream."""
+    """A CUDA event. stream: its lane, if any. The events of one lane complete in order."""
 
-    __slots__ = ("_device", "event")
+    __slots__ = ("_device", "event", "stream")
 
-    def __init__(self, device: torch.device, event: torch.cuda.Event) -> None:
+    def __init__(
+        self, device: torch.device, event: torch.cuda.Event, stream: torch.cuda.Stream | None = None
+    ) -> None:
+        self.stream = stream
         self._device = device
         self.event: torch.cuda.Event | None = event
 
@@ -124,7 +130,7 @@ class CudaLanes:
                 work()
             for tensor in uses:
                 tensor.record_stream(stream)
-            return CudaPoint(self._device, stream.record_event())
+            return CudaPoint(self._device, stream.record_event(), stream)
 
     def cross(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source, non_blocking=True)
@@ -170,11 +176,11 @@ _thread: Final = threading.local()
 
 
 def settle_on(device: torch.device) -> None:
-    """If this is gradsum's I/O thread, make the device its current one. Other threads are the
+    """If this is a thread of gradsum, make the device its current one. Other threads are the
     user's, and keep theirs."""
     if getattr(_thread, "device", None) == device:
         return
-    if threading.current_thread().name == IO_THREAD:
+    if threading.current_thread().name in (IO_THREAD, CODING_THREAD):
         torch.cuda.set_device(device)
         _allow_captures()
         _thread.device = device
