@@ -25,6 +25,7 @@ from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
+from gradsum.worker.tensors.dynamo import untraced
 
 
 def __getattr__(name: str) -> Any:
@@ -192,6 +193,7 @@ def push_pull_async_inplace(
     return _start(tensor, average, name, priority, compression, inplace=True)
 
 
+@untraced
 def _run(
     tensor: pushpull.Tensors,
     average: bool,
@@ -212,6 +214,7 @@ def _run(
     return _start(tensor, average, name, priority, compression, inplace=inplace, waits=True).wait()
 
 
+@untraced
 def _start(
     tensor: pushpull.Tensors,
     average: bool,
@@ -240,6 +243,7 @@ def _handle(handle: object) -> PushPullHandle:
     raise TypeError(f"{type(handle).__name__} is no handle: pass what push_pull_async returned")
 
 
+@untraced
 def poll(handle: PushPullHandle) -> bool:
     """Return True if the result is ready, so that ``synchronize(handle)`` does not block.
 
@@ -248,6 +252,7 @@ def poll(handle: PushPullHandle) -> bool:
     return _handle(handle).poll()
 
 
+@untraced
 def synchronize(handle: PushPullHandle) -> Any:
     """Wait for an operation and return its result. A second call returns the same tensor.
 
@@ -256,6 +261,7 @@ def synchronize(handle: PushPullHandle) -> Any:
     return _handle(handle).wait()
 
 
+@untraced
 def broadcast_parameters(
     params: broadcast.Named, root_rank: int = 0, prefix: str = "Parameter."
 ) -> None:
@@ -268,6 +274,7 @@ def broadcast_parameters(
     broadcast.parameters(default.get(), params, root_rank, prefix)
 
 
+@untraced
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0) -> None:
     """Give all ranks the optimizer state of the root rank, learning rates included.
 
@@ -276,6 +283,7 @@ def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int =
     broadcast.optimizer_state(default.get(), optimizer, root_rank)
 
 
+@untraced
 def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None) -> Any:
     """Return the root rank's ``obj`` on all ranks; the argument of other ranks is ignored.
 
@@ -291,11 +299,13 @@ def get_pushpull_speed() -> tuple[int, float]:
     return default.get().session.speed()
 
 
+@untraced
 def barrier() -> None:
     """Wait until all ranks have called it. Raises StallTimeout if one does not."""
     default.get().session.barrier()
 
 
+@untraced
 def mark_step() -> None:
     """Mark the end of a training step, in programs without ``DistributedOptimizer``.
 
@@ -305,6 +315,7 @@ def mark_step() -> None:
     default.get().session.mark_step()
 
 
+@untraced
 def flush() -> None:
     """Finish pending work of all wrapped optimizers: gradients that no ``step()`` has used are
     averaged, and updates that ``cross_barrier`` has delayed are made. Where ranks train alone for a
@@ -312,6 +323,7 @@ def flush() -> None:
     default.get().flush()
 
 
+@untraced
 def join(*states: Any) -> int:
     """Call this when a rank runs out of batches: wait for the others, then take the final weights.
 
@@ -324,6 +336,7 @@ def join(*states: Any) -> int:
     return join_call.join(default.get(), states)
 
 
+@untraced
 def assert_in_sync(model: torch.nn.Module | Mapping[str, Any]) -> None:
     """Raise MismatchError on all ranks unless the model is identical on them, bit for bit.
 

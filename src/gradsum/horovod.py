@@ -35,6 +35,7 @@ from gradsum.worker.calls.same_names import entries, require_same_once
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression as Compression
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.serialization import decode, encode
 from gradsum.worker.tensors.wire_bytes import dtype_name, require_writable, wire_bytes
 from gradsum.worker.training.optimizer import Distributed, wrap
@@ -170,6 +171,7 @@ class _Collective(torch.autograd.Function):
         return ctx.back(grads[0].contiguous()), None, None
 
 
+@untraced
 def _differentiable(
     tensor: torch.Tensor, there: Callable[[torch.Tensor], Any], back: Callable[[torch.Tensor], Any]
 ) -> torch.Tensor:
@@ -272,6 +274,7 @@ def grouped_allreduce_async(
     return _reduce(list(tensors), average, name, op, *scale, Compression.none, inplace=False)
 
 
+@untraced
 def _reduce(
     tensor: Any,
     average: bool | None,
@@ -322,6 +325,7 @@ def _unnamed(kind: str, tensors: Sequence[torch.Tensor]) -> str:
 # -- gathers and broadcasts --------------------------------------------------------------------
 
 
+@untraced
 def allgather(
     tensor: torch.Tensor, name: str | None = None, process_set: None = None
 ) -> torch.Tensor:
@@ -337,6 +341,7 @@ def allgather(
     return _differentiable(tensor, lambda _: gathering.wait(), back)
 
 
+@untraced
 def allgather_async(
     tensor: torch.Tensor, name: str | None = None, process_set: None = None
 ) -> gathers.Gathering:
@@ -345,6 +350,7 @@ def allgather_async(
     return gathers.begin(default.get(), tensor, name or "noname")
 
 
+@untraced
 def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
     """Every rank's value, in rank order; the types are those of ``broadcast_object``."""
     data = torch.frombuffer(bytearray(encode(obj)), dtype=torch.uint8)
@@ -392,6 +398,7 @@ def broadcast_async_(
     return _begin_broadcast(tensor, root_rank, name, wait=False)
 
 
+@untraced
 def _begin_broadcast(
     tensor: torch.Tensor, root_rank: int, name: str | None, *, wait: bool
 ) -> _Broadcast:
@@ -406,11 +413,13 @@ def _begin_broadcast(
     return _Broadcast(broadcasts.begin(client, [(label, tensor)], root), tensor)
 
 
+@untraced
 def poll(handle: Handle) -> bool:
     """Whether ``synchronize(handle)`` would return at once."""
     return handle.poll()
 
 
+@untraced
 def synchronize(handle: Handle) -> Any:
     """Wait for a handle's result."""
     return handle.wait()

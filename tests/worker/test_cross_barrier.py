@@ -78,6 +78,8 @@ class Recomputed(nn.Module):
 class Counting(torch.optim.Optimizer):
     """As optimizers of others are: the number of steps is the group's, and decides the rate."""
 
+    steps_per_parameter = True
+
     def __init__(self, params: Any) -> None:
         super().__init__(params, {"lr": 0.1, "steps": 0})
 
@@ -387,6 +389,8 @@ def test_hooks_of_the_optimizers_step_run_once_a_step() -> None:
 def test_autocast_does_not_reach_the_step() -> None:
     class Product(torch.optim.Optimizer):
         """A step with a matrix product, which autocast would round."""
+
+        steps_per_parameter = True
 
         def __init__(self, params: Any) -> None:
             super().__init__(params, {})

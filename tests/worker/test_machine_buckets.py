@@ -14,7 +14,9 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
+from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.wire_bytes import spec_of
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.machine import buckets
 from gradsum.worker.training.machine.bucket_pushes import BucketPushes
 from gradsum.worker.training.machine.buckets import BucketRound, divide
@@ -119,7 +121,9 @@ def test_a_bucket_for_which_memory_is_lacking_begins_at_the_end_of_the_window(fu
     rows = [tracked(key, 2) for key in range(2)]
     for each in rows:
         each.parameter.requires_grad_()
-    pushes = BucketPushes(session, rows, (), True, sums)
+    pushes = BucketPushes(
+        session, rows, (), True, CompressionState(session, Compression.none), sums
+    )
     pushes.grow(2, "opt0")
     for index, each in enumerate(rows):
         each.parameter.grad = torch.full((2,), index + 1.0)

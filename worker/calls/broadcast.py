@@ -29,9 +29,9 @@ from gradsum.worker.calls.pushpull import MOST_URGENT
 from gradsum.worker.calls.same_names import Entry, entries, require_same, require_same_once
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
-from gradsum.worker.tensors.coder import SAVED
 from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.parameter_names import is_pair, plain_name
+from gradsum.worker.tensors.saved_state import with_residuals, without_local
 from gradsum.worker.tensors.serialization import decode, encode
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import (
@@ -179,14 +179,15 @@ def optimizer_state(client: Client, optimizer: torch.optim.Optimizer, root: int 
     am_root = client.session.rank == root
     found: list[torch.Tensor] = []
     state = optimizer.state_dict()
-    own = {SAVED: state.pop(SAVED)} if SAVED in state else {}  # belongs to its rank
-    plan = _lift(state, found) if am_root else None
+    plan = _lift(without_local(state), found) if am_root else None
     plan = value(client, plan, root, "optimizer state")
     specs = [(t.dtype, tuple(t.shape)) for t in found] if am_root else _specs(plan)
     held = found if am_root else [torch.empty(s, dtype=d, device="cpu") for d, s in specs]
     tensors(client, [(f"state/{i}", tensor) for i, tensor in enumerate(held)], root)
     if not am_root:
-        optimizer.load_state_dict(_lower(plan, iter(held)) | own)
+        optimizer.load_state_dict(
+            with_residuals(_lower(plan, iter(held)), state, client.session.rank)
+        )
 
 
 def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:

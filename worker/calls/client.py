@@ -13,8 +13,10 @@ from __future__ import annotations
 import itertools
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
+
+import torch
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.scheduler.plan.policy import SUM, Policy, plainly, require_built
@@ -22,7 +24,6 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.repeated_sum import RepeatedSum
-from gradsum.worker.tensors.coder import Coder, Memory
 from gradsum.worker.tensors.interfaces import Session
 
 
@@ -47,7 +48,6 @@ class Client:
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         """The OuterSteps of optimizers that step alone, by name, in the order of their creation."""
         self._entries: dict[str, Entry] = {}
-        self._memories: dict[str, Memory] = {}  # of coders that were loaded before their first use
         self._policies: dict[str, Policy] = {}
         self._turns: dict[str, int] = {}
         self._lock = threading.Lock()
@@ -99,19 +99,13 @@ class Client:
         for steps in list(self.outer.values()):
             steps.finish()
 
-    def remember_coding(self, prefix: str, memories: dict[str, Memory]) -> None:
-        """What the coders of these tensors are to continue with; those of later ones, too."""
-        self._memories = {
-            name: kept for name, kept in self._memories.items() if not name.startswith(prefix)
-        } | memories
-        for name, coder in self.coders(prefix):
-            coder.memory = self._memories.pop(name, Memory())
-
-    def coders(self, prefix: str) -> Iterator[tuple[str, Coder]]:
-        """What codes the tensors whose names begin with ``prefix``."""
-        for name, entry in list(self._entries.items()):
-            if entry.coder is not None and name.startswith(prefix):
-                yield name, entry.coder
+    def suspend_sums(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Stop the wrapped optimizers of these parameters from pushing until their next step."""
+        self.settle()
+        keys = {id(parameter) for parameter in parameters}
+        for holder in list(self.holders):
+            if holder.holds(keys):
+                holder.give_way(frozenset())
 
     def catch_up(self) -> None:
         """This rank has joined a running job: continue with the version numbers of the others."""
@@ -161,8 +155,6 @@ class Client:
             with self._lock:
                 for key, spec in zip(keys, fresh, strict=True):
                     entry = Entry(key, spec, self.session.begun(key))
-                    if entry.coder is not None:
-                        entry.coder.memory = self._memories.pop(spec.name, Memory())
                     self._entries.setdefault(spec.name, entry)
         entries = [self._entries[spec.name] for spec in specs]
         for entry, spec in zip(entries, specs, strict=True):

@@ -1,18 +1,18 @@
-"""Coder: the bytes of a coded tensor, and what coding leaves out for the next step.
+"""Coder: encodes one tensor in every step, and keeps its residual and momentum.
 
-- With error feedback, what a push lacks is added to the next one. With momentum, so is a part of
-  earlier gradients, as Nesterov's method does.
-- With both, numbers that ``topk`` has sent lose their momentum, as in Deep Gradient Compression: it
-  is some hundred steps old, and would have them sent again in place of others.
-- A gradient with infinities or NaNs is passed on as it is, and leaves nothing behind.
-- A gradient that is discarded after it was pushed leaves nothing behind either (``take_back``).
-- A coder belongs to one name and rank. Its memory is saved with the optimizer.
+- With error feedback, what a push leaves out (the residual) is added to the next one. Momentum is
+  Nesterov's, applied before encoding.
+- With both, elements that ``topk`` has sent lose their momentum, as in Deep Gradient Compression:
+  stale momentum would select them again in place of others.
+- ``encode`` does not change the state. ``commit`` does, so a skipped step leaves no trace.
+- The state does not include the loss scale, and never holds an infinity or a NaN.
 """
 
 from __future__ import annotations
 
 import zlib
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,102 +22,125 @@ from gradsum.proto.codings.names import Form, form_of
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.tensors.wire_bytes import host_copy, reals
 
-SAVED: Final = "gradsum"
-"""The entry of an optimizer's state_dict that has the Memory of all coders."""
 
+class CoderState(NamedTuple):
+    """Flat float32 tensors that a coder carries from step to step. None stands for zeros."""
 
-class Memory(NamedTuple):
-    """What earlier steps leave to later ones, a number for each of the tensor's; None if nothing.
-    rest: what has not been sent; momentum: the sum of earlier gradients, which fade away."""
-
-    rest: Array | None = None
-    momentum: Array | None = None
+    residual: torch.Tensor | None = None
+    momentum: torch.Tensor | None = None
 
 
 class Coder:
-    """Codes one tensor again and again."""
-
-    __slots__ = ("_before", "_form", "_seed", "memory")
+    """The encoder of one tensor name on one rank."""
 
     def __init__(self, form: Form, name: str) -> None:
+        self.state = CoderState()
+        """May be assigned tensors on any device; those of another size count as zeros."""
+        self.stateful = bool(form.feedback or form.momentum)
+        self.deferred = False
+        """Whether the owner calls ``commit``; otherwise ``encode`` does."""
+        self.scale: torch.Tensor | None = None
+        """The loss scale of the gradient, read by ``encode`` and by ``commit``; None for 1."""
+        self.seed: int | None = None
+        """Replaces name and version as the seed of random codings. Equal on all ranks."""
+        self.gradient: torch.Tensor | None = None
+        """A flat copy of the uncommitted gradient of a stateful coder."""
         self._form = form
-        self._seed = zlib.crc32(name.encode(errors="replace"))
-        self.memory = Memory()
-        self._before: Memory | None = None  # as it was when the open window began
+        self._name = name
+        self._coded = np.empty(0, np.uint8)
 
     def encode(self, tensor: torch.Tensor, version: int) -> memoryview:
-        """The bytes to push as this version. For a tensor on a device this blocks."""
-        dense = _numbers(tensor)
-        coding, size = self._form.coding, dense.size
-        blocks = -(-size // coding.block)
-        new = self._renew(size)
-        coded = np.empty((blocks, coding.room), np.uint8)
-        rows = max(AT_ONCE // coding.block, 1)
-        for first in range(0, blocks, rows):
-            here = slice(first * coding.block, (first + rows) * coding.block)
-            turn = (self._seed + version * 0x5BD1E995 + first) & 0xFFFFFFFF
-            coded[first : first + rows] = self._encode(dense[here], here, new, turn)
-        self._before, self.memory = self.memory, new
+        """Return the bytes to push as ``version``. Replaces an uncommitted push."""
+        dense, coding = _numbers(tensor), self._form.coding
+        seed = make_seed(self._name, version) if self.seed is None else self.seed
+        self.state = CoderState(
+            _fit(self.state.residual, dense.size) if self._form.feedback else None,
+            _fit(self.state.momentum, dense.size) if self._form.momentum else None,
+        )
+        coded = np.empty((-(-dense.size // coding.block), coding.room), np.uint8)
+        scale = self._read_scale()
+        with np.errstate(all="ignore"):
+            for rows, here in self._chunks(dense.size):
+                numbers = dense[here]
+                if self.stateful:
+                    numbers = self._correct(numbers / scale, here)[0] * scale
+                blocks = _whole(numbers, coding.block, wraps=coding.wraps)
+                coded[rows] = coding.encode(blocks, (seed + rows.start) & 0xFFFFFFFF)
+        if self.stateful:
+            self.gradient, self._coded = torch.from_numpy(dense.copy()), coded
+            if not self.deferred:
+                self.commit()
         return coded.reshape(-1).data
 
     def plain(self, tensor: torch.Tensor) -> memoryview:
-        """The numbers themselves in whole blocks, for a relay that codes the machine's sum."""
+        """Return the values padded to whole blocks, for a relay that encodes the machine's sum."""
         coding = self._form.coding
         blocks = _whole(_numbers(tensor), coding.block, wraps=coding.wraps)
         return blocks.reshape(-1).view(np.uint8).data
 
-    def take_back(self) -> None:
-        """The gradient of the last ``encode`` is discarded: forget what it has left."""
-        if self._before is not None:
-            self.memory, self._before = self._before, None
-
-    def _renew(self, size: int) -> Memory:
-        """Room for what this step leaves. What was saved under another form or size is dropped."""
-        form, old, spare = self._form, self.memory, self._before or Memory()
-        self.memory = Memory(
-            _fitting(old.rest, size) if form.feedback else None,
-            _fitting(old.momentum, size) if form.momentum else None,
-        )
-        return Memory(
-            _room(spare.rest, size) if form.feedback else None,
-            _room(spare.momentum, size) if form.momentum else None,
-        )
-
-    def _encode(self, part: Array, here: slice, new: Memory, turn: int) -> Array:
-        coding, old, numbers = self._form.coding, self.memory, part
+    def commit(self, unused: Sequence[slice] = ()) -> None:
+        """Update the state with the last push. unused: elements whose sum was not applied."""
+        if self.gradient is None:
+            return
+        dense, coding, scale = self.gradient.numpy(), self._form.coding, self._read_scale()
+        kept = [(t[s], t[s].clone()) for t in self.state if t is not None for s in unused]
+        residual, momentum = self.state
         with np.errstate(all="ignore"):
-            if new.momentum is not None:
-                speed, mu = new.momentum[here], np.float32(self._form.momentum)
-                np.copyto(speed, part)
-                if old.momentum is not None:
-                    speed += mu * old.momentum[here]
-                numbers = part + mu * speed
-                _mend(speed)
-            if new.rest is not None and old.rest is not None:
-                numbers = numbers + old.rest[here]
-            blocks = _whole(numbers, coding.block, wraps=coding.wraps)
-            coded = coding.encode(blocks, turn)
-            if new.rest is not None:
-                rest, sent = new.rest[here], coding.decode(coded).reshape(-1)[: part.size]
-                np.subtract(numbers, sent, out=rest)
-                _mend(rest)
-                if new.momentum is not None and coding.chooses:
-                    new.momentum[here][sent != 0] = 0
-        return coded
+            for rows, here in self._chunks(dense.size):
+                numbers, velocity = self._correct(dense[here] / scale, here)
+                if residual is not None:
+                    sent = coding.decode(self._coded[rows]).reshape(-1)[: numbers.size]
+                    _mend(np.subtract(numbers, sent / scale, out=residual.numpy()[here]))
+                    if momentum is not None and coding.chooses:
+                        velocity[sent != 0] = 0
+                if momentum is not None:
+                    _mend(velocity)
+                    momentum.numpy()[here] = velocity
+        for view, before in kept:
+            view.copy_(before)
+        self.roll_back()
+
+    def roll_back(self) -> None:
+        """Forget the last push, unless it is committed."""
+        self.gradient, self._coded = None, np.empty(0, np.uint8)
+
+    def _read_scale(self) -> np.float32:
+        return np.float32(1 if self.scale is None else self.scale.item())
+
+    def _chunks(self, size: int) -> Iterator[tuple[slice, slice]]:
+        """Yield ranges of blocks that fit the cache, and their ranges of elements."""
+        block = self._form.coding.block
+        rows = max(AT_ONCE // block, 1)
+        for first in range(0, -(-size // block), rows):
+            yield slice(first, first + rows), slice(first * block, (first + rows) * block)
+
+    def _correct(self, gradient: Array, here: slice) -> tuple[Array, Array]:
+        """Return an unscaled gradient with momentum and residual added, and the new momentum."""
+        residual, momentum = self.state
+        numbers = velocity = gradient
+        if momentum is not None:
+            mu = np.float32(self._form.momentum)
+            velocity = gradient + mu * momentum.numpy()[here]
+            numbers = gradient + mu * velocity
+        if residual is not None:
+            numbers = numbers + residual.numpy()[here]
+        return numbers, velocity
+
+
+def make_seed(name: str, step: int) -> int:
+    """Return the seed of random codings for a tensor in one step."""
+    return zlib.crc32(name.encode(errors="replace")) + step * 0x5BD1E995
+
+
+def _fit(kept: torch.Tensor | None, size: int) -> torch.Tensor:
+    if kept is None or kept.numel() != size:
+        return torch.from_numpy(np.zeros(size, "f4"))
+    return kept.cpu()
 
 
 def _numbers(tensor: torch.Tensor) -> Array:
     found: Array = reals(host_copy(tensor.detach())).to(torch.float32).numpy()
     return found
-
-
-def _fitting(kept: Array | None, size: int) -> Array | None:
-    return kept if kept is not None and kept.size == size else None
-
-
-def _room(spare: Array | None, size: int) -> Array:
-    fitting = _fitting(spare, size)
-    return np.empty(size, "f4") if fitting is None else fitting
 
 
 def _whole(numbers: Array, block: int, *, wraps: bool) -> Array:

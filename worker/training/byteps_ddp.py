@@ -27,7 +27,9 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.gradients import Gradients
 from gradsum.worker.training.parameter_usage import ForwardOrder
 
@@ -65,8 +67,9 @@ class Parallel(torch.nn.Module):
         self._client = client
         self._buffered = broadcast_buffers
         naming = ParameterNames(self._groups(), None, module)
+        state = CompressionState(client.session, compressor, parameters=module.parameters())
         self._gradients = _Gradients(
-            client, naming, compressor, 1, ForwardOrder(module), self._groups()
+            client, naming, compressor, 1, ForwardOrder(module), self._groups(), state
         )
         self._gradients.module = weakref.ref(self)
         self._prefix = f"{self._gradients.group}/"
@@ -93,6 +96,11 @@ class Parallel(torch.nn.Module):
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module, in training mode after a broadcast of rank 0's buffers."""
+        self._begin_forward()
+        return self._watch_outputs(self.module(*args, **kwargs))
+
+    @untraced
+    def _begin_forward(self) -> None:
         if torch._C._current_graph_task_id() == -1:  # outside of a backward pass
             self._closing = False  # a backward pass that failed has not reset it
         if torch.is_grad_enabled():
@@ -101,7 +109,9 @@ class Parallel(torch.nn.Module):
         if self._buffered and self.training and torch.is_grad_enabled():
             buffers = [(f"{self._prefix}{name}", b) for name, b in self.module.named_buffers()]
             broadcast.tensors(self._client, buffers, 0)
-        out = self.module(*args, **kwargs)
+
+    @untraced
+    def _watch_outputs(self, out: Any) -> Any:
         for tensor in _tensors(out):
             if tensor.requires_grad:
                 tensor.register_hook(self._begun)
@@ -113,12 +123,14 @@ class Parallel(torch.nn.Module):
         if self._expecting:
             self._begun()
 
+    @untraced
     def _begun(self, _: torch.Tensor | None = None) -> None:
         """A backward pass has reached an output, or a parameter without passing an output."""
         if not self._holding and not self._closing:
             self._closing = True
             Variable._execution_engine.queue_callback(self._end)
 
+    @untraced
     def _end(self) -> None:
         self._closing = False
         self._expecting = not self._gradients.touched  # torch.autograd.grad() touches none

@@ -19,10 +19,20 @@ from typing import Any
 
 import torch
 
+from gradsum.errors import UsageError
 from gradsum.worker.training.parameters import GradientRound
 
 Group = dict[str, Any]
 Make = Callable[[list[Group]], None]
+
+
+def steps_per_parameter(kind: type[torch.optim.Optimizer]) -> bool:
+    """Return whether an optimizer class updates each parameter independently of the others.
+
+    torch's own do. Others may use a global norm or pass the step on, so they must declare it.
+    """
+    module = getattr(kind.step, "__module__", "")
+    return bool(getattr(kind, "steps_per_parameter", module.startswith("torch.optim.")))
 
 
 class After(enum.Enum):
@@ -60,12 +70,25 @@ class Options:
 class DelayedStep:
     """The step of one parameter, which waits for its sum."""
 
-    __slots__ = ("after", "options", "round")
+    __slots__ = ("after", "options", "round", "version")
 
     def __init__(self, round_: GradientRound, options: Options) -> None:
         self.round = round_
         self.options = options
         self.after = After.KEPT
+        self.version = round_.tracked.parameter._version
+
+    def require_unchanged(self) -> None:
+        """Raise UsageError if the parameter was written since ``step()``."""
+        parameter, name = self.round.tracked.parameter, self.round.tracked.spec.name
+        if parameter._version == self.version:
+            return
+        if parameter.nbytes == parameter.untyped_storage().nbytes():  # views share the counter
+            raise UsageError(
+                f"{name!r} was modified before its delayed step() was made (cross_barrier=True)",
+                tensor=name,
+                hint="call optimizer.flush() before you write to parameters",
+            )
 
 
 class DelayedSteps:
@@ -127,6 +150,7 @@ class DelayedSteps:
             due = self._due.pop(key)
             due.round.tracked.awaited = False
             if due.round.wait():
+                due.require_unchanged()
                 given.append((due, due.round.mean(), due.round.tracked.parameter.grad))
         for due, mean, _ in given:
             due.round.tracked.parameter.grad = mean

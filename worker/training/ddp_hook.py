@@ -17,7 +17,7 @@ This module does not import ``annotations``: torch compares a hook's annotations
 import hashlib
 import weakref
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch._C._distributed_c10d import GradBucket
@@ -25,14 +25,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.allreduce import future_of, require_fixed
+from gradsum.worker.calls.allreduce import future_of_all, require_fixed
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.entry import Sum
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import plain_name
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
+from gradsum.worker.training.coded_buckets import CodedBuckets
 from gradsum.worker.training.machine.two_level_sums import begin_sum, sums_by_machine
 
 _SHOWN = 48
@@ -49,55 +51,70 @@ class BucketSums:
         self._compressor = compressor
         self._group = client.session.next_group("ddp")
         self._staging: defaultdict[int, Staging] = defaultdict(Staging)  # torch rebuilds buckets
-        self._buckets: dict[int, str] = {}
+        self._last_index: int | None = None
         self._model = weakref.ref(model)
         self._names = {id(p): plain_name(name) for name, p in model.module.named_parameters()}
         device = next(p.device for p in model.module.parameters() if p.requires_grad)
         self._machine = sums_by_machine(client, device)
+        self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
+        self._coded = (
+            CodedBuckets(client, model, compressor, self._machine, self._group, self._names)
+            if compressor.coding
+            else None
+        )
 
-    @marked("gradsum::push")
+    @untraced
     def hook(self, state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start the round of one bucket. Its mean is written to the bucket's own memory."""
         session = self._client.session
         session.check()
         self._require_static_divisor()
-        if bucket.index() == 0:
+        if self._last_index is None or bucket.index() <= self._last_index:
             self._collect()  # what a pass that has failed on all ranks may have left
             session.mark_step()
-        given = bucket.buffer()
-        buffer = given if given.layout == torch.strided else given.to_dense()
-        spec = self._spec(bucket, buffer)
+            if self._coded is not None:
+                self._coded.begin_pass()
+        self._last_index = bucket.index()
         if session.settings.nan_guard:
             self._require_finite(bucket)
-        found = begin_sum(
-            self._machine,
-            self._client,
-            buffer,
-            spec,
-            average=True,
-            urgency=-bucket.index(),
-            staging=self._staging[bucket.index()],
-        )
+        given = bucket.buffer()
+        sums, finish = self._begin_sums(bucket, given.to_dense())
         if bucket.is_last():
             self._collect()
-        if buffer is given:
-            return future_of(found.handle, found.finish, buffer.device)
-        rows = given.sparse_dim()  # torch expects the layout that it passed in
-        return future_of(found.handle, lambda: found.finish().to_sparse(rows), buffer.device)
+        elif self._skips_buckets and torch._C._current_graph_task_id() != -1:
+            # The last bucket may never come. DDP waits in a callback that it queues later.
+            torch.autograd.Variable._execution_engine.queue_callback(self._collect)
 
+        def result() -> torch.Tensor:  # torch expects the layout that it passed in
+            return finish().to_sparse(given.sparse_dim()) if given.is_sparse else finish()
+
+        return future_of_all([each.handle for each in sums], result, [given.device])
+
+    @untraced
     def _collect(self) -> None:
         if self._machine is not None:
             self._machine.collect()
 
-    def _spec(self, bucket: GradBucket, buffer: torch.Tensor) -> TensorSpec:
-        names = [self._name(parameter) for parameter in bucket.parameters()]
-        name = f"{self._group}/{_label(names)}"
-        before = self._buckets.setdefault(bucket.index(), name)
-        if before != name:  # torch has rebuilt the buckets
-            self._buckets[bucket.index()] = name
-            self._client.remember_coding(before, {})
-        wire = self._compressor.form_for(buffer, alone=self._client.session.alone)
-        return spec_of(name, buffer, Policy(), 1, wire)
+    @marked("gradsum::push")
+    def _begin_sums(
+        self, bucket: GradBucket, buffer: torch.Tensor
+    ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
+        """Start the sums of a bucket. Returns them, and the function that completes ``buffer``."""
+        parameters, index = bucket.parameters(), bucket.index()
+        name = f"{self._group}/{_label([self._name(parameter) for parameter in parameters])}"
+        if self._coded is not None and self._coded.encodes(parameters):
+            return self._coded.begin_sums(name, parameters, buffer, -index)
+        cast = None if self._coded else self._compressor.form_for(buffer, alone=False)
+        started = begin_sum(
+            self._machine,
+            self._client,
+            buffer,
+            spec_of(name, buffer, Policy(), 1, cast),
+            average=True,
+            urgency=-index,
+            staging=self._staging[index],
+        )
+        return [started], started.finish
 
     def _name(self, parameter: torch.Tensor) -> str:
         return self._names.get(id(parameter), "?")

@@ -13,28 +13,30 @@ Rules:
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import torch
 from torch.utils.data import DataLoader
 
-from gradsum.errors import PeerLost, UsageError
+from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.elastic_sampler import sampler_of
+from gradsum.worker.calls.same_names import sides
+from gradsum.worker.tensors.saved_state import with_residuals, without_local
+from gradsum.worker.training.checkpoint import (
+    Stateful,
+    is_sharded,
+    load_parts,
+    save_parts,
+    set_rng_state,
+)
+from gradsum.worker.training.elastic_sampler import ElasticSampler, sampler_of
+from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
 
 _OWN = {"step": 0, "epoch": 0}
 _METHODS = {"steps", "epochs", "batches", "sync"}
-
-
-@runtime_checkable
-class Part(Protocol):
-    """A part with a state_dict: a model, an optimizer, a scheduler or a sampler."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state_dict: Any) -> Any: ...
 
 
 @runtime_checkable
@@ -43,6 +45,37 @@ class Divided(Protocol):
 
     def divide(self, place: int, ranks: int) -> None:
         """From now on there are ``ranks`` ranks, of which this one is number ``place``."""
+
+
+class _Iteration(StepListener):
+    """The running iteration of one of a State's loops."""
+
+    def __init__(self, client: Client, parts: list[tuple[str, Any]]) -> None:
+        self.running = False
+        """False outside of the loop's body, and after a checkpoint was loaded inside."""
+        self.stepped = False
+        self._trackers = [
+            StepTracker(self, client.session, optimizer=part)
+            for _, part in parts
+            if isinstance(part, torch.optim.Optimizer)
+        ]
+
+    def begin(self) -> None:
+        """Enter the loop's body."""
+        self.running, self.stepped = True, not self._trackers
+
+    def end(self) -> bool:
+        """Leave the loop's body. Returns whether the iteration counts."""
+        counts, self.running = self.running, False
+        return counts
+
+    def end_step(self, step: Step) -> None:
+        self.stepped = True
+
+    @property
+    def done(self) -> bool:
+        """Whether a checkpoint counts this iteration as complete."""
+        return self.running and self.stepped
 
 
 class State:
@@ -71,20 +104,54 @@ class State:
         self._fence = -1
         for name, part in (_OWN | parts).items():
             setattr(self, name, part)
+        self._step, self._epoch = (_Iteration(client, self._parts()) for _ in range(2))
+        self._batch: tuple[ElasticSampler, int] | None = None  # with the batch size
+        self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return everything that this rank needs to resume, including its random number generators.
+
+        Inside a loop, the running iteration counts as complete once an optimizer has stepped in it.
+        """
+        self._client.settle()
+        parts = dict(self._parts())
+        parts["step"] += self._step.done
+        parts["epoch"] += self._epoch.done and not self._step.running
+        if self._step.done and self._batch is not None:
+            sampler, size = self._batch
+            ahead = copy.copy(sampler)
+            ahead.advance(size)
+            parts = {name: ahead if part is sampler else part for name, part in parts.items()}
+        mid_epoch = self._step.running and self._batch is not None
+        return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Resume from ``state_dict``, before the loop or inside it. Raises UsageError if the
+        checkpoint has other parts."""
+        values, own = load_parts(dict(self._parts()), state_dict, self._client.session.rank)
+        for name, value in values.items():
+            setattr(self, name, value)
+        self._loaded = {key: own[key] for key in ("rng", "mid_epoch")} if own else {}
+        if not self._step.end():  # an inner loop goes on with the loaded epoch
+            self._epoch.end()
 
     def steps(self, total: int) -> Iterator[int]:
         """Yield ``step`` from its current value up to ``total`` - 1, the same on all ranks."""
         self._begin()
         while self.step < total:
+            self._batch = None
+            self._step.begin()
             yield self.step
-            self._stepped()
+            self._end_step()
 
     def epochs(self, total: int) -> Iterator[int]:
         """Yield ``epoch`` from its current value up to ``total`` - 1; use ``batches`` inside."""
         self._begin()
         while self.epoch < total:
+            self._step.end()
+            self._epoch.begin()
             yield self.epoch
-            self.epoch += 1
+            self.epoch += self._epoch.end()
 
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield this rank's remaining batches of ``epoch``; each one counts as a ``step``.
@@ -99,23 +166,31 @@ class State:
                 hint="State(sampler=sampler, ...)",
             )
         self._begin()
-        sampler.set_epoch(self.epoch)
-        share = None
-        while share != sampler.share:
-            share = sampler.share
-            for batch in loader:
+        restart = True
+        while restart:
+            sampler.set_epoch(self.epoch)
+            share, restart, batches = sampler.share, False, iter(loader)
+            if self._loaded.pop("mid_epoch", False):  # iter() has drawn a seed for the second time
+                set_rng_state(self._loaded["rng"])
+                self._epoch.stepped = True
+            for batch in batches:
+                self._batch = sampler, size
+                self._step.begin()
                 yield batch
-                sampler.advance(size)
-                self._stepped()
-                if share != sampler.share:
+                loaded = not self._step.running
+                if not loaded:
+                    sampler.advance(size)
+                self._end_step()
+                restart = loaded or share != sampler.share
+                if restart:
                     break
 
     def _begin(self) -> None:
         if self._fence < 0:
             self.sync()
 
-    def _stepped(self) -> None:
-        self.step += 1
+    def _end_step(self) -> None:
+        self.step += self._step.end()
         self.sync()
 
     def sync(self) -> None:
@@ -139,13 +214,27 @@ class State:
         era = session.era
         if era.fence != self._fence:
             # After a loss the new plan reaches ranks at different times; a gather gives one answer.
-            ranks = tuple(sorted(session.gather(f"ranks at fence {era.fence}", None)))
+            resumed = f"step {self.step}, epoch {self.epoch}" if self._loaded else None
+            seen = session.gather(f"ranks at fence {era.fence}", resumed)
+            ranks = tuple(sorted(seen))
             if begins and not joins:
-                self._share(era.fence, ranks, ranks)
+                self._start(era.fence, seen)
             elif era.joined:
                 self._hand_over(era.fence, ranks, era.joined)
             self._divide(ranks)
         self._fence = era.fence
+
+    def _start(self, fence: int, resumed: dict[int, str | None]) -> None:
+        """Give all ranks a common start, unless each has loaded its own part of one checkpoint."""
+        loaded = {rank: where for rank, where in resumed.items() if where is not None}
+        if len(set(loaded.values())) > 1:
+            raise MismatchError(
+                f"ranks have loaded different checkpoints: {sides(loaded)}",
+                hint="load the newest one that all ranks have saved, or one rank's on all of them",
+            )
+        if len(loaded) < len(resumed):
+            ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))
+            self._share(fence, ranks, ranks)
 
     def _hand_over(self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]) -> None:
         """Send the state from the lowest rank that was there before to those that have joined."""
@@ -195,10 +284,15 @@ class State:
         return [(name, getattr(self, name)) for name in self._names]
 
     def _snapshot(self) -> dict[str, Any]:
-        return {
-            name: part.state_dict() if isinstance(part, Part) else part
-            for name, part in self._parts()
-        }
+        found = {}
+        for name, part in self._parts():
+            if is_sharded(part):  # each rank keeps its own shard
+                found[name] = None
+            elif isinstance(part, torch.optim.Optimizer):
+                found[name] = without_local(part.state_dict())
+            else:
+                found[name] = part.state_dict() if isinstance(part, Stateful) else part
+        return found
 
     def _restore(self, found: dict[str, Any]) -> None:
         if found.keys() != set(self._names):
@@ -207,7 +301,12 @@ class State:
                 hint="build the same State on every rank",
             )
         for name, part in self._parts():
-            if isinstance(part, Part):
+            if is_sharded(part):
+                continue
+            if isinstance(part, torch.optim.Optimizer):
+                rank = self._client.session.rank
+                part.load_state_dict(with_residuals(found[name], part.state_dict(), rank))
+            elif isinstance(part, Stateful):
                 part.load_state_dict(found[name])
             else:
                 setattr(self, name, found[name])

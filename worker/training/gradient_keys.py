@@ -12,7 +12,7 @@ Rules:
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Set
+from collections.abc import Set
 from functools import partial
 from typing import Any, Self
 
@@ -21,10 +21,11 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
-from gradsum.worker.tensors.coder import Coder, Memory
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.machine.bucket_pushes import pushes_for
 from gradsum.worker.training.parameters import Tracked
 from gradsum.worker.training.window import Window
@@ -41,6 +42,7 @@ class GradientKeys:
         passes: int,
         groups: list[dict[str, Any]],
         average: bool,
+        compression: CompressionState,
     ) -> None:
         """groups: what ``adopt`` will register. average: False for sums instead of means."""
         self._client = client
@@ -54,7 +56,8 @@ class GradientKeys:
         self._rivals: weakref.WeakSet[Self] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
-        self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average)
+        self._compression = compression
+        self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average, compression)
         client.holders.add(self)
 
     def adopt(self, groups: list[dict[str, Any]]) -> None:
@@ -103,29 +106,6 @@ class GradientKeys:
             )
         tracked.unhook()
         tracked.parameter = parameter
-
-    @property
-    def rank(self) -> int:
-        """Of this process."""
-        return self._session.rank
-
-    def coders(self) -> Iterator[tuple[str, Coder]]:
-        """What codes gradients, by the names of parameters, or of buckets where the ranks of a
-        machine sum first."""
-        for tracked in self._tracked:
-            if tracked.coder is not None:
-                yield tracked.spec.name.removeprefix(self.group), tracked.coder
-        for name, coder in self._client.coders(f"{self.group}/"):
-            yield name.removeprefix(self.group), coder
-
-    def remember_coding(self, memories: dict[str, Memory]) -> None:
-        """Continue with what ``coders`` had when it was saved."""
-        for tracked in self._tracked:
-            if tracked.coder is not None:
-                name = tracked.spec.name.removeprefix(self.group)
-                tracked.coder.memory = memories.get(name, Memory())
-        others = {f"{self.group}{name}": memory for name, memory in memories.items()}
-        self._client.remember_coding(f"{self.group}/", others)
 
     def _wire(self, parameter: torch.Tensor) -> str | None:
         return self._compressor.form_for(parameter, alone=self._session.alone)
@@ -176,12 +156,14 @@ class GradientKeys:
         raise NotImplementedError
 
 
+@untraced
 def _guarded(keys: weakref.ref[GradientKeys], index: int, _grad: torch.Tensor) -> None:
     alive = keys()
     if alive is not None:
         alive.guard(index)
 
 
+@untraced
 def _fired(keys: weakref.ref[GradientKeys], index: int, _parameter: torch.Tensor) -> None:
     alive = keys()
     if alive is not None:

@@ -14,12 +14,12 @@ import torch
 from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Sink
-from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.packed import Part
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import Discard, Kept, TensorSink
 from gradsum.worker.tensors.staging import KEPT, NOTHING, Leaving, absent, exchange
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.packed_gradients import PackedGradients
 from gradsum.worker.training.parameter_usage import ForwardOrder
 from gradsum.worker.training.parameters import GradientRound, Round, Tracked
@@ -34,7 +34,12 @@ class Pushes:
     """Whether the end of a window blocks until all sums are there."""
 
     def __init__(
-        self, session: Session, tracked: Sequence[Tracked], rivals: Sized, average: bool
+        self,
+        session: Session,
+        tracked: Sequence[Tracked],
+        rivals: Sized,
+        average: bool,
+        compression: CompressionState,
     ) -> None:
         """tracked, rivals: the parameters of the optimizer, and other optimizers that hold some of
         them; both may grow. average: False for sums instead of means."""
@@ -46,7 +51,7 @@ class Pushes:
         self._open_rounds: list[GradientRound] = []
         self._packed = PackedGradients(session, tracked, self._urgency, self._open_rounds, average)
         self._small = SmallGradients(average)
-        self._coders: list[Coder] = []  # of the open window's pushes
+        self._compression = compression
 
     def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
         """What to register for a new parameter."""
@@ -101,7 +106,8 @@ class Pushes:
         small = Small(index, version, Part(grad, tracked.spec, target))
         coder = tracked.coder
         if coder is not None:
-            self._coders.append(coder)
+            self._compression.prepare_push(tracked.segment.name, coder, [tracked.segment])
+            self._compression.keep_local(tracked.parameter, coder)
         if coder is not None or not self._small.take(small, session.pack_bytes, self._submit):
             sink, source = exchange(
                 grad,
@@ -132,22 +138,19 @@ class Pushes:
         except Exception:  # such as a lack of memory on the device
             self.drop(end._replace(absent=end.absent + left))
             raise
-        self._coders.clear()
         self._declare_absent(end, wanted=True)
         return self._take_rounds()
 
     def drop(self, end: WindowEnd) -> list[GradientRound]:
         """End a window whose sums are not wanted. Its rounds have ended, too, if this rank has
         pushed a gradient for them."""
-        coders, self._coders = self._coders, []
         absent = end.absent + self._small.take_back()
         self._submit_buffers(end.version, wanted=False)
         self._declare_absent(end._replace(absent=absent), wanted=False)
         rounds = self._take_rounds()
         for round_ in rounds:
             round_.discard()
-        for coder in coders:
-            coder.take_back()
+        self._compression.discard(tracked.parameter for tracked in self._tracked)
         return rounds
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:

@@ -21,11 +21,12 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.discard_check import DiscardCheck
 from gradsum.worker.training.gradient_keys import GradientKeys
 from gradsum.worker.training.learning_rates import LearningRates
 from gradsum.worker.training.parameter_usage import ForwardOrder
-from gradsum.worker.training.parameters import GradientRound
+from gradsum.worker.training.parameters import GradientRound, will_accumulate
 from gradsum.worker.training.window import FirstWindow
 
 
@@ -41,10 +42,11 @@ class Gradients(GradientKeys):
         passes: int,
         order: ForwardOrder | None,
         groups: list[dict[str, Any]],
+        compression: CompressionState,
         *,
         average: bool = True,
     ) -> None:
-        super().__init__(client, naming, compressor, passes, groups, average)
+        super().__init__(client, naming, compressor, passes, groups, average, compression)
         self._order = order
         self._discards = DiscardCheck(self._session, self.group)
         self.rates = LearningRates(self._session, self.group)
@@ -58,6 +60,8 @@ class Gradients(GradientKeys):
         for tracked in self._tracked:
             tracked.unhook()
         self._naming.forget()
+        if self._compression.tracker is not None:
+            self._compression.tracker.session = client.session
         passes = self._window.passes
         found = Gradients(
             client,
@@ -66,6 +70,7 @@ class Gradients(GradientKeys):
             passes,
             self._order,
             groups,
+            self._compression,
             average=self._average,
         )
         found.adopt(groups)
@@ -84,11 +89,15 @@ class Gradients(GradientKeys):
                 hint="call optimizer.flush() before a parameter is used outside the model's "
                 "modules, or where the first step did not use it; pass a compiled model as model=",
             )
+        if self._compression.tracker is not None:
+            self._compression.detect_manual_step()
+            if self._compression.means and will_accumulate(tracked.parameter):
+                self._withdraw_means()
         if self._passive or not self._window.has_its_passes(index):
             return
         if self._window.lacks_counts and index not in self._often:
             self._await_counts()
-        if self._window.is_complete(index) and tracked.accumulates():
+        if self._window.is_complete(index) and will_accumulate(tracked.parameter):
             self._end_early(index)
 
     def fired(self, index: int) -> None:
@@ -128,6 +137,8 @@ class Gradients(GradientKeys):
                 round_.finish()
                 self._count_once(round_.tracked.parameter)
                 round_.tracked.renew()
+                self._record_mean(round_)
+        self._withdraw_means()
         pushed = [round_.wait() for round_ in self._pushes.drop(self._window.close([]))]
         if any(pushed):
             name = self._tracked[index].spec.name
@@ -146,6 +157,19 @@ class Gradients(GradientKeys):
         if not self._average and parameter.grad is not None:
             with torch.no_grad():
                 parameter.grad.div_(self._session.size)
+
+    def _record_mean(self, round_: GradientRound) -> None:
+        tracked = round_.tracked
+        if tracked.coder is not None and tracked.parameter.grad is not None:
+            self._compression.record_mean(tracked.segment, tracked.parameter.grad)
+
+    def _withdraw_means(self) -> None:
+        """Replace compressed means that have had no step by this rank's own gradients."""
+        for tracked in self._tracked:
+            own = self._compression.withdraw_mean(tracked.parameter)
+            if own is not None:
+                tracked.take(own)
+                tracked.renew()
 
     # -- the end of a window -----------------------------------------------------------------
 
@@ -174,11 +198,19 @@ class Gradients(GradientKeys):
         """Whether another optimizer holds some of the parameters."""
         return bool(self._rivals)
 
-    def close(self, groups: list[dict[str, Any]]) -> None:
-        """End the window and wait until all gradients are means over the ranks."""
-        present = [round_ for round_ in self.leave(groups) if round_.wait()]
-        for round_ in present:  # by now the sums of a device lie there: nobody copies one alone
+    def close(self, groups: list[dict[str, Any]], *, stepping: bool = False) -> None:
+        """End the window and wait until all gradients are means over the ranks.
+
+        stepping: the optimizer applies the means at once, so no backward pass can come first.
+        """
+        rounds = self.leave(groups)
+        present = [round_ for round_ in rounds if round_.wait()]
+        for round_ in present:  # after all waits, so that a device's sums are copied together
             round_.finish()
+        if self._compression.stateful:
+            self._compression.discard(r.tracked.parameter for r in rounds if not r.wait())
+            for round_ in () if stepping else present:
+                self._record_mean(round_)
         self._discards.met = self.windows
         self.remember()
         self._take_over()
@@ -191,6 +223,10 @@ class Gradients(GradientKeys):
         if self._stale:
             self._throw_away()
         self._passive = self._stale = False
+        self._compression.detect_manual_step()
+        if self._compression.means:
+            self._withdraw_means()
+        self._compression.mark_summed()
         return self._end()
 
     def _end(self) -> list[GradientRound]:
@@ -209,6 +245,7 @@ class Gradients(GradientKeys):
             self._throw_away()
             self._discards.add(self.windows)
             self._take_over()
+        self._compression.discard(tracked.parameter for tracked in self._tracked)
         self._window.synchronized = False
 
     def _throw_away(self) -> None:

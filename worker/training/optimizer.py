@@ -25,16 +25,21 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced, untraced_frame
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.training import compression_memory
 from gradsum.worker.training.added_class import add_class, own_class, reduced
-from gradsum.worker.training.cross_barrier import DelayedSteps, Group
+from gradsum.worker.training.compression_state import CompressionState
+from gradsum.worker.training.cross_barrier import DelayedSteps, Group, steps_per_parameter
 from gradsum.worker.training.gradients import Gradients
 from gradsum.worker.training.parameter_usage import ForwardOrder, Readers
+from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
+from gradsum.worker.training.steps.patching import unwrap_optimizer
+from gradsum.worker.training.steps.tracker import observe_scalers, run_step
 from gradsum.worker.training.wrappable import require_model, require_passes, require_wrappable
 
-_SCALER = "torch.amp.grad_scaler"
+_SCALERS = ("torch.amp.grad_scaler", "torch.distributed.fsdp.sharded_grad_scaler")
+_FORWARDING = ("param_groups", "__getattr__")
 _log = logging.getLogger("gradsum.worker")
 
 
@@ -51,7 +56,7 @@ class Distributed(torch.optim.Optimizer):
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The inner optimizer's list. A GradScaler that reads it finds summed gradients."""
-        if sys._getframe(1).f_globals.get("__name__") == _SCALER:
+        if not torch.compiler.is_dynamo_compiling() and _is_read_by_scaler():
             self._synchronize_once()
         return cast(list[dict[str, Any]], self.__dict__["param_groups"])
 
@@ -59,6 +64,7 @@ class Distributed(torch.optim.Optimizer):
     def param_groups(self, groups: list[dict[str, Any]]) -> None:
         self.__dict__["param_groups"] = groups
 
+    @untraced_frame
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         """Wait for the mean gradients, then make the inner optimizer's step.
 
@@ -66,31 +72,51 @@ class Distributed(torch.optim.Optimizer):
         rank's. With ``cross_barrier`` each parameter is updated when a forward pass needs it.
         """
         self._opt_called = True
-        self.settle()
-        if self._may_delay(closure):
-            groups = self.__dict__["param_groups"]
-            self._delayed.begin(self._gradients.leave(groups), groups)  # type: ignore[union-attr]
-            self._gradients.stepped()
-            return None
-        inner = self._inner_step or super().step
-        if closure is not None:
-            result = inner(self._summing(closure), *args, **kwargs)
-        else:
-            if not self._skipping:
-                self._synchronize_once()
-            elif self._gradients.touched:
-                raise UsageError(
-                    "step() inside skip_synchronize(), but gradients are not summed",
-                    hint="call optimizer.synchronize() after backward(), before step()",
-                )
-            result = inner(*args, **kwargs)
-        self._gradients.rates.compare(self.__dict__["param_groups"])
-        self._gradients.stepped()
-        return result
+        return run_step(self, self._step, self._inner_step or super().step, closure, args, kwargs)
 
     step.hooked = True  # type: ignore[attr-defined]  # the inner step runs the step hooks
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # step sets _opt_called itself
 
+    @untraced_frame  # the inner step may be compiled
+    def _step(
+        self, inner: Callable[..., Any], closure: Callable[[], Any] | None, args: Any, kwargs: Any
+    ) -> Any:
+        if self._is_probe():
+            return inner()
+        if self._delay_or_wait(closure):
+            return None
+        result = inner(*([] if closure is None else [self._summing(closure)]), *args, **kwargs)
+        self._end_step()
+        return result
+
+    @untraced
+    def _is_probe(self) -> bool:
+        self.settle()
+        return is_probe_step(self)
+
+    @untraced
+    def _delay_or_wait(self, closure: object) -> bool:
+        """Delay the step and return True, or wait for the means that it needs."""
+        groups = self.__dict__["param_groups"]
+        if self._delayed is not None and self._may_delay(closure):
+            self._delayed.begin(self._gradients.leave(groups), groups)
+            self._end_step()
+            return True
+        if closure is None and self._skipping and self._gradients.touched:
+            raise UsageError(
+                "step() inside skip_synchronize(), but gradients are not summed",
+                hint="call optimizer.synchronize() after backward(), before step()",
+            )
+        if closure is None and not self._skipping and not self._gradients.synchronized:
+            self._synchronize(stepping=True)
+        return False
+
+    @untraced
+    def _end_step(self) -> None:
+        self._gradients.rates.compare(self.__dict__["param_groups"])
+        self._gradients.stepped()
+
+    @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients. Those of a backward pass without a step() are discarded on all
         ranks."""
@@ -102,17 +128,22 @@ class Distributed(torch.optim.Optimizer):
         super().zero_grad(set_to_none)
         self._gradients.remember()
 
-    @marked("gradsum::synchronize")
+    @untraced
     def synchronize(self) -> None:
         """Wait until every gradient is the mean over the ranks. This ends the window."""
+        self._synchronize(stepping=False)
+
+    @marked("gradsum::synchronize")
+    def _synchronize(self, *, stepping: bool) -> None:
         self.settle()
-        self._gradients.close(self.__dict__["param_groups"])
+        self._gradients.close(self.__dict__["param_groups"], stepping=stepping)
 
     @property
     def windows(self) -> int:
         """Number of closed windows; equal on ranks that have taken the same steps."""
         return self._gradients.windows
 
+    @untraced
     def flush(self) -> None:
         """Average gradients that no ``step()`` has used yet, and make all delayed steps: parameters
         then have the values that they would have without ``cross_barrier``."""
@@ -137,13 +168,12 @@ class Distributed(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state_dict, after all delayed steps."""
         self.settle()
-        return compression_memory.saved(super().state_dict(), self._gradients)
+        return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the inner optimizer's state, after all delayed steps."""
         self.settle()
         super().load_state_dict(state_dict)
-        compression_memory.load(state_dict, self._gradients)
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
@@ -172,8 +202,6 @@ class Distributed(torch.optim.Optimizer):
 
     def _may_delay(self, closure: object) -> bool:
         """Whether the parameters may be updated later, one by one. Logs the first reason if not."""
-        if self._delayed is None:
-            return False
         hooks = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
         reasons = {
             "a closure": closure is not None,
@@ -181,7 +209,10 @@ class Distributed(torch.optim.Optimizer):
             "skip_synchronize()": self._skipping,
             "a step of its own on the optimizer": self._inner_step is not None,
             "another optimizer of the same parameters": self._gradients.contested,
-            "GRADSUM_LOCAL=group on GPUs": self._gradients.waits,
+            "an optimizer class without steps_per_parameter = True": not steps_per_parameter(
+                own_class(self)
+            ),
+            "GRADSUM_LOCAL=group on GPUs, or with +ef or +nesterov": self._gradients.waits,
             "hooks on the optimizer's step": any(self.__dict__.get(name) for name in hooks),
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
@@ -224,6 +255,14 @@ class Distributed(torch.optim.Optimizer):
         return reduced(self)
 
 
+def _is_read_by_scaler() -> bool:
+    """Return whether GradScaler reads ``param_groups``, directly or through proxies."""
+    frame = sys._getframe(1)
+    while frame.f_code.co_name in _FORWARDING and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_globals.get("__name__") in _SCALERS
+
+
 def _bare(kind: type[torch.optim.Optimizer]) -> torch.optim.Optimizer:
     """An optimizer without content. Files of saved optimizers refer to this function by name."""
     return kind.__new__(kind)
@@ -245,6 +284,9 @@ def wrap(
     average: False for sums instead of means. Other arguments: see ``api.DistributedOptimizer``.
     """
     client.session.check()
+    given = optimizer
+    if isinstance(given, torch.optim.Optimizer):
+        optimizer = unwrap_optimizer(given)
     if isinstance(optimizer, Distributed):
         raise UsageError("the optimizer is already wrapped", hint="wrap each optimizer once")
     require_wrappable(optimizer)
@@ -260,8 +302,10 @@ def wrap(
     elif model is not None:
         order = ForwardOrder(model)
     groups = optimizer.param_groups
-    gradients = Gradients(client, naming, compressor, passes, order, groups, average=average)
+    state = CompressionState(client.session, compressor, optimizer=optimizer)
+    gradients = Gradients(client, naming, compressor, passes, order, groups, state, average=average)
     gradients.adopt(groups)
+    observe_scalers("unscale_", "step")
     patched = optimizer.__dict__.pop("step", None)
     if hasattr(patched, "_wrapped_by_lr_sched"):
         patched = None
@@ -275,7 +319,17 @@ def wrap(
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_sparse_again)
     client.keep(wrapped)
-    return wrapped
+    if given is not optimizer:
+        _extend_proxy(given, wrapped)
+    return cast(Distributed, given)
+
+
+def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
+    """Give a proxy, such as accelerate's optimizer, the methods of the optimizer behind it."""
+    for name in "synchronize flush no_sync skip_synchronize set_backward_passes_per_step".split():
+        setattr(proxy, name, getattr(wrapped, name))
+    if "_optimizer_original_step_method" in vars(proxy):  # accelerate has kept the former step()
+        proxy.__setstate__(proxy.__getstate__())
 
 
 def _sparse_again(optimizer: torch.optim.Optimizer, *_given: object) -> None:

@@ -101,6 +101,7 @@ class Readers(ForwardOrder):
             self._learning.append(module.register_forward_hook(left, always_call=True))
         for module in model.modules():
             module.register_state_dict_pre_hook(Settled(myself))
+            module._register_load_state_dict_pre_hook(Settled(myself))
             kept = module.__dict__
             if "_parameters" in kept:  # last: copy and pickle reach the hooks first, which settle
                 kept["_parameters"] = kept.pop("_parameters")
@@ -221,7 +222,7 @@ class Exit(_Hook[Readers]):
 
 
 class Settled(_Hook[Readers]):
-    """Runs before a module's ``state_dict()``."""
+    """Runs before a module's ``state_dict()`` and ``load_state_dict()``."""
 
     __slots__ = ()
 

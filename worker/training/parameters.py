@@ -20,6 +20,17 @@ from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import Watch, in_place, is_expanded
+from gradsum.worker.training.compression_state import Segment
+
+
+def will_accumulate(parameter: torch.Tensor) -> bool:
+    """Return whether the running backward pass adds to ``.grad``; autograd.grad() does not."""
+    with torch.enable_grad():  # before 2.5 torch finds no edge without
+        node = torch.autograd.graph.get_gradient_edge(parameter).node
+    try:
+        return bool(torch._C._will_engine_execute_node(node))
+    except RuntimeError:  # torch raises it for torch.autograd.grad()
+        return False
 
 
 class Tracked:
@@ -38,6 +49,11 @@ class Tracked:
         self._seen: weakref.ref[torch.Tensor] | None = None
         self._version = -1
 
+    @property
+    def segment(self) -> Segment:
+        """The parameter under its name in checkpoints, which lacks the optimizer's."""
+        return Segment(self.spec.name.partition("/")[2], self.parameter)
+
     def hook(self, guard: Callable[[Any], None], fired: Callable[[Any], None]) -> None:
         """From now on call ``guard`` before a gradient is accumulated, and ``fired`` after."""
         parameter: Any = self.parameter  # torch leaves these two methods untyped
@@ -45,16 +61,6 @@ class Tracked:
             parameter.register_hook(guard),
             parameter.register_post_accumulate_grad_hook(fired),
         ]
-
-    def accumulates(self) -> bool:
-        """Whether the running backward pass will add to ``.grad``; torch.autograd.grad() does
-        not."""
-        with torch.enable_grad():  # before 2.5 torch finds no edge without
-            node = torch.autograd.graph.get_gradient_edge(self.parameter).node
-        try:
-            return bool(torch._C._will_engine_execute_node(node))
-        except RuntimeError:  # torch raises it for torch.autograd.grad()
-            return False
 
     def unhook(self) -> None:
         for hook in self.hooks:

@@ -24,6 +24,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.places import Staging
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class ShardSums:
 
         staging = Staging()
 
+        @untraced
         def hook(gradient: torch.Tensor) -> None:
             session = self._client.session
             session.check()
@@ -89,6 +91,7 @@ class ShardSums:
     def _await(self, started: Sum) -> None:
         started.handle.wait(self._client.session.settings.stall_timeout)
 
+    @untraced
     def _finish(self, ended: _Pass) -> None:
         """The end of a backward pass: from here on the user reads gradients."""
         late = [call for call in ended.calls if not call.waits]

@@ -12,6 +12,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Sequence, Sized
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,7 +21,9 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.gradient_pushes import Pushes
 from gradsum.worker.training.machine.buckets import (
     BucketRound,
@@ -29,7 +32,7 @@ from gradsum.worker.training.machine.buckets import (
     divide,
 )
 from gradsum.worker.training.machine.two_level_sums import TwoLevelSums, sums_by_machine
-from gradsum.worker.training.parameters import GradientRound, Round, Tracked
+from gradsum.worker.training.parameters import Round, Tracked
 from gradsum.worker.training.window import WindowEnd
 
 
@@ -39,14 +42,15 @@ def pushes_for(
     tracked: Sequence[Tracked],
     rivals: Sized,
     average: bool,
+    compression: CompressionState,
 ) -> Pushes:
     """The pushes of an optimizer with these parameter groups; in buckets if the ranks of a machine
     sum first. All ranks call it."""
     devices = (p.device for group in groups for p in group["params"] if p.requires_grad)
     sums = sums_by_machine(client, next(devices, torch.device("cpu")))
     if sums is None:
-        return Pushes(client.session, tracked, rivals, average)
-    return BucketPushes(client.session, tracked, rivals, average, sums)
+        return Pushes(client.session, tracked, rivals, average, compression)
+    return BucketPushes(client.session, tracked, rivals, average, compression, sums)
 
 
 class BucketPushes(Pushes):
@@ -58,10 +62,11 @@ class BucketPushes(Pushes):
         tracked: Sequence[Tracked],
         rivals: Sized,
         average: bool,
+        compression: CompressionState,
         sums: TwoLevelSums,
     ) -> None:
-        super().__init__(session, tracked, rivals, average)
-        self.waits = sums.waits
+        super().__init__(session, tracked, rivals, average, compression)
+        self.waits = sums.waits or compression.stateful  # which commits what has been encoded
         self._sums = sums
         self._buckets: list[MachineBucket] = []
         self._places: dict[int, tuple[int, int]] = {}  # by index: bucket, and place in it
@@ -97,16 +102,12 @@ class BucketPushes(Pushes):
             super().push(index, version)
             return
         grad = self._tracked[index].dense_grad()
+        if self._tracked[index].coder is not None:
+            self._compression.keep_local(self._tracked[index].parameter, grad)
         self._rounds[self._places[index][0]].give(index, grad)
         self._enter(index, grad, wanted=True)
         if not self._rivals:  # else it may be another one that steps on all ranks
             self._begin_complete()
-
-    def drop(self, end: WindowEnd) -> list[GradientRound]:
-        rounds = super().drop(end)
-        for coder in self._sums.coders:
-            coder.take_back()
-        return rounds
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         """The window ends: all buckets begin that have not."""
@@ -146,8 +147,18 @@ class BucketPushes(Pushes):
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
         urgency = min(self._urgency.get(p.parameter, p.parameter) for p in round_.bucket.pieces)
-        round_.begin(self._sums, average=self._average, urgency=urgency)
+        prepare = partial(self._prepare_coder, round_.bucket)
+        round_.begin(self._sums, average=self._average, urgency=urgency, prepare=prepare)
         self._begun += 1
+
+    def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:
+        """Set up the coder of this rank's part of a bucket, which starts at element ``first``."""
+        segments = []
+        for index, offset, shape in bucket.pieces:
+            elements = slice(max(offset - first, 0), max(offset + shape.numel() - first, 0))
+            segments.append(self._tracked[index].segment._replace(elements=elements))
+        name = f"{bucket.name.partition('/')[2]}/{self._sums.place}"
+        self._compression.prepare_push(name, coder, segments)
 
 
 def _left_out(error: Exception, rank: int) -> UsageError:

@@ -17,7 +17,7 @@ from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.training.machine.sum_in_flight import SumInFlight
-from gradsum.worker.training.machine.two_level_sums import TwoLevelSums
+from gradsum.worker.training.machine.two_level_sums import Prepare, TwoLevelSums
 from gradsum.worker.training.parameters import Tracked
 
 BUCKET_BYTES: Final = 25 << 20
@@ -95,7 +95,9 @@ class BucketRound:
         if lanes is not None:
             self._computed.append((lanes, lanes.mark(), gradient))
 
-    def begin(self, sums: TwoLevelSums, *, average: bool, urgency: int) -> None:
+    def begin(
+        self, sums: TwoLevelSums, *, average: bool, urgency: int, prepare: Prepare | None = None
+    ) -> None:
         """Start the sum. Gradients that were not given are zeros."""
         bucket = self.bucket
         together = numbers_of(bucket.wire) == 1
@@ -126,7 +128,13 @@ class BucketRound:
                 wire="float32",
             )
         self.sum = sums.begin(
-            whole, length, bucket.name, average=average, urgency=urgency, wire=bucket.wire
+            whole,
+            length,
+            bucket.name,
+            average=average,
+            urgency=urgency,
+            wire=bucket.wire,
+            prepare=prepare,
         )
 
     def anybody(self, place: int) -> bool:

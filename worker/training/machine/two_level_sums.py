@@ -43,6 +43,9 @@ if TYPE_CHECKING:
 
     from gradsum.worker.training.machine.collectives import Collectives
 
+Prepare = Callable[[Coder, int], None]
+"""Sets up the coder of a sum; also gets the index of the first element that it encodes."""
+
 
 def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None:
     """New sums in two levels, for tensors on a device; None if each rank pushes all of its
@@ -75,13 +78,17 @@ def begin_sum(
     average: bool,
     urgency: int,
     staging: Staging | None = None,
+    prepare: Prepare | None = None,
 ) -> Sum:
     """Start to sum a dense tensor in place: in two levels if ``sums`` takes it, which must then be
     told to ``collect``. It must not be read or written before ``finish``."""
     if sums is not None and sums.takes(tensor):
-        return sums.sum_in_place(tensor, spec, average=average, urgency=urgency)
+        return sums.sum_in_place(tensor, spec, average=average, urgency=urgency, prepare=prepare)
     pool = pool_of(client, spec)
-    started = pool.enter(spec).sum(
+    entry = pool.enter(spec)
+    if prepare is not None and entry.coder is not None:
+        prepare(entry.coder, 0)
+    started = entry.sum(
         client.session, tensor, tensor, average=average, urgency=urgency, staging=staging
     )
     pool.track(spec, started.handle)
@@ -102,9 +109,12 @@ class TwoLevelSums:
         self._results = Turns(self._guarded(self._gather))
         self._begun: list[SumInFlight] = []
         self._open: set[SumInFlight] = set()
-        self.coders: set[Coder] = set()
-        """What codes this rank's parts."""
         self._failure: GradsumError | None = None
+
+    @property
+    def place(self) -> int:
+        """This rank's index on its machine."""
+        return self._machine.place
 
     def takes(self, tensor: torch.Tensor) -> bool:
         """Whether a tensor can be summed in two levels. Integers and complex numbers are not: their
@@ -113,7 +123,13 @@ class TwoLevelSums:
         return here and tensor.is_floating_point() and tensor.dtype in SUMMED
 
     def sum_in_place(
-        self, tensor: torch.Tensor, spec: TensorSpec, *, average: bool, urgency: int
+        self,
+        tensor: torch.Tensor,
+        spec: TensorSpec,
+        *,
+        average: bool,
+        urgency: int,
+        prepare: Prepare | None = None,
     ) -> Sum:
         """``begin`` for any dense tensor."""
         length, own = tensor.numel(), SUMMED[tensor.dtype][1]
@@ -124,7 +140,13 @@ class TwoLevelSums:
             whole = self.blank(length, tensor.dtype)
             whole[:length].view(tensor.shape).copy_(tensor.detach())
         each = self.begin(
-            whole, length, spec.name, average=average, urgency=urgency, wire=spec.wire
+            whole,
+            length,
+            spec.name,
+            average=average,
+            urgency=urgency,
+            wire=spec.wire,
+            prepare=prepare,
         )
         each.target = tensor
         return Sum(tensor, each, each)
@@ -146,7 +168,15 @@ class TwoLevelSums:
         return whole[:room]
 
     def begin(
-        self, whole: torch.Tensor, length: int, name: str, *, average: bool, urgency: int, wire: str
+        self,
+        whole: torch.Tensor,
+        length: int,
+        name: str,
+        *,
+        average: bool,
+        urgency: int,
+        wire: str,
+        prepare: Prepare | None = None,
     ) -> SumInFlight:
         """Start to sum the first ``length`` elements of flat memory, in place.
 
@@ -158,6 +188,8 @@ class TwoLevelSums:
             raise self._failure.renew()
         entry = self._entry(whole, length, name, wire)
         size = self._machine.size
+        if prepare is not None and entry is not None and entry.coder is not None:
+            prepare(entry.coder, self.place * whole.numel() // size)
         exponent = (size - 1).bit_length() if wire in HALVES else 0
         if exponent:
             with torch.inference_mode():
@@ -193,10 +225,7 @@ class TwoLevelSums:
         if real <= 0 or len(self._policy.ranks) == 1:
             return None
         spec = spec_of(f"{name}/{self._machine.place}", part[:real], self._policy, 1, wire)
-        entry = pool_of(self._client, spec).enter(spec)
-        if entry.coder is not None:
-            self.coders.add(entry.coder)
-        return entry
+        return pool_of(self._client, spec).enter(spec)
 
     # -- steps, on any thread ------------------------------------------------------------------
 

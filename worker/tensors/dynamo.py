@@ -1,0 +1,46 @@
+"""Keeps torch.compile out of gradsum's code.
+
+``torch.compiler.disable`` imports Dynamo, which takes seconds, and adds microseconds to each call.
+Since torch 2.7, marking a function's code has the same effect without either cost.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import torch
+from torch._compile import _disable_dynamo
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def untraced(function: F) -> F:
+    """Decorator: Dynamo compiles neither the function nor anything that it calls."""
+    return _exclude(function, recursive=True)
+
+
+def untraced_frame(function: F) -> F:
+    """Decorator: Dynamo does not compile the function, but may compile those that it calls."""
+    return _exclude(function, recursive=False)
+
+
+def _exclude(function: F, *, recursive: bool) -> F:
+    frames: Any = torch._C._dynamo.eval_frame
+    if hasattr(frames, "set_code_exec_strategy"):
+        skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
+        strategy = frames._FrameExecStrategy(skip, skip if recursive else default)
+        frames.set_code_exec_strategy(function.__code__, strategy)
+    else:
+        plain, disabled = function, _disable_dynamo(function, recursive)
+
+        @functools.wraps(plain)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return (disabled if "torch._dynamo" in sys.modules else plain)(*args, **kwargs)
+
+        frames.skip_code(call.__code__)
+        function = cast(F, call)
+    vars(function)["_torchdynamo_disable"] = True
+    return function

@@ -1,0 +1,143 @@
+"""The state dict of a ``State``, for ``torch.save`` and for torch.distributed.checkpoint (DCP).
+
+Modules and optimizers are stored under their names. Everything else, and whatever differs between
+ranks (buffers, random number generators), is in gradsum's entry (saved_state.py).
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+from typing import Any, Protocol, runtime_checkable
+
+import numpy as np
+import torch
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from gradsum.errors import UsageError
+from gradsum.worker.tensors.saved_state import KEY, SavedState, pack_entry, unpack_entry
+from gradsum.worker.training.steps import distributed_checkpoint
+from gradsum.worker.training.steps.tracker import parameters_of
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object with a state dict: a model, an optimizer, a scheduler or a sampler."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state_dict: Any) -> Any: ...
+
+
+def is_sharded(part: object) -> bool:
+    """Return whether ``part`` is a module or an optimizer with DTensor parameters."""
+    if not isinstance(part, Module | Optimizer):
+        return False
+    held = part.parameters() if isinstance(part, Module) else parameters_of(part)
+    return any(hasattr(parameter, "placements") for parameter in held)
+
+
+def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str, Any]:
+    """Return the state dict of the parts. mid_epoch: a data loader is being iterated."""
+    if distributed_checkpoint.is_imported():
+        distributed_checkpoint.install()
+    saved, values, buffers = {}, {}, {}
+    for name, part in parts.items():
+        if isinstance(part, Module):
+            saved[name] = part.state_dict()
+            buffers[name] = {
+                key: buffer.cpu()
+                for key, buffer in part.named_buffers()
+                if key in saved[name] and type(buffer) is torch.Tensor
+            }
+        elif isinstance(part, Optimizer):
+            saved[name] = _save_optimizer(part)
+        else:
+            values[name] = copy.deepcopy(part.state_dict() if isinstance(part, Stateful) else part)
+    local = {"values": values, "buffers": buffers, "rng": _get_rng_state(), "mid_epoch": mid_epoch}
+    shared = {"names": sorted(parts), "values": values}
+    return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
+
+
+def load_parts(
+    parts: dict[str, Any], saved: dict[str, Any], rank: int
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Load the stateful parts. Returns the plain values, and the rank's own state, if any."""
+    shared, local = unpack_entry(saved.get(KEY, {}), rank)
+    if shared.get("names") != sorted(parts):
+        raise UsageError(
+            f"State has {', '.join(parts)}, but the checkpoint has "
+            f"{', '.join(shared.get('names', ())) or 'no State'}",
+            hint="load what state.state_dict() has returned into a State with the same parts",
+        )
+    values = copy.deepcopy((local or shared)["values"])
+    for name, part in parts.items():  # first, since an optimizer may restore a rank's own weights
+        if isinstance(part, Module):
+            weights = copy.copy(saved[name])  # keeps the version metadata
+            weights.update(local["buffers"][name] if local else {})
+            part.load_state_dict(weights)
+    for name, part in parts.items():
+        if isinstance(part, Optimizer):
+            _load_optimizer(part, saved[name])
+        elif isinstance(part, Stateful) and name in values:
+            part.load_state_dict(values.pop(name))
+    if local:
+        set_rng_state(local["rng"])
+    return values, local
+
+
+def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
+    """Return a state dict with the same keys before and after the first step.
+
+    DCP loads only the keys that exist. Sharded state stays visible to it, so that it can reshard.
+    """
+    parameters = list(parameters_of(optimizer))
+    sharded = is_sharded(optimizer)
+    fresh = sharded and not optimizer.state
+    if fresh:
+        from torch.distributed.checkpoint.state_dict import _init_optim_state
+
+        _init_optim_state(optimizer)
+    rest = dict(optimizer.state_dict())
+    if fresh:
+        optimizer.state.clear()
+    saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
+    if "state" in rest and rest["state"].keys() <= set(range(len(parameters))):
+        states, rest["state"] = rest["state"], {}
+        each = {str(index): states.get(index, {}) for index in range(len(parameters))}
+        saved["state"] = each if sharded else {i: (_to_cpu(state),) for i, state in each.items()}
+    return saved | {"rest": (rest,), "fresh": fresh}
+
+
+def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    state_dict = dict(saved["rest"][0])
+    if "state" in saved and not saved["fresh"]:
+        each = {int(i): s[0] if isinstance(s, tuple) else s for i, s in saved["state"].items()}
+        state_dict["state"] = {index: state for index, state in each.items() if state}
+    state_dict = copy.deepcopy(state_dict)  # else steps would update the checkpoint in place
+    optimizer.load_state_dict(state_dict | {KEY: saved[KEY]} if KEY in saved else state_dict)
+
+
+def _to_cpu(state: Any) -> Any:
+    return tree_map_only(torch.Tensor, torch.Tensor.cpu, state)
+
+
+def _get_rng_state() -> dict[str, Any]:
+    numpy_state: Any = np.random.get_state(legacy=False)
+    return {
+        "python": random.getstate(),
+        "numpy": tree_map_only(np.ndarray, np.ndarray.tolist, numpy_state),
+        "torch": torch.get_rng_state(),
+        "cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None,
+    }
+
+
+def set_rng_state(state: dict[str, Any]) -> None:
+    """Restore the global random number generators of Python, NumPy and torch."""
+    random.setstate(state["python"])
+    np.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"].cpu())
+    if state["cuda"] is not None and torch.cuda.is_available():
+        torch.cuda.set_rng_state(state["cuda"].cpu())

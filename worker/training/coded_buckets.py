@@ -1,0 +1,166 @@
+"""Sums the buckets of a DistributedDataParallel model under a coding, one parameter at a time.
+
+DDP rebuilds its buckets after the first step. Blocks and residuals that followed the buckets would
+differ between a resumed run and an unbroken one, so each parameter is encoded by itself, as in
+DistributedOptimizer. The uncoded gradients of a bucket are summed as one tensor.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from gradsum.scheduler.plan.policy import Policy
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.tensors.coder import Coder
+from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.wire_bytes import spec_of
+from gradsum.worker.training.compression_state import CompressionState, Segment
+from gradsum.worker.training.machine.two_level_sums import Prepare, TwoLevelSums, begin_sum
+from gradsum.worker.training.parameters import will_accumulate
+
+
+class CodedBuckets:
+    """The coded sums of one model. names: of its parameters, by id."""
+
+    def __init__(
+        self,
+        client: Client,
+        model: DistributedDataParallel,
+        compressor: Compressor,
+        machine: TwoLevelSums | None,
+        group: str,
+        names: dict[int, str],
+    ) -> None:
+        self._client = client
+        self._machine = machine
+        self._group = group
+        self._names = names
+        self._trained = [p for p in model.module.parameters() if p.requires_grad]
+        wires = {id(p): compressor.form_for(p, alone=client.session.alone) for p in self._trained}
+        self._wires = {key: wire for key, wire in wires.items() if wire is not None}
+        self._state = CompressionState(client.session, compressor, parameters=self._trained)
+        may_be_unused = model.find_unused_parameters or model.static_graph
+        self._counts_uses = self._state.stateful and may_be_unused
+        self._used: set[int] = set()
+        self._shadowing = False
+        for parameter in self._trained if self._state.stateful else ():
+            hook = partial(_before_accumulation, weakref.ref(self), weakref.ref(parameter))
+            weakref.finalize(self, parameter.register_hook(hook).remove)
+
+    def encodes(self, parameters: Sequence[torch.Tensor]) -> bool:
+        """Return whether any of the parameters has a coding."""
+        return any(id(parameter) in self._wires for parameter in parameters)
+
+    def begin_pass(self) -> None:
+        """Run at the first bucket of a backward pass."""
+        if self._shadowing:
+            self._state.commit(self._trained)
+        self._state.detect_manual_step()
+        self._state.mark_summed()
+        # Under join(), a rank without data mirrors the sums of the others and makes no steps.
+        self._shadowing = torch._C._current_graph_task_id() == -1
+
+    def prepare_accumulation(self, parameter: torch.Tensor) -> None:
+        """Replace a mean that has had no step by this rank's own gradient."""
+        pending = id(parameter) in self._state.means
+        if (pending or self._counts_uses) and will_accumulate(parameter):
+            self._used.add(id(parameter))
+            if pending:
+                self._state.detect_manual_step()
+            own, grad = self._state.withdraw_mean(parameter), parameter.grad
+            if own is not None and grad is not None:
+                grad.detach().copy_(own.to_sparse(grad.sparse_dim()) if grad.is_sparse else own)
+
+    def begin_sums(
+        self, name: str, parameters: Sequence[torch.Tensor], buffer: torch.Tensor, urgency: int
+    ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
+        """Start the sums of a bucket. Returns them, and the function that completes ``buffer``."""
+        pairs = list(zip(parameters, _split(buffer, parameters), strict=True))
+        coded = [(Segment(self._names[id(p)], p), v) for p, v in pairs if id(p) in self._wires]
+        plain = [view for p, view in pairs if id(p) not in self._wires]
+        sums = [self._begin_coded(segment, view, urgency) for segment, view in coded]
+        uses = buffer.new_ones(len(coded) * self._counts_uses)
+        for (segment, _), use in zip(coded, uses, strict=False):
+            if id(segment.parameter) not in self._used:
+                use.zero_()
+        self._used -= {id(parameter) for parameter in parameters}
+        rest = torch.cat([view.reshape(-1) for view in (*plain, uses)])
+        if rest.numel():
+            sums.append(self._begin(name, rest, None, urgency))
+
+        def finish() -> torch.Tensor:
+            for each in sums:
+                each.finish()
+            *means, counts = rest.split([view.numel() for view in (*plain, uses)])
+            for view, mean in zip(plain, means, strict=True):
+                view.copy_(mean.view(view.shape))
+            for index, (segment, view) in enumerate(coded):
+                if self._counts_uses:  # the bucket may be the gradient itself
+                    view.masked_fill_(counts[index] == 0, 0)
+                self._state.record_mean(segment, view, not self._counts_uses or counts[index] != 0)
+            return buffer
+
+        return sums, finish
+
+    def _begin_coded(self, segment: Segment, view: torch.Tensor, urgency: int) -> Sum:
+        parameter, state = segment.parameter, self._state
+        own = state.withdraw_mean(parameter)  # if this pass has not reached the parameter
+        if own is not None:
+            view.copy_(own)
+            self._used.add(id(parameter))
+        if self._machine is not None:
+            state.keep_local(parameter, view)
+
+        def prepare(coder: Coder, _first: int) -> None:
+            state.prepare_push(segment.name, coder, [segment])
+            if self._machine is None:
+                state.keep_local(parameter, coder)
+
+        name = f"{self._group}/{segment.name}"
+        return self._begin(name, view, self._wires[id(parameter)], urgency, prepare)
+
+    def _begin(
+        self,
+        name: str,
+        tensor: torch.Tensor,
+        wire: str | None,
+        urgency: int,
+        prepare: Prepare | None = None,
+    ) -> Sum:
+        spec = spec_of(name, tensor, Policy(), 1, wire)
+        return begin_sum(
+            self._machine,
+            self._client,
+            tensor,
+            spec,
+            average=True,
+            urgency=urgency,
+            prepare=prepare,
+        )
+
+
+@untraced
+def _before_accumulation(
+    owner: weakref.ref[CodedBuckets], reference: weakref.ref[torch.Tensor], _grad: torch.Tensor
+) -> None:
+    buckets, parameter = owner(), reference()
+    if buckets is not None and parameter is not None:
+        buckets.prepare_accumulation(parameter)
+
+
+def _split(buffer: torch.Tensor, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return each parameter's view of a bucket. DDP keeps dense strides, such as channels_last."""
+    pieces = buffer.detach().view(-1).split([p.numel() for p in parameters])
+    return [
+        piece.as_strided(p.shape, p.stride())
+        if torch.empty_like(p, device="meta").stride() == p.stride()
+        else piece.view(p.shape)
+        for p, piece in zip(parameters, pieces, strict=True)
+    ]

@@ -1,0 +1,1 @@
+"""The definition of an optimizer step that all front ends share."""

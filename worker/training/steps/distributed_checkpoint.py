@@ -1,0 +1,118 @@
+"""Carries gradsum's state dict entry through torch.distributed.checkpoint (DCP).
+
+DCP keeps only "state" and "param_groups" of an optimizer, and loads only the keys that the target
+state dict has already. The wrappers here act on gradsum's entry and on nothing else.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+from gradsum.worker.tensors.saved_state import KEY, SHARED, SavedEntry, rank_key
+from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
+
+_MODULE: Final = "torch.distributed.checkpoint"
+
+in_transit: dict[int, SavedEntry] = {}
+"""The entries of the optimizers that DCP is saving or loading, by ``id(optimizer)``."""
+
+
+def is_imported() -> bool:
+    """Return whether the program may be using DCP."""
+    return _MODULE in sys.modules
+
+
+def is_probe_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether DCP is calling ``step()`` with zero gradients to create optimizer state."""
+    if getattr(optimizer, "state", None) or not is_imported():
+        return False
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "_init_optim_state":
+        frame = frame.f_back
+    return frame is not None
+
+
+def install() -> None:
+    """Wrap DCP's functions. Idempotent."""
+    if dist.is_available():
+        from torch.distributed.checkpoint import default_planner, state_dict
+
+        wrap_once(state_dict, "_get_optim_state_dict", _get_optimizer_state)
+        wrap_once(state_dict, "_load_optim_state_dict", _load_optimizer_state)
+        wrap_once(default_planner.DefaultLoadPlanner, "set_up_planner", _set_up_planner)
+
+
+def _keys(optimizers: Sequence[Any]) -> dict[str, int]:
+    """Return the key of each optimizer's entry, with its key in ``in_transit``."""
+    return {f"{KEY}{i or ''}": id(unwrap_optimizer(each)) for i, each in enumerate(optimizers)}
+
+
+def _get_optimizer_state(
+    original: Callable[..., Any], model: Any, optimizers: Any, info: Any
+) -> Any:
+    keys = _keys(optimizers)
+    in_transit.update({each: {} for each in keys.values()})
+    try:
+        state = original(model, optimizers, info)
+    finally:
+        entries = {key: in_transit.pop(each, None) for key, each in keys.items()}
+    return state and state | {key: entry for key, entry in entries.items() if entry}
+
+
+def _load_optimizer_state(
+    original: Callable[..., Any], model: Any, optimizers: Any, state: Any, info: Any
+) -> None:
+    keys, rest = _keys(optimizers), dict(state)
+    in_transit.update({each: rest.pop(key, {SHARED: ({},)}) for key, each in keys.items()})
+    try:
+        original(model, optimizers, rest, info)
+    finally:
+        for each in keys.values():
+            in_transit.pop(each, None)
+
+
+def _set_up_planner(
+    original: Callable[..., Any],
+    planner: Any,
+    state_dict: Any,
+    metadata: Any = None,
+    *args: Any,
+    **kwargs: Any,
+) -> None:
+    paths = getattr(metadata, "planner_data", None)
+    if isinstance(paths, dict):
+        stored: dict[tuple[Any, ...], set[str]] = {}
+        for path in paths.values():
+            if len(path) > 1 and str(path[-2]).rstrip("0123456789") == KEY:
+                stored.setdefault(tuple(path[:-1]), set()).add(path[-1])
+        _match_entries(state_dict, (), {p: keys for p, keys in stored.items() if SHARED in keys})
+    original(planner, state_dict, metadata, *args, **kwargs)
+
+
+def _match_entries(
+    node: Any, path: tuple[Any, ...], stored: dict[tuple[Any, ...], set[str]]
+) -> None:
+    """Make the entries under ``node`` ask for what the checkpoint holds.
+
+    It may have no entry, one of fewer ranks, or one for an optimizer that is not wrapped yet.
+    """
+    if isinstance(node, list):
+        for index, child in enumerate(node):
+            _match_entries(child, (*path, index), stored)
+    elif isinstance(node, dict):
+        for key, child in list(node.items()):
+            below = (*path, str(key))
+            if str(key).startswith(KEY) and isinstance(child, dict) and SHARED in child:
+                node[key] = {name: child[name] for name in child.keys() & stored.get(below, ())}
+            else:
+                _match_entries(child, below, stored)
+        for (*parent, key), names in stored.items():
+            if tuple(parent) == path and key not in node:
+                own = rank_key(dist.get_rank()) if dist.is_initialized() else None
+                node[key] = {name: ({},) for name in ([SHARED, own] if own in names else names)}

@@ -1,0 +1,38 @@
+"""Wraps functions of torch that offer no hook, and finds the optimizer to wrap."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from gradsum.worker.tensors.dynamo import untraced_frame
+
+_lock = threading.Lock()
+
+
+def wrap_once(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Make calls of ``owner.name`` run ``around(original, *args, **kwargs)``. Idempotent."""
+    marker = f"_gradsum_wraps_{name}"
+    with _lock:
+        if marker in vars(owner):
+            return
+        original = getattr(owner, name)
+
+        @untraced_frame
+        @functools.wraps(original, updated=())
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return around(original, *args, **kwargs)
+
+        setattr(owner, name, wrapper)
+        setattr(owner, marker, True)
+
+
+def unwrap_optimizer(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Return the optimizer behind proxies such as accelerate's and Lightning's."""
+    held = [each for each in vars(optimizer).values() if isinstance(each, torch.optim.Optimizer)]
+    is_proxy = len(held) == 1 and not {"param_groups", "state"} <= vars(optimizer).keys()
+    return unwrap_optimizer(held[0]) if is_proxy else optimizer

@@ -1,0 +1,416 @@
+"""StepTracker: reports the optimizer steps of a training loop to one feature.
+
+- A step is the outermost call of an optimizer's ``step()``. The calls that a subclass makes inside
+  it belong to it. A proxy, such as accelerate's optimizer, steps when the optimizer behind it does.
+- ``GradScaler.step()`` is a step even if it finds an overflow. That step is *skipped*.
+- The call by which torch.distributed.checkpoint creates optimizer state is not a step.
+- The parameters of a step are those of the optimizer that require a gradient at that time.
+- What a feature carries from step to step is part of ``optimizer.state_dict()``.
+
+torch has hooks for ``step()``. It has none for GradScaler, nor for the state dict of an optimizer
+that gradsum has not seen yet, so those methods are wrapped.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.amp.grad_scaler import GradScaler, OptState
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from gradsum.worker.tensors.dynamo import untraced, untraced_frame
+from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.tensors.saved_state import (
+    KEY,
+    SavedEntry,
+    SavedState,
+    pack_entry,
+    unpack_entry,
+    upgrade_entry,
+)
+from gradsum.worker.training.steps import distributed_checkpoint
+from gradsum.worker.training.steps.distributed_checkpoint import in_transit, is_probe_step
+from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
+
+
+@dataclass
+class Step:
+    """One optimizer step. loss_scale: the factor in its backward passes; None for 1."""
+
+    optimizer: Optimizer
+    loss_scale: torch.Tensor | None
+    found_inf: torch.Tensor | bool
+
+    @functools.cached_property
+    def skipped(self) -> bool:
+        """Whether the parameters are not updated. Synchronizes the device of a fused optimizer."""
+        return bool(self.found_inf)
+
+    @functools.cached_property
+    def parameters(self) -> list[torch.Tensor]:
+        """The optimizer's parameters that require a gradient."""
+        return [p for p in parameters_of(self.optimizer) if p.requires_grad]
+
+
+class StepListener:
+    """Base class of the features that follow optimizer steps. Dynamo traces none of the calls."""
+
+    state_name = "state"
+    """The key of this feature's state in checkpoints."""
+
+    def begin_step(self, step: Step) -> None:
+        """Run before the optimizer updates the parameters."""
+
+    def end_step(self, step: Step) -> None:
+        """Run after the update, or after it was skipped."""
+
+    def save_state(self, optimizer: Optimizer) -> SavedState | None:
+        """Return what to add to ``optimizer.state_dict()``."""
+        return None
+
+    def load_state(self, optimizer: Optimizer, state: SavedState | None) -> None:
+        """Run after ``optimizer.load_state_dict()``. state: None if the checkpoint has none."""
+
+
+class StepTracker:
+    """Follows one optimizer, or every optimizer that holds one of ``parameters``.
+
+    It keeps neither the listener nor the optimizer alive; the listener keeps the tracker.
+    """
+
+    def __init__(
+        self,
+        listener: StepListener,
+        session: Session,
+        *,
+        optimizer: Optimizer | None = None,
+        parameters: Iterable[torch.Tensor] = (),
+    ) -> None:
+        self._listener = weakref.ref(listener)
+        self.session = session
+        self._optimizer = None if optimizer is None else weakref.ref(unwrap_optimizer(optimizer))
+        self._parameters = {id(p): p for p in parameters}
+        self._foreign_scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
+        self._number = next(_numbers)
+        _trackers[self._number] = self
+        _install_step_hooks()
+        observe_scalers(*_SCALER_METHODS)
+        if self.optimizer is not None:
+            _wrap_overrides(self.optimizer)
+
+    @property
+    def listener(self) -> StepListener:
+        """The listener, or one that does nothing if it has been deleted."""
+        return self._listener() or StepListener()
+
+    @property
+    def optimizer(self) -> Optimizer | None:
+        """The optimizer that is followed, without its proxies."""
+        return None if self._optimizer is None else self._optimizer()
+
+    def close(self) -> None:
+        """Stop reporting."""
+        _trackers.pop(self._number, None)
+
+    def follows(self, optimizer: Optimizer) -> bool:
+        """Return whether the steps of ``optimizer`` are reported."""
+        if self.optimizer is not None:
+            return optimizer is self.optimizer
+        return any(id(p) in self._parameters for p in parameters_of(optimizer))
+
+    def skip_step(self) -> None:
+        """Report a step that the program skips by itself."""
+        if self.optimizer is not None:
+            _report_skipped(self.optimizer)
+
+    def restore(self) -> None:
+        """Give the listener the state that was loaded before this tracker existed, if any."""
+        distributed_checkpoint.install()
+        for optimizer, record in list(_records.items()):
+            if record.loaded and self.follows(optimizer):
+                name = next(name for name, each in _name_followers(optimizer) if each is self)
+                state = record.take_state(name, self.session.rank)
+                if state is not None:
+                    self.listener.load_state(optimizer, state)
+
+    def read_loss_scale(self) -> torch.Tensor | None:
+        """Return the loss scale of the running backward pass, without a device synchronization."""
+        own = [each for each in _alive(_active_scalers) if each not in self._foreign_scalers]
+        return _read_scale(own[-1] if own else None)
+
+    def is_unscaled(self) -> bool:
+        """Return whether ``GradScaler.unscale_`` has been called for the coming step."""
+        key = id(self.optimizer)
+        states = [each._per_optimizer_states.get(key) for each in _alive(_active_scalers)]
+        return any(state and state["stage"] is OptState.UNSCALED for state in states)
+
+    def bind_scaler(self, scaler: GradScaler | None) -> None:
+        """Record which scaler a step has used: the other active ones scale other models."""
+        self._foreign_scalers.update(_alive(_active_scalers))
+        if scaler is not None:
+            self._foreign_scalers.discard(scaler)
+
+
+def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
+    """Yield the parameters of all groups."""
+    for group in optimizer.param_groups:
+        yield from group["params"]
+
+
+@untraced_frame
+def run_step(optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call ``step`` as a step of ``optimizer``, for a ``step()`` without torch's hooks."""
+    _before_step(optimizer)
+    result = step(*args, **kwargs)
+    _after_step(optimizer)
+    return result
+
+
+class _Record:
+    """What is known about one optimizer."""
+
+    def __init__(self) -> None:
+        self.depth = 0  # nested calls of step()
+        self.probing = False
+        self.loading = False
+        self.steps = 0
+        self.scaler: GradScaler | None = None  # set inside GradScaler.step()
+        self.loaded: SavedEntry = {}  # what no listener has taken yet
+
+    def take_state(self, name: str, rank: int) -> SavedState | None:
+        """Remove one listener's state from the loaded entry and return it."""
+        shared, local = unpack_entry(self.loaded, rank)
+        rest = {
+            key: {each: state for each, state in states.items() if each != name}
+            for key, (states,) in self.loaded.items()
+        }
+        self.loaded = {key: (states,) for key, states in rest.items() if states}
+        return SavedState(shared[name], local.get(name, {})) if name in shared else None
+
+
+_numbers = itertools.count()
+_trackers: weakref.WeakValueDictionary[int, StepTracker] = weakref.WeakValueDictionary()
+_records: weakref.WeakKeyDictionary[Optimizer, _Record] = weakref.WeakKeyDictionary()
+_active_scalers: weakref.WeakValueDictionary[int, GradScaler] = weakref.WeakValueDictionary()
+"""Scalers between ``scale()`` and ``update()``, the most recently used last."""
+
+
+def _alive(table: weakref.WeakValueDictionary[int, Any]) -> list[Any]:
+    """Return the values of a table that other threads may change."""
+    return [value for reference in table.valuerefs() if (value := reference()) is not None]
+
+
+def _record_of(optimizer: Optimizer) -> _Record:
+    return _records.get(optimizer) or _records.setdefault(optimizer, _Record())
+
+
+def _followers(optimizer: Optimizer) -> list[StepTracker]:
+    return [tracker for tracker in _alive(_trackers) if tracker.follows(optimizer)]
+
+
+# -- steps -----------------------------------------------------------------------------------------
+
+
+@functools.cache
+def _install_step_hooks() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _wrap_overrides(optimizer: Optimizer) -> None:
+    """Observe the methods of an optimizer that may never call those of the base class."""
+    kind = type(optimizer)
+    if not hasattr(kind.step, "hooked"):
+        wrap_once(optimizer, "step", functools.partial(run_step, optimizer))
+    for name, around in _STATE_METHODS.items():
+        wrap_once(next(each for each in kind.__mro__ if name in vars(each)), name, around)
+
+
+@untraced
+def _before_step(optimizer: Optimizer, *_: object) -> None:
+    record = _record_of(optimizer)
+    if record.depth and _is_nested(optimizer):  # else the last step has raised
+        record.depth += 1
+        return
+    record.depth, record.probing = 1, is_probe_step(optimizer)
+    if not record.probing:
+        _begin(_describe_step(optimizer))
+
+
+@untraced
+def _after_step(optimizer: Optimizer, *_: object) -> None:
+    record = _record_of(optimizer)
+    outermost, record.depth = record.depth == 1, max(record.depth - 1, 0)
+    if outermost and not record.probing:
+        _end(_describe_step(optimizer))
+
+
+@untraced
+def _report_skipped(optimizer: Optimizer) -> None:
+    step = _describe_step(optimizer, skipped=True)
+    _begin(step)
+    _end(step)
+
+
+def _describe_step(optimizer: Optimizer, *, skipped: bool = False) -> Step:
+    found_inf = skipped or getattr(optimizer, "found_inf", False)  # fused optimizers skip inside
+    return Step(optimizer, _read_scale(_record_of(optimizer).scaler), found_inf)
+
+
+def _begin(step: Step) -> None:
+    for tracker in _followers(step.optimizer):
+        tracker.bind_scaler(_record_of(step.optimizer).scaler)
+        tracker.listener.begin_step(step)
+
+
+def _end(step: Step) -> None:
+    record = _record_of(step.optimizer)
+    record.steps += 1
+    record.loaded = {}
+    for tracker in _followers(step.optimizer):
+        tracker.listener.end_step(step)
+
+
+def _is_nested(optimizer: Optimizer) -> bool:
+    """Return whether two frames on the stack report a step of ``optimizer``."""
+    frame, count = inspect.currentframe(), 0
+    while frame is not None and count < 2:
+        code = frame.f_code
+        if code is run_step.__code__:
+            count += frame.f_locals["optimizer"] is optimizer
+        elif code.co_qualname.endswith("profile_hook_step.<locals>.wrapper"):
+            count += frame.f_locals.get("self") is optimizer
+        frame = frame.f_back
+    return count == 2
+
+
+# -- GradScaler ------------------------------------------------------------------------------------
+
+
+def observe_scalers(*methods: str) -> None:
+    """Wrap methods of GradScaler, which also keeps Dynamo from tracing them. Idempotent."""
+    for kind in (GradScaler, *GradScaler.__subclasses__()):
+        for name in vars(kind).keys() & methods:
+            wrap_once(kind, name, _SCALER_METHODS[name])
+
+
+@untraced
+def _unscale(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Run eagerly: a DistributedOptimizer waits for its means when this call reads its groups."""
+    return original(*args, **kwargs)
+
+
+def _read_scale(scaler: GradScaler | None) -> torch.Tensor | None:
+    return None if scaler is None or scaler._scale is None else scaler._scale.clone()
+
+
+@untraced
+def _scale(original: Callable[..., Any], scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
+    _set_active(scaler, True)
+    return original(scaler, *args, **kwargs)
+
+
+@untraced
+def _update(original: Callable[..., Any], scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
+    _set_active(scaler, False)
+    return original(scaler, *args, **kwargs)
+
+
+def _set_active(scaler: GradScaler, active: bool) -> None:
+    _active_scalers.pop(id(scaler), None)
+    if active and scaler.is_enabled():
+        _active_scalers[id(scaler)] = scaler
+
+
+@untraced
+def _step_with_scaler(
+    original: Callable[..., Any], scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any
+) -> Any:
+    inner = unwrap_optimizer(optimizer)
+    record = _record_of(inner)
+    steps, outer_scaler, record.scaler = record.steps, record.scaler, scaler
+    try:
+        result = original(scaler, optimizer, *args, **kwargs)
+        if record.steps == steps and scaler.is_enabled():
+            if any(scaler._found_inf_per_device(optimizer).values()):
+                _report_skipped(inner)
+    finally:
+        record.scaler = outer_scaler
+    return result
+
+
+_SCALER_METHODS: dict[str, Callable[..., Any]] = {
+    "scale": _scale,
+    "unscale_": _unscale,
+    "step": _step_with_scaler,
+    "update": _update,
+}
+
+
+# -- state dicts -----------------------------------------------------------------------------------
+
+
+def _name_followers(optimizer: Optimizer) -> Iterator[tuple[str, StepTracker]]:
+    """Yield the trackers of an optimizer, each with the unique key of its listener's state."""
+    seen: Counter[str] = Counter()
+    for tracker in reversed(_followers(optimizer)):  # a resumed run may lack the older ones
+        name = tracker.listener.state_name
+        yield f"{name}{seen[name] or ''}", tracker
+        seen[name] += 1
+
+
+@untraced
+def _state_dict(original: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    if distributed_checkpoint.is_imported():
+        distributed_checkpoint.install()
+    state_dict = original(optimizer, *args, **kwargs)
+    if not isinstance(state_dict, dict) or KEY in state_dict:  # the base class has added it
+        return state_dict
+    entry, states = _record_of(optimizer).loaded, SavedState({}, {})
+    for name, tracker in _name_followers(optimizer):
+        state = tracker.listener.save_state(optimizer)
+        if state is not None:
+            states.shared[name], states.local[name] = state
+            entry = pack_entry(states, tracker.session.rank)
+    if in_transit.get(id(optimizer)) == {}:
+        in_transit[id(optimizer)] = entry
+    return state_dict | {KEY: entry} if entry else state_dict
+
+
+@untraced
+def _load_state_dict(
+    original: Callable[..., Any], optimizer: Any, state_dict: Any, *args: Any, **kwargs: Any
+) -> Any:
+    record = _record_of(optimizer)
+    if record.loading or not isinstance(state_dict, dict):
+        return original(optimizer, state_dict, *args, **kwargs)
+    record.loading = True
+    try:
+        rest = {key: value for key, value in state_dict.items() if key != KEY}
+        result = original(optimizer, rest if KEY in state_dict else state_dict, *args, **kwargs)
+    finally:
+        record.loading = False
+    record.loaded = upgrade_entry(in_transit.get(id(optimizer)) or state_dict.get(KEY, {}))
+    for name, tracker in _name_followers(optimizer):
+        tracker.listener.load_state(optimizer, record.take_state(name, tracker.session.rank))
+    return result
+
+
+_STATE_METHODS: dict[str, Callable[..., Any]] = {
+    "state_dict": _state_dict,
+    "load_state_dict": _load_state_dict,
+}
+for _name, _around in _STATE_METHODS.items():
+    wrap_once(Optimizer, _name, _around)
