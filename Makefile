@@ -86,7 +86,7 @@ wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) .venv-torch-* .venv-deploy build dist gradsum.egg-info proto/kernels/*.so
+	rm -rf $(VENV) .venv-torch-* .venv-deploy build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -35,6 +35,17 @@ assert total.tolist() == [0.0, 1.0, 2.0, 3.0, 4.0], total
 print("sum of", gradsum.size(), "worker is right")
 gradsum.shutdown()
 """
+BACKEND = """
+import sys, torch, torch.distributed as dist
+assert "gradsum" not in sys.modules
+assert sys.modules["_gradsum_autoload"].__file__.startswith(sys.prefix)
+dist.init_process_group("gradsum")
+total = torch.arange(3.0)
+dist.all_reduce(total)
+assert total.tolist() == [0.0, 1.0, 2.0], total
+print("torch finds the backend", dist.get_backend())
+dist.destroy_process_group()
+"""
 KERNELS = """
 from gradsum.proto import kernels
 from gradsum.server.reduce.adder import Adder
@@ -111,9 +122,10 @@ def main() -> None:
         run(bin_ / "gradsum", "files", "kubernetes", cwd=folder)
         digits = ("-m", "gradsum.examples.digits", "--epochs", "6", "--json")
         print("wheel:", run(bin_ / "python", *digits, cwd=folder).splitlines()[-1])
-        (folder / "job.py").write_text(JOB)
         launch = ("launch", "--standalone", "--nproc-per-node", "1", "--", "python", "job.py")
-        print("wheel:", run(bin_ / "gradsum", *launch, cwd=folder).strip())
+        for script in (JOB, BACKEND):
+            (folder / "job.py").write_text(script)
+            print("wheel:", run(bin_ / "gradsum", *launch, cwd=folder).strip())
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ def test_links_lead_to_the_mapped_folders() -> None:
     for name, folder in SETUPTOOLS["package-dir"].items():
         path = ROOT / "src" / Path(*name.split("."))
         assert path.resolve() == ROOT / folder
-        if name != "gradsum":
+        if "." in name:
             assert str(path.readlink()) == f"../../{folder}", "a link must work in every clone"
 
 

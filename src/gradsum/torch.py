@@ -4,15 +4,15 @@
 service sum the gradients of a DistributedDataParallel model. For an FSDP2 model that is sharded
 within each node, it sums them between the nodes.
 
-Importing this module registers the backend: ``init_process_group("gradsum")`` joins the job,
-``destroy_process_group()`` leaves it, and all-reduces go through the service, under
-DistributedDataParallel, FSDP2 and hand-written loops. The rest of a script does not change.
+``init_process_group("gradsum")`` joins the job, ``destroy_process_group()`` leaves it, and
+all-reduces go through the service. Since 2.5 torch finds this backend through an entry point;
+importing this module registers it in any version.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -23,7 +23,8 @@ from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
-from gradsum.worker.training import ddp_hook, fsdp_hook, process_group
+from gradsum.worker.training import ddp_hook, fsdp_hook
+from gradsum.worker.training.backend import process_group
 
 Model = TypeVar("Model", bound=Module)
 
@@ -78,4 +79,9 @@ def _join(rank: int, size: int) -> tuple[Client, Callable[[], None] | None]:
     return default.get(), api.shutdown
 
 
-process_group.register(_join)
+def _create_group(options: Any, pg_options: Any) -> process_group.GradsumGroup:
+    """Create a process group for torch; also called by ``_gradsum_autoload``."""
+    return process_group.create_group(options, pg_options, _join)
+
+
+process_group.register(_create_group)

@@ -46,3 +46,7 @@ def test_a_cuda_graph_is_captured_while_a_sum_is_on_its_way() -> None:
 def test_a_default_device_of_cuda() -> None:
     found = played(45, "process_rank.py", "default device")
     assert found == {"weights": [-37.5, -37.5]}
+
+
+def test_the_backend_uses_nccl_if_each_rank_has_a_gpu() -> None:
+    assert played(90, "backend_rank.py") == {"nccl": torch.cuda.device_count() >= 2}

@@ -20,12 +20,13 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Self, TypeVar, cast
 
 import torch
 
-from gradsum.errors import UsageError
+from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import listing
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
@@ -44,6 +45,8 @@ from gradsum.worker.tensors.wire_bytes import (
     require_writable,
     spec_of,
 )
+
+log = logging.getLogger(__name__)
 
 AT_ONCE: Final = 4
 """Calls of the same dtype and size that can be in flight at once."""
@@ -75,8 +78,8 @@ class AllReduce:
         self._group = group
         self._policy = Policy(ranks=ranks)
         self._calls: dict[tuple[torch.dtype, int], int] = {}
-        self._staging: dict[tuple[torch.dtype, int], Staging] = {}
         self._names = 0
+        self._ignores_compression = client.session.settings.compression != "none"
 
     def takes(self, tensor: torch.Tensor) -> bool:
         """Whether the service can sum this tensor. The answer is the same on all ranks."""
@@ -84,6 +87,17 @@ class AllReduce:
             return False
         calls = self._calls.get((tensor.dtype, tensor.numel()), 0)
         return calls >= AT_ONCE or self._names < NAMES
+
+    def has_failed(self) -> bool:
+        """Return whether the job has ended before this rank has left it."""
+        session = self._client.session
+        try:
+            session.check()
+        except GradsumError:
+            return not session.closed
+        except SystemExit:  # the job was stopped
+            return True
+        return False
 
     @classmethod
     def among(cls, client: Client, ranks: Iterable[int], kind: str) -> Self:
@@ -97,21 +111,32 @@ class AllReduce:
     def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None) -> Sum:
         """Start one call. The tensor must not be read or written before the handle is done.
 
-        staging: pinned memory to use; by default calls of equal size share theirs.
+        staging: pinned memory to use; by default that of the process.
         """
         session = self._client.session
         session.check()
         if not self._policy.ranks:
             session.mark_step()
         require_writable(tensor, "all_reduce")
+        if self._ignores_compression and tensor.is_floating_point():
+            self._warn_uncompressed()
         return self._start(tensor, self._spec(tensor), average, staging)
+
+    def _warn_uncompressed(self) -> None:
+        self._ignores_compression = False
+        session = self._client.session
+        if session.rank == 0 and not self._client.turn("uncompressed all-reduce"):
+            log.warning(
+                "GRADSUM_COMPRESSION=%s does not apply to all-reduces of the backend gradsum, or "
+                "to sharded models; call gradsum.torch.attach() on a DistributedDataParallel "
+                "model, or give fully_shard() a MixedPrecisionPolicy(reduce_dtype=...)",
+                session.settings.compression,
+            )
 
     def _start(
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
         pool = pool_of(self._client, spec)
-        if staging is None:
-            staging = self._staging.setdefault((tensor.dtype, tensor.numel()), Staging())
         started = pool.enter(spec).sum(
             self._client.session,
             tensor,

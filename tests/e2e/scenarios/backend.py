@@ -179,6 +179,32 @@ def what_is_no_sum_goes_over_gloo(stage: Stage) -> None:
             _shards_of_a_tensor(stage)
 
 
+@scenario(ranks=(2, 3))
+def gloo_takes_the_shapes_that_nccl_takes(stage: Stage) -> None:
+    rank, size, everyone = stage.rank, stage.size, range(stage.size)
+    with group(stage):
+        whole = torch.arange(6.0 * size)
+        for outer, inner in (((1, -1), (6,)), ((-1,), (2, 3)), ((size, 2, 3), (2, 3))):
+            mine = whole[6 * rank : 6 * rank + 6].view(inner)  # SyncBatchNorm, accelerate, stacked
+            gathered, part = torch.zeros(6 * size).view(outer), torch.zeros(inner)
+            dist.all_gather_into_tensor(gathered, mine)
+            equal(gathered, whole.view(outer))
+            dist.reduce_scatter_tensor(part, gathered)
+            equal(part, mine * size)
+        found = [torch.zeros(2, each).t() for each in everyone]
+        dist.all_gather(found, torch.arange(2.0 * rank).view(rank, 2) + rank)
+        for each in everyone:
+            equal(found[each], torch.arange(2.0 * each).view(each, 2) + each)
+        found = [torch.zeros(1 + rank * each) for each in everyone]  # equal sizes on rank 0 only
+        sent = [torch.full((1 + rank * each,), 10.0 * rank + each) for each in everyone]
+        dist.all_to_all(found, sent, async_op=True).get_future().wait()
+        for each in everyone:
+            equal(found[each], torch.full((1 + rank * each,), 10.0 * each + rank))
+        largest = torch.tensor([rank + 1.0])
+        dist.group.WORLD.allreduce(largest, op=dist.ReduceOp.MAX).wait()
+        equal(largest, torch.tensor([float(size)]))
+
+
 def _shards_of_a_tensor(stage: Stage) -> None:
     mesh = init_device_mesh("cpu", (stage.size,))
     sharded = tensors.distribute_tensor(torch.arange(6.0), mesh, [tensors.Shard(0)])

@@ -1,0 +1,37 @@
+"""Arguments that torch.distributed does not pass to a backend, read from its stack frames."""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+from typing import Any, Final
+
+C10D: Final = "torch.distributed.distributed_c10d"
+
+_DEPTH: Final = 12
+"""Frames to search; decorators add a few between torch's function and the backend."""
+
+_WRAPPERS: Final = ("gradsum.worker.training.backend.", "torch._compile", "torch._dynamo.")
+
+
+def find_argument(function: str, name: str) -> Any:
+    """Return an argument of a running function of torch.distributed; None if it is not running."""
+    frame: FrameType | None = sys._getframe(1)
+    for _ in range(_DEPTH):
+        if frame is None:
+            break
+        if frame.f_code.co_name == function and frame.f_globals.get("__name__") == C10D:
+            return frame.f_locals.get(name)
+        frame = frame.f_back
+    return None
+
+
+def calling_module() -> str:
+    """Return the name of the module that has called the backend, directly or through C++."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        name: str = frame.f_globals.get("__name__", "")
+        if not name.startswith(_WRAPPERS):
+            return name
+        frame = frame.f_back
+    return ""

@@ -1,0 +1,91 @@
+"""Which library serves the tensors of each device type: Gloo on CPUs, NCCL on GPUs."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import socket
+from collections import Counter
+from contextlib import suppress
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, Store
+
+from gradsum.errors import UsageError
+
+log = logging.getLogger(__name__)
+
+NAME: Final = "gradsum"
+BACKENDS: Final = {"cpu": (NAME, "gloo"), "cuda": (NAME, "nccl", "gloo")}
+"""What a backend string may choose for each device type."""
+
+
+def parse_backends(text: str) -> dict[str, str]:
+    """Return the backend of each device type for a string such as "cpu:gloo,cuda:gradsum"."""
+    chosen = dict.fromkeys(BACKENDS, NAME)
+    for pair in text.lower().split(",") if ":" in text else ():
+        device, _, backend = pair.partition(":")
+        if backend not in BACKENDS.get(device, ()):
+            raise UsageError(
+                f"backend {text!r}: {pair!r} cannot share a process group with gradsum",
+                hint='use "gradsum", and new_group(backend=...) for the other backend',
+            )
+        chosen[device] = backend
+    if chosen["cuda"] == "nccl" and not _count_gpus():
+        raise UsageError(
+            f"backend {text!r} needs a GPU and a build of torch with NCCL",
+            hint='use "gradsum", which uses NCCL where it is available',
+        )
+    return chosen
+
+
+def _count_gpus() -> int:
+    usable = dist.is_nccl_available() and torch.cuda.is_available()
+    return torch.cuda.device_count() if usable else 0
+
+
+def describe_gpus() -> str:
+    """Return the number of GPUs that NCCL can use here, and an identifier of this set of GPUs.
+
+    The script may not have chosen its device yet, so this creates no CUDA context. UUIDs tell
+    apart the GPUs of containers and Slurm tasks, each of which calls its own GPU 0.
+    """
+    count, uuids = _count_gpus(), None
+    if count:
+        with suppress(OSError, AttributeError):  # there is no NVML, as with ROCm
+            uuids = torch.cuda._raw_device_uuid_nvml()
+    visible = [os.environ.get(f"{kind}_VISIBLE_DEVICES") for kind in ("CUDA", "HIP", "ROCR")]
+    identity = repr((uuids or socket.gethostname(), visible))
+    return f"{count} {hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()}"
+
+
+def can_use_nccl(store: Store, rank: int, size: int) -> bool:
+    """Return whether there is a GPU for each rank, which NCCL requires. All ranks call it."""
+    store.set(f"gpus/{rank}", describe_gpus())
+    if rank == 0:
+        ranks = Counter(store.get(f"gpus/{each}").decode() for each in range(size))
+        gpus = {text: int(text.split()[0]) for text in ranks}
+        enough = all(ranks[text] <= gpus[text] for text in ranks)
+        if not enough and any(gpus.values()):
+            log.warning(
+                "some ranks have no GPU of their own, so Gloo serves CUDA tensors in place of "
+                "NCCL, which is slow; start one worker for each GPU"
+            )
+        store.set("gpus/enough", str(int(enough)))
+    return store.get("gpus/enough") == b"1"
+
+
+def create_nccl(options: Any, pg_options: Any) -> Any:
+    """Create an NCCL backend as torch does. It connects at its first call.
+
+    options: torch's description of the group. pg_options: the argument of that name.
+    """
+    kind: Any = dist.ProcessGroupNCCL
+    chosen = pg_options if isinstance(pg_options, kind.Options) else kind.Options()
+    chosen._timeout = options.timeout
+    chosen.global_ranks_in_group = options.global_ranks_in_group
+    chosen.group_name = options.group_id
+    return kind(PrefixStore("nccl/", options.store), options.group_rank, options.group_size, chosen)

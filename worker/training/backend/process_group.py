@@ -1,0 +1,326 @@
+"""The process group of the backend "gradsum": the service sums, Gloo and NCCL do the rest.
+
+- Groups are identified by the order of their creation, which torch requires to be the same on all
+  ranks of a group.
+- The service knows a group's ranks only if torch's world is the whole job. Otherwise it is not
+  used.
+- With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
+  ranks on each. On GPUs a call then blocks until the sum has arrived.
+- Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
+
+Notes on torch:
+
+- Torch holds the GIL while it calls a method that Python classes may override, even if this class
+  does not override it. With Gloo's threads that is a deadlock (seen in torch 2.13). So these
+  methods are forwarded to a plain group, which releases the GIL.
+- A compiled model would compile these methods as well, so they are excluded from Dynamo.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import Store
+from torch._compile import _disable_dynamo
+from torch.distributed import ProcessGroup, ProcessGroupGloo, ReduceOp
+
+from gradsum.errors import UsageError
+from gradsum.worker.calls.allreduce import AllReduce, require_fixed
+from gradsum.worker.calls.client import Client
+from gradsum.worker.training.backend import devices
+from gradsum.worker.training.backend.callers import find_argument
+from gradsum.worker.training.backend.devices import BACKENDS, NAME
+from gradsum.worker.training.backend.gloo_calls import exchange_uneven, flatten_pair
+from gradsum.worker.training.backend.work import SumWork, adapt_work
+from gradsum.worker.training.machine.allreduce import MachineAllReduce
+from gradsum.worker.training.machine.ranks import MachineRanks, find
+
+_ROUTES: Final = {
+    "_forward": """all_to_all_single alltoall_base barrier broadcast gather gather_into_tensor
+        gather_single reduce reduce_scatter reduce_scatter_single_coalesced
+        reduce_scatter_tensor_coalesced scatter""",
+    "_forward_flat": """_allgather_base _reduce_scatter_base all_gather_single
+        reduce_scatter_single""",
+    "_forward_checked": """all_gather_single_coalesced allgather_coalesced
+        allgather_into_tensor_coalesced recv_anysource""",
+    "_forward_p2p": "recv send",
+    "_forward_lists": "allgather alltoall",
+}
+"""The collectives other than all-reduce, with their names in all supported versions of torch, by
+the method of GradsumGroup that forwards them."""
+
+_BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
+
+_EARLY: Final = not hasattr(ProcessGroup, "_set_default_backend")
+"""Before torch 2.6 the default backend is an argument of the constructor, not set afterwards."""
+
+_NUMBERED: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
+"""Before torch 2.14 the sequence numbers of a group must be initialized; since then that warns."""
+
+
+def _group_arguments(store: Store, rank: int, size: int) -> tuple[Any, ...]:
+    if _EARLY:
+        return store, rank, size, ProcessGroup.Options("gloo")  # type: ignore[attr-defined]
+    return store, rank, size
+
+
+def _register_backends(group: Any, gloo: Any, nccl: Any) -> None:
+    kinds = ProcessGroup.BackendType
+    if not _EARLY:
+        group._set_default_backend(kinds.GLOO)
+    group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
+    cuda = (kinds.GLOO, gloo) if nccl is None else (kinds.NCCL, nccl)
+    group._register_backend(torch.device("cuda"), *cuda)
+
+
+def _make_method(route: str, name: str) -> Callable[..., Any]:
+    def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self, route)(name, *args, **kwargs)
+
+    return _disable_dynamo(call)
+
+
+_Forwarding = type(
+    "_Forwarding",
+    (ProcessGroup,),
+    {
+        name: _make_method(route, name)
+        for route, names in _ROUTES.items()
+        for name in names.split()
+        if hasattr(ProcessGroup, name)
+    },
+)
+
+
+class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
+    """A process group of all workers, or of some of them."""
+
+    def __init__(
+        self,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout: timedelta,
+        sums: AllReduce | None,
+        leave: Callable[[], None] | None,
+        nccl: Any = None,
+        summed_devices: Collection[str] = tuple(BACKENDS),
+    ) -> None:
+        """sums: the service's all-reduce, if any, for tensors on ``summed_devices``. leave: called
+        by ``shutdown``. nccl: the backend for CUDA tensors; None for Gloo."""
+        super().__init__(*(_group_arguments(store, rank, size) if _EARLY else (rank, size)))
+        self.has_nccl = nccl is not None
+        self._leave = leave
+        self._store = store
+        self._timeout = timeout
+        self._sums = sums
+        self._summed_devices = summed_devices
+        self._coalescing = False
+        self._batch_remaining = 0
+        self._plain: Any = ProcessGroup(*_group_arguments(store, rank, size))
+        self._gloo: Any = ProcessGroup(*_group_arguments(store, rank, size))
+        gloo = ProcessGroupGloo(store, rank, size, timeout)
+        for backend in (gloo, nccl):
+            if _NUMBERED and backend is not None:
+                backend._set_sequence_number_for_group()
+        _register_backends(self, gloo, nccl)
+        _register_backends(self._plain, gloo, nccl)
+        _register_backends(self._gloo, gloo, None)
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def get_group_store(self) -> Store:
+        return self._store
+
+    def shutdown(self) -> None:
+        """Shut down the group, and leave the job if the group has joined it."""
+        try:
+            if self.has_nccl and self._sums is not None and self._sums.has_failed():
+                self._plain.abort()  # NCCL's shutdown would wait for the lost rank
+            else:
+                self._plain.shutdown()
+        finally:
+            if self._leave is not None:
+                self._leave()
+
+    # -- all-reduce ----------------------------------------------------------------------------
+
+    @_disable_dynamo
+    def allreduce(self, *args: Any, **kwargs: Any) -> Any:
+        """Sum or average in the service if possible. Takes all of torch's overloads."""
+        given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
+        tensors = given.get("tensors", given.get("tensor", []))
+        listed = [tensors] if isinstance(tensors, torch.Tensor) else tensors
+        opts = given.get("opts", given.get("op", ReduceOp.SUM))
+        op, timeout = (
+            getattr(opts, "reduceOp", opts),
+            getattr(opts, "timeout", given.get("timeout")),
+        )
+        # Several tensors in one call are also added to each other.
+        work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
+        return work or self._choose_group(listed, op).allreduce(*args, **kwargs)
+
+    @_disable_dynamo
+    def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Any:
+        """Like ``allreduce``, for each of several tensors."""
+        if opts is None:
+            opts = dist.AllreduceCoalescedOptions()
+        work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
+        return work or self._plain.allreduce_coalesced(tensors, opts)
+
+    def _start_sums(self, tensors: list[torch.Tensor], op: Any, timeout: timedelta | None) -> Any:
+        """Start a call in the service and return its Work; None if the service cannot serve it."""
+        sums, average = self._sums, op == ReduceOp.AVG
+        if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
+            return None
+        if not all(t.device.type in self._summed_devices and sums.takes(t) for t in tensors):
+            return None
+        if timeout is None or timeout <= timedelta(0):
+            timeout = self._timeout
+        return adapt_work(SumWork([sums.begin(t, average=average) for t in tensors], timeout))
+
+    def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
+        """NCCL has no sparse or bitwise all-reduce; Gloo has both, also for CUDA tensors."""
+        lacking = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
+        return self._gloo if lacking else self._plain
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        """Begin a group of NCCL calls. Torch waits only for the Work that ``_end_coalescing``
+        returns, so NCCL also does the sums until then."""
+        self._plain._start_coalescing(device)
+        self._coalescing = True
+
+    def _end_coalescing(self, device: torch.device) -> Any:
+        self._coalescing, self._batch_remaining = False, 0
+        return self._plain._end_coalescing(device)
+
+    # -- other collectives ---------------------------------------------------------------------
+
+    def _uses_gloo(self, args: Any) -> bool:
+        return not (self.has_nccl and _find_gpu(args))
+
+    def _forward(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._plain, name)(*args, **kwargs)
+
+    def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        if len(args) >= 2 and self._uses_gloo(args):
+            args = (*flatten_pair(args[0], args[1]), *args[2:])
+        return self._forward(name, *args, **kwargs)
+
+    def _forward_lists(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Forward a collective whose tensors may differ in size."""
+        if len(args) < 2 or not isinstance(args[1], list | tuple) or not self._uses_gloo(args):
+            return self._forward(name, *args, **kwargs)
+        outputs, inputs, opts = (*args, kwargs.get("opts"))[:3]
+        if name == "alltoall":  # a rank cannot know whether the sizes on other ranks are equal
+            return exchange_uneven(self._plain, outputs, inputs, opts)
+        if len(outputs) == len(inputs) == 1 and len({each.shape for each in outputs[0]}) > 1:
+            return exchange_uneven(self._plain, outputs[0], inputs * self.size(), opts)
+        return self._forward(name, *args, **kwargs)
+
+    def _forward_checked(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Forward a call in which Gloo would read a device's addresses on the host."""
+        if not self.has_nccl and _find_gpu([*args, *kwargs.values()]):
+            raise UsageError(
+                f"{name}() of CUDA tensors needs NCCL, which this process group does not have",
+                hint="start one worker for each GPU, with a build of torch that has NCCL, or move "
+                "the tensors to the CPU",
+            )
+        return self._forward(name, *args, **kwargs)
+
+    def _forward_p2p(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Forward a send or receive. NCCL deadlocks unless those of ``batch_isend_irecv`` are
+        coalesced, which torch 2.13, for one, omits for subclasses of ProcessGroup. As with
+        NCCL, a batch has one Work, which its last call returns."""
+        device = _find_gpu(args)
+        if device is None or not self.has_nccl:
+            return self._forward_checked(name, *args, **kwargs)
+        if not self._coalescing and (batch := find_argument("batch_isend_irecv", "p2p_op_list")):
+            self._start_coalescing(device)
+            self._batch_remaining = sum(each.tensor.is_cuda for each in batch)
+        if not self._batch_remaining:
+            return self._forward(name, *args, **kwargs)
+        try:
+            self._forward(name, *args, **kwargs)
+        except BaseException:
+            with suppress(RuntimeError):
+                self._end_coalescing(device)
+            raise
+        self._batch_remaining -= 1
+        return None if self._batch_remaining else self._end_coalescing(device)
+
+
+def _find_gpu(value: Any) -> torch.device | None:
+    """Return the device of the first CUDA tensor in nested lists, if any."""
+    if isinstance(value, list | tuple):
+        return next(filter(None, map(_find_gpu, value)), None)
+    return value.device if isinstance(value, torch.Tensor) and value.is_cuda else None
+
+
+def register(create: Callable[[Any, Any], GradsumGroup]) -> None:
+    """Register the backend with torch, unless the entry point has done so."""
+    if not hasattr(dist.Backend, NAME.upper()):
+        dist.Backend.register_backend(NAME, create, extended_api=True, devices=list(BACKENDS))
+
+
+def create_group(
+    options: Any,
+    pg_options: Any,
+    join: Callable[[int, int], tuple[Client, Callable[[], None] | None]],
+) -> GradsumGroup:
+    """Create the group that torch describes by ``options``.
+
+    join: called with (rank, size); returns this process's client, and a function that leaves the
+    job if the call has joined it, else None.
+    """
+    store, rank, size = options.store, options.group_rank, options.group_size
+    # This group replaces all backends of a string such as "cpu:gradsum,cuda:nccl".
+    chosen = devices.parse_backends(find_argument("_new_process_group_helper", "backend") or NAME)
+    client, leave = join(rank, size)
+    sums = _sums(client, rank, tuple(options.global_ranks_in_group or range(size)), store)
+    world: Any = dist.group.WORLD
+    if chosen["cuda"] != NAME:
+        use_nccl = chosen["cuda"] == "nccl"
+    elif isinstance(world, GradsumGroup):  # a subgroup cannot tell whether GPUs are shared
+        use_nccl = world.has_nccl
+    else:
+        use_nccl = devices.can_use_nccl(store, rank, size)
+    nccl = devices.create_nccl(options, pg_options) if use_nccl else None
+    summed = [device for device, backend in chosen.items() if backend == NAME]
+    return GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, summed)
+
+
+def _sums(client: Client, place: int, ranks: tuple[int, ...], store: Store) -> AllReduce | None:
+    """The service's all-reduce for a group of these ranks, in which this process is at ``place``;
+    None if Gloo or NCCL must do it."""
+    session = client.session
+    require_fixed(session, "torch.distributed")
+    whole = ranks == tuple(range(session.size))
+    known = whole or (dist.is_initialized() and dist.get_world_size() == session.size)
+    if not known or len(ranks) == 1 < session.size:
+        return None
+    if ranks[place] != session.rank:
+        raise UsageError(
+            f"the process group has this process as rank {ranks[place]}, gradsum as rank "
+            f"{session.rank}",
+            hint="leave out rank= and world_size= in init_process_group() and gradsum.init(): both "
+            "get them from the launcher",
+        )
+    if whole:
+        device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
+        client.machines = find(session, device, ready=True)
+    machines: MachineRanks | None = client.machines and client.machines.among(ranks)
+    kind = AllReduce if machines is None else MachineAllReduce
+    if whole:
+        found = kind(client, session.next_group("group"))
+    else:
+        found = kind.among(client, ranks, "group")
+    if isinstance(found, MachineAllReduce) and machines is not None:
+        found.connect(machines, store)
+    return found

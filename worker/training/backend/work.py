@@ -1,0 +1,152 @@
+"""The Work objects that the backend returns."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+from gradsum.worker.calls.allreduce import future_of_all
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.training.backend.callers import C10D, calling_module
+
+_KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
+"""Since torch 2.7, C++ callers keep a Work that is written in Python alive."""
+
+
+class _PythonWork(dist.Work):
+    """The methods that follow from ``wait`` and ``is_completed``."""
+
+    def is_success(self) -> bool:
+        """Return whether the call has completed without an error."""
+        return self.is_completed() and self.exception() is None
+
+    def exception(self) -> Exception | None:
+        """Wait for the call, and return its error, if any."""
+        try:
+            self.wait()
+        except Exception as error:
+            return error
+        return None
+
+    def synchronize(self) -> None:
+        self.wait()
+
+
+class SumWork(_PythonWork):
+    """An all-reduce in the service."""
+
+    def __init__(self, sums: list[Sum], timeout: timedelta) -> None:
+        super().__init__()
+        self._sums = sums
+        self._timeout = timeout
+        self._outputs = _Outputs(sums)
+        self._future: torch.futures.Future[Any] | None = None
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        """Block until the sums have arrived. The current stream waits for copies to a device."""
+        for each in self._sums:
+            each.handle.wait((timeout or self._timeout).total_seconds())
+        self._outputs.finish()
+        return True
+
+    def is_completed(self) -> bool:
+        """Return whether the call has failed, or any stream can read its outputs."""
+        if not all(each.handle.done() for each in self._sums):
+            return False
+        return self.exception() is not None or self._outputs.are_written()
+
+    def result(self) -> list[torch.Tensor]:
+        return [each.tensor for each in self._sums]
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        """Return a future of the outputs, which carries their devices and the first error."""
+        if self._future is None:  # a handle takes only one callback
+            self._future = future_of_all(
+                [each.handle for each in self._sums],
+                self._outputs.finish,
+                [each.tensor.device for each in self._sums],
+            )
+        return self._future
+
+
+class _Outputs:
+    """Writes the outputs of a call once, however many threads and streams wait for them."""
+
+    def __init__(self, sums: list[Sum]) -> None:
+        self._tensors = [each.tensor for each in sums]
+        self._pending = sums
+        self._copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
+        self._lock = threading.Lock()
+
+    def finish(self) -> list[torch.Tensor]:
+        """Return the outputs for use on the current stream. All sums must have arrived."""
+        with self._lock:
+            for each in self._pending:
+                lanes = devices.lanes_of(each.tensor.device)
+                if lanes is None:
+                    each.finish()
+                    continue
+                with lanes.inside():
+                    each.finish()
+                    self._copies.append((lanes, lanes.mark(), each.tensor))
+            self._pending = []
+        for lanes, end, tensor in self._copies:
+            lanes.lead(end, tensor)
+        return self._tensors
+
+    def are_written(self) -> bool:
+        """After ``finish``: return whether the devices have completed their copies."""
+        return all(end.done() for _, end, _ in self._copies)
+
+
+class ChainedWork(_PythonWork):
+    """A collective of Gloo, followed by a function that writes and returns the outputs."""
+
+    def __init__(self, work: dist.Work, finish: Callable[[], list[torch.Tensor]]) -> None:
+        super().__init__()
+
+        def complete(done: torch.futures.Future[Any]) -> list[torch.Tensor]:
+            done.wait()  # raises the error of the collective
+            return finish()
+
+        self._work = work
+        self._future: torch.futures.Future[Any] = work.get_future().then(complete)
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        self._work.wait(timeout)
+        self._future.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        if not self._future.done():
+            return False
+        self.exception()  # makes the current stream wait
+        return True
+
+    def result(self) -> list[torch.Tensor]:
+        return list(self._future.wait())
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self._future
+
+
+def adapt_work(work: dist.Work) -> Any:
+    """Return a Work that the caller can use in this version of torch.
+
+    Before 2.7, C++ callers need a native Work. Its future carries errors, but its ``wait`` drops
+    them. So torch.distributed's functions get the Python one, and functional collectives block.
+    """
+    if _KEPT_BY_TORCH or (caller := calling_module()) == C10D:
+        return work
+    if caller == "torch._ops":
+        work.wait()
+    from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
+
+    return _create_work_from_future(work.get_future())
