@@ -26,6 +26,7 @@ from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 
 def __getattr__(name: str) -> Any:
@@ -53,6 +54,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
         file = overrides.pop("config", None)
         config.require_known(overrides)
         settings = config.load(overrides, os.environ, Path(file) if file else None)
+    observe_state_dicts()
     default.open(settings)
 
 

@@ -25,6 +25,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
 from gradsum.worker.training import ddp_hook, fsdp_hook
 from gradsum.worker.training.backend import process_group
+from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 Model = TypeVar("Model", bound=Module)
 
@@ -85,3 +86,4 @@ def _create_group(options: Any, pg_options: Any) -> process_group.GradsumGroup:
 
 
 process_group.register(_create_group)
+observe_state_dicts()  # a script may load its optimizer before attach() calls init()

@@ -459,3 +459,27 @@ def test_a_model_is_needed() -> None:
             wrap(client, inner, cross_barrier=True)
 
     NaiveCluster(1).run(work)
+
+
+def test_an_optimizer_with_a_global_norm_waits_for_all_sums():
+    class Normalized(torch.optim.SGD):
+        def step(self, closure=None):
+            nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 0.1)
+            super().step()
+
+    assert_equal(results(True, True, kind=Normalized), results(True, False, kind=Normalized))
+
+
+def test_a_delayed_step_is_not_applied_to_written_weights():
+    def work(client):
+        optimizer, model = train(client, True)
+        saved = {name: torch.ones_like(p) for name, p in model.named_parameters()}
+        model.load_state_dict(saved, strict=False)
+        optimizer.flush()
+        assert_equal(list(model.parameters()), list(saved.values()))
+        optimizer, model = train(client, True)
+        next(model.parameters()).detach().clamp_(0, 1)
+        with pytest.raises(UsageError, match="modified before its delayed step"):
+            optimizer.flush()
+
+    NaiveCluster(2).run(work)

@@ -60,12 +60,16 @@ class CodedBuckets:
 
     def begin_pass(self) -> None:
         """Run at the first bucket of a backward pass."""
-        if self._shadowing:
-            self._state.commit(self._trained)
-        self._state.detect_manual_step()
+        self._commit_unreported_step()
         self._state.mark_summed()
         # Under join(), a rank without data mirrors the sums of the others and makes no steps.
         self._shadowing = torch._C._current_graph_task_id() == -1
+
+    def _commit_unreported_step(self) -> None:
+        if self._shadowing:
+            self._shadowing = False
+            self._state.commit(self._trained)
+        self._state.detect_manual_step()
 
     def prepare_accumulation(self, parameter: torch.Tensor) -> None:
         """Replace a mean that has had no step by this rank's own gradient."""
@@ -73,7 +77,7 @@ class CodedBuckets:
         if (pending or self._counts_uses) and will_accumulate(parameter):
             self._used.add(id(parameter))
             if pending:
-                self._state.detect_manual_step()
+                self._commit_unreported_step()
             own, grad = self._state.withdraw_mean(parameter), parameter.grad
             if own is not None and grad is not None:
                 grad.detach().copy_(own.to_sparse(grad.sparse_dim()) if grad.is_sparse else own)

@@ -25,6 +25,7 @@ KINDS: Final = (
     "numerics",
     "ported",
     "relayed",
+    "residuals",
     "running",
     "sharded",
     "staged",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
 
 import numpy as np
 import pytest
@@ -16,6 +15,7 @@ from gradsum.deploy.status import describe
 from gradsum.errors import ConfigError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
 from gradsum.worker.calls import auto_compression
+from gradsum.worker.tensors.saved_state import unpack_entry
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.grouped import machines
 from tests.e2e.stage import Stage, close, equal, scenario, until
@@ -142,9 +142,11 @@ def what_a_rank_remembers_needs_sums_without_relays(stage: Stage) -> None:
     assert "GRADSUM_LOCAL=group" in (caught.value.hint or "")
 
 
-def by_size(saved: dict[str, Any]) -> list[dict[str, torch.Tensor]]:
-    """What is kept of each tensor, the largest first."""
-    return sorted(saved["tensors"].values(), key=lambda kept: -kept["rest"].numel())
+def residuals(optimizer, rank):
+    """Return the saved state of each coded tensor, the largest first."""
+    local = unpack_entry(optimizer.state_dict().get("gradsum", {}), rank).local
+    held = [state for state in local.get("compression", {}).values() if "residual" in state]
+    return sorted(held, key=lambda state: -state["residual"].numel())
 
 
 @scenario()
@@ -152,18 +154,20 @@ def a_saved_optimizer_has_what_its_rank_remembers(stage: Stage) -> None:
     _, optimizer, _ = linear("topk:0.05+ef+nesterov:0.5", 3, stage)
     state = optimizer.state_dict()
     saved = state["gradsum"]
-    assert saved["rank"] == stage.rank
-    held, bias = by_size(saved)
-    assert set(held) == {"rest", "momentum"} and held["rest"].abs().sum() > 0
+    assert saved.keys() == {"shared", f"rank{stage.rank}"}
+    held, bias = residuals(optimizer, stage.rank)
+    assert held["residual"].any() and held["momentum"].any()
     kinds = {"none": 0, "topk:0.05+ef+nesterov:0.5": 2}
     for name, count in kinds.items():
         _, other, _ = linear(name, 1, stage)
         other.load_state_dict(state)
-        assert len(other.state_dict().get("gradsum", {}).get("tensors", {})) == count
-    for back, kept in zip(by_size(other.state_dict()["gradsum"]), (held, bias), strict=True):
-        equal(back["rest"], kept["rest"])
-    other.load_state_dict(state | {"gradsum": saved | {"rank": 1 - stage.rank}})
-    assert "gradsum" not in other.state_dict(), "that is another rank's"
+        other.step()  # without gradients; drops the state that no feature has taken
+        assert len(residuals(other, stage.rank)) == count
+    for back, kept in zip(residuals(other, stage.rank), (held, bias), strict=True):
+        equal(back["residual"], kept["residual"])
+    saved[f"rank{1 - stage.rank}"] = saved.pop(f"rank{stage.rank}")
+    other.load_state_dict(state)
+    assert not residuals(other, stage.rank), "that is another rank's"
 
 
 @scenario(ranks=(4,), limit=40.0)
@@ -275,7 +279,7 @@ def machines_code_gradients_and_not_who_has_them(stage: Stage) -> None:
         for parameter in model:
             close(parameter.detach(), torch.full((4099,), -1e-3), 2e-5)
         state = optimizer.state_dict()
-        assert len(state["gradsum"]["tensors"]) == 1
+        assert len(residuals(optimizer, stage.rank)) == 1
         twin = nn.ParameterList([torch.zeros(4099) for _ in range(20)])
         again = gradsum.DistributedOptimizer(
             torch.optim.SGD(twin.parameters(), lr=1.0),

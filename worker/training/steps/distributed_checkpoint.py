@@ -57,6 +57,8 @@ def _get_optimizer_state(
     original: Callable[..., Any], model: Any, optimizers: Any, info: Any
 ) -> Any:
     keys = _keys(optimizers)
+    if in_transit.keys() & keys.values():  # loading a full state dict reads the current one
+        return original(model, optimizers, info)
     in_transit.update({each: {} for each in keys.values()})
     try:
         state = original(model, optimizers, info)

@@ -106,6 +106,7 @@ class StepTracker:
         self._number = next(_numbers)
         _trackers[self._number] = self
         _install_step_hooks()
+        observe_state_dicts()
         observe_scalers(*_SCALER_METHODS)
         if self.optimizer is not None:
             _wrap_overrides(self.optimizer)
@@ -405,6 +406,8 @@ def _load_state_dict(
     record.loaded = upgrade_entry(in_transit.get(id(optimizer)) or state_dict.get(KEY, {}))
     for name, tracker in _name_followers(optimizer):
         tracker.listener.load_state(optimizer, record.take_state(name, tracker.session.rank))
+    if record.loaded:
+        _install_step_hooks()  # the next step outdates what no listener has taken
     return result
 
 
@@ -412,5 +415,9 @@ _STATE_METHODS: dict[str, Callable[..., Any]] = {
     "state_dict": _state_dict,
     "load_state_dict": _load_state_dict,
 }
-for _name, _around in _STATE_METHODS.items():
-    wrap_once(Optimizer, _name, _around)
+
+
+def observe_state_dicts() -> None:
+    """Let all optimizers keep gradsum's entry of a loaded state dict. Idempotent."""
+    for name, around in _STATE_METHODS.items():
+        wrap_once(Optimizer, name, around)
