@@ -71,7 +71,7 @@ def _load_optimizer_state(
     original: Callable[..., Any], model: Any, optimizers: Any, state: Any, info: Any
 ) -> None:
     keys, rest = _keys(optimizers), dict(state)
-    in_transit.update({each: rest.pop(key, {SHARED: ({},)}) for key, each in keys.items()})
+    in_transit.update({each: rest.pop(key, {}) or {SHARED: ({},)} for key, each in keys.items()})
     try:
         original(model, optimizers, rest, info)
     finally:
