@@ -60,8 +60,14 @@ class Coding(ABC):
         """Encode rows of float32 as rows of bytes. Random codings seed row i with ``turn + i``."""
 
     @abstractmethod
+    def decode_into(self, coded: Array, out: Array) -> None:
+        """Decode rows of bytes to the rows of a contiguous float32 array."""
+
     def decode(self, coded: Array) -> Array:
-        """Decode rows of bytes to rows of float32."""
+        """Decode rows of bytes to new rows of float32."""
+        out = np.empty((len(coded), self.block), "f4")
+        self.decode_into(coded, out)
+        return out
 
     def adapt_to_feedback(self) -> Coding:
         """Return the variant of this coding to use with error feedback."""
@@ -96,29 +102,30 @@ class Coding(ABC):
     def reply(self, total: Array, first: Array) -> Array:
         """Encode the sum of all ranks as a flat payload. first: the first push in it."""
         coding = self.reply_coding
-        blocks, rows = total.reshape(-1, coding.block), AT_ONCE // coding.block
-        coded = np.empty((len(blocks), coding.room), np.uint8)
-        for start in range(0, len(blocks), rows):
-            coded[start : start + rows] = coding.encode_sum(blocks[start : start + rows])
-        return coded.reshape(-1)
+        blocks, rows = total.reshape(-1, coding.block), 4 * AT_ONCE // coding.block
+        starts = range(0, max(len(blocks), 1), rows)
+        parts = [coding.encode_sum(blocks[at : at + rows]) for at in starts]
+        return (parts[0] if len(parts) == 1 else np.concatenate(parts)).reshape(-1)
 
     def split_reply(self, payload: Array) -> Reply:
         """Split a valid reply into its fields, without decoding or copying them."""
         coding = self.reply_coding
         return Reply(Layout.BLOCKS, payload.size // coding.room * coding.block, (payload,))
 
-    def read(self, payload: Array) -> Array:
-        """Decode a valid reply to rows of float32."""
-        layout, _, fields = self.split_reply(payload)
+    def read(self, payload: Array, out: Array | None = None) -> Array:
+        """Decode a valid reply to rows of float32, in the flat array ``out`` if it is given."""
+        layout, elements, fields = self.split_reply(payload)
+        total = np.empty(elements, "f4") if out is None else out
         if layout is Layout.BLOCKS:
             coding = self.reply_coding
-            return coding.decode(fields[0].reshape(-1, coding.room)).reshape(-1, self.block)
-        if layout is Layout.DENSE:
-            return fields[0].view("<f4").reshape(-1, self.block)
-        counts, indices = fields[0].view("<u2"), fields[1].view("<u2")
-        total = np.zeros((len(counts), self.block), "f4")
-        total[np.repeat(np.arange(len(counts)), counts), indices] = fields[2].view("<f4")
-        return total
+            coding.decode_into(fields[0].reshape(-1, coding.room), total.reshape(-1, coding.block))
+        elif layout is Layout.DENSE:
+            total[:] = fields[0].view("<f4")
+        else:
+            starts = np.repeat(np.arange(0, elements, self.block), fields[0].view("<u2"))
+            total.view(np.uint8).fill(0)
+            total[starts + fields[1].view("<u2")] = fields[2].view("<f4")
+        return total.reshape(-1, self.block)
 
 
 def make_block_seeds(blocks: int, turn: int) -> Array:

@@ -51,11 +51,11 @@ class Dithering(Coding):
         so that the result does not depend on the slice size."""
         return self._quantize(total, np.zeros((1, 1), "u4"))
 
-    def decode(self, coded: Array) -> Array:
-        found: Array = np.take(self._levels, coded[:, 4:], axis=0).reshape(-1, self.block)
+    def decode_into(self, coded: Array, out: Array) -> None:
+        by_byte = out.reshape(-1, self.room - 4, 8 // self.bits)
+        np.take(self._levels, coded[:, 4:], 0, by_byte, "clip")
         with np.errstate(all="ignore"):
-            found *= head_of(coded)
-        return found
+            out *= head_of(coded)
 
     def _quantize(self, numbers: Array, seeds: Array | None) -> Array:
         levels, scale = scaled(numbers, self.steps)

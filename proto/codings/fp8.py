@@ -56,9 +56,9 @@ class Fp8(Coding):
         bits = fitted.view("u4")
         upper = bits >> np.uint32(16)
         np.bitwise_or(upper, (bits & np.uint32(0xFFFF)) != 0, out=upper)
-        return with_head(scale, np.take(_nearest(), upper))
+        return with_head(scale, np.take(_nearest(), upper, mode="clip"))
 
-    def decode(self, coded: Array) -> Array:
+    def decode_into(self, coded: Array, out: Array) -> None:
+        np.take(_numbers(), coded[:, 4:], out=out, mode="clip")
         with np.errstate(all="ignore"):
-            found: Array = np.take(_numbers(), coded[:, 4:]) * head_of(coded)
-        return found
+            out *= head_of(coded)

@@ -21,8 +21,7 @@ class Int8(Coding):
             np.copyto(body.view(np.int8), whole, casting="unsafe")
         return coded
 
-    def decode(self, coded: Array) -> Array:
+    def decode_into(self, coded: Array, out: Array) -> None:
+        np.copyto(out, coded[:, 4:].view(np.int8))
         with np.errstate(all="ignore"):
-            found: Array = coded[:, 4:].view(np.int8).astype("f4")
-            np.multiply(found, head_of(coded), out=found)
-        return found
+            out *= head_of(coded)

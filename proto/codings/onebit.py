@@ -44,8 +44,7 @@ class OneBit(Coding):
                 magnitude = absolute.mean(axis=1, dtype="f4")
         return with_head(magnitude, np.packbits(numbers < 0, axis=1))
 
-    def decode(self, coded: Array) -> Array:
-        found: Array = np.take(_SIGNS, coded[:, 4:], axis=0).reshape(-1, self.block)
+    def decode_into(self, coded: Array, out: Array) -> None:
+        np.take(_SIGNS, coded[:, 4:], 0, out.reshape(-1, self.block // 8, 8), "clip")
         with np.errstate(all="ignore"):
-            found *= head_of(coded)
-        return found
+            out *= head_of(coded)

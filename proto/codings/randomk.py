@@ -34,17 +34,16 @@ class RandomK(Coding):
         return self._gather(numbers, make_block_seeds(len(numbers), turn))
 
     def _gather(self, numbers: Array, seeds: Array) -> Array:
-        values = np.take_along_axis(numbers, self._draw_indices(seeds), axis=1)
+        values = np.take(numbers, self._draw_indices(seeds))
         coded = np.empty((len(numbers), self.room), np.uint8)
         coded[:, :4] = seeds.astype("<u4").view(np.uint8)
         coded[:, 4:] = values.astype("<f4", copy=False).view(np.uint8)
         return coded
 
-    def decode(self, coded: Array) -> Array:
-        total = np.zeros((len(coded), self.block), "f4")
+    def decode_into(self, coded: Array, out: Array) -> None:
+        out.view(np.uint8).fill(0)
         values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
-        np.put_along_axis(total, self._draw_indices(_seeds(coded)), values, axis=1)
-        return total
+        out.reshape(-1)[self._draw_indices(_seeds(coded))] = values
 
     def part(self, total: Array, first: Array) -> Array:
         return self._gather(total, _seeds(first)).reshape(-1)
@@ -68,14 +67,15 @@ class RandomK(Coding):
         return super().split_reply(payload[4:])
 
     def _draw_indices(self, seeds: Array) -> Array:
-        """The first indices of a permutation: odd factors, sums and shifts are bijective."""
-        mask = np.uint32(self.block - 1)
-        index = np.arange(self.keep, dtype="u4")[None, :]
-        for turn in SEED_SHIFTS:
-            factor, start = seeds >> np.uint32(turn) | np.uint32(1), seeds >> np.uint32(31 - turn)
-            index = index * factor + start & mask
-            index ^= index >> np.uint32(INDEX_BITS // 2)
-        return index.astype(np.intp)
+        """Return flat indices: the start of a permutation of each block. Each step is bijective."""
+        indices = np.tile(np.arange(self.keep, dtype="u2"), (len(seeds), 1))
+        for shift in SEED_SHIFTS:
+            indices *= (seeds >> shift | 1).astype("u2")
+            indices += (seeds >> 31 - shift).astype("u2")
+            indices &= self.block - 1
+            indices ^= indices >> INDEX_BITS // 2
+        flat: Array = indices + self.block * np.arange(len(seeds))[:, None]
+        return flat
 
 
 def _seeds(coded: Array) -> Array:

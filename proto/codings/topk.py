@@ -20,33 +20,47 @@ class TopK(Coding):
         self.room = EACH * keep
 
     def encode(self, numbers: Array, turn: int) -> Array:
-        with np.errstate(all="ignore"):
-            size = np.abs(numbers)
-        size[np.isnan(size)] = np.inf
-        last = self.block - self.keep
-        indices = np.argpartition(size, last, axis=1)[:, last:]
-        values = np.take_along_axis(numbers, indices, axis=1)
+        indices = self._select(numbers.view("i4") & np.int32(0x7FFFFFFF))
+        values = np.take(numbers, indices)
+        indices &= self.block - 1
         coded = np.empty((len(numbers), self.room), np.uint8)
         coded[:, : 2 * self.keep] = indices.astype("<u2").view(np.uint8)
         coded[:, 2 * self.keep :] = values.astype("<f4", copy=False).view(np.uint8)
         return coded
 
+    def _select(self, magnitudes: Array) -> Array:
+        """Return the flat indices to send, a row for each block. Ties go to the lower index.
+
+        magnitudes: the bits of the absolute values, by which NaN is the largest.
+        """
+        rows, cut = len(magnitudes), self.block - self.keep
+        threshold = np.partition(magnitudes, cut, axis=1)[:, cut, None]  # faster than argpartition
+        selected = magnitudes >= threshold
+        if np.count_nonzero(selected) > rows * self.keep:
+            for row, mask in enumerate(selected):
+                if excess := np.count_nonzero(mask) - self.keep:
+                    first = (magnitudes[row] == threshold[row]).nonzero()[0][-excess]
+                    mask[first:] = magnitudes[row, first:] > threshold[row]
+        return np.flatnonzero(selected).reshape(rows, self.keep)
+
     def valid(self, coded: Array) -> bool:
         indices = np.ascontiguousarray(coded[:, : 2 * self.keep]).view("<u2")
         return not indices.size or int(indices.max()) < self.block
 
-    def decode(self, coded: Array) -> Array:
-        total = np.zeros((len(coded), self.block), "f4")
-        self.add(coded, total)
-        return total
+    def decode_into(self, coded: Array, out: Array) -> None:
+        out.view(np.uint8).fill(0)
+        self.add(coded, out)
 
-    def add(self, coded: Array, total: Array) -> None:
+    def unpack(self, coded: Array) -> tuple[Array, Array]:
+        """Return the flat indices and the values of blocks, a row for each."""
         indices = np.ascontiguousarray(coded[:, : 2 * self.keep]).view("<u2").astype(np.intp)
         indices += self.block * np.arange(len(coded))[:, None]
-        values = np.ascontiguousarray(coded[:, 2 * self.keep :]).view("<f4")
-        flat = total.reshape(-1)
+        return indices, np.ascontiguousarray(coded[:, 2 * self.keep :]).view("<f4")
+
+    def add(self, coded: Array, total: Array) -> None:
+        indices, values = self.unpack(coded)
         with np.errstate(all="ignore"):
-            flat[indices] += values  # the indices of a block differ
+            total.reshape(-1)[indices] += values  # the indices of a block differ
 
     def reply(self, total: Array, first: Array) -> Array:
         return pack_sum(total)

@@ -32,10 +32,13 @@ def main(steps: int, dying: int, how: str, at: int) -> None:
     torch.set_num_threads(1)
     gradsum.init()
     torch.manual_seed(5)
-    model = nn.Sequential(nn.Linear(20, 64), nn.Tanh(), nn.Linear(64, 3))
+    coded = os.environ.get("GRADSUM_COMPRESSION", "none") != "none"
+    width = 2048 if coded else 64  # small tensors are not compressed
+    model = nn.Sequential(nn.Linear(20, width), nn.Tanh(), nn.Linear(width, 3))
     gradsum.broadcast_parameters(model.state_dict(), 0)
     optimizer = gradsum.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
+        torch.optim.SGD(model.parameters(), lr=1e-4 if coded else 0.05, momentum=0.9),
+        model.named_parameters(),
     )
     rank, longest, done = gradsum.rank(), 0.0, 0
     generator = torch.Generator().manual_seed(rank)

@@ -44,8 +44,11 @@ def train(daemons: Daemons, victims: int) -> list[dict[str, Any]]:
     return [json.loads(rank.out.splitlines()[-1]) for rank in ranks]
 
 
-def test_f3_training_through_killed_servers_gives_the_bits_of_a_calm_run(tmp_path: Path) -> None:
-    env = {**QUICK, "GRADSUM_DETERMINISTIC": "1"}
+@pytest.mark.parametrize("compression", ["none", "onebit+ef"])
+def test_f3_training_through_killed_servers_gives_the_bits_of_a_calm_run(
+    tmp_path: Path, compression: str
+) -> None:
+    env = {**QUICK, "GRADSUM_DETERMINISTIC": "1", "GRADSUM_COMPRESSION": compression}
     with running(tmp_path, workers=3, servers=2, env=env) as daemons:
         calm = train(daemons, victims=0)
         wild = train(daemons, victims=2)

@@ -16,6 +16,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch
+from gradsum.proto.codings.names import parse
+from gradsum.worker.tensors.coder import Coder
 
 CYCLES = 50_000_000
 """Some tens of milliseconds of any GPU's clock."""
@@ -96,6 +98,25 @@ def dtypes() -> None:
     assert state["x"].tolist() == [1.0] * 5
 
 
+def codings() -> None:
+    """Compressed sums equal those of CPU tensors, and no thread synchronizes with the device."""
+    names = "int8+ef", "fp8", "dithering:7+ef", "topk:0.01+ef+nesterov:0.9", "onebit"
+    generator = torch.Generator().manual_seed(gradsum.rank())
+    for name in names:
+        for _ in range(3):
+            on_host = torch.randn(50_001, generator=generator)
+            mine = on_host.to(DEVICE)
+            torch.cuda._sleep(CYCLES)
+            torch.cuda.set_sync_debug_mode("error")
+            found = gradsum.push_pull(mine.clone(), name=f"cuda {name}", compression=name)
+            torch.cuda.set_sync_debug_mode("default")
+            expected = gradsum.push_pull(on_host, name=f"cpu {name}", compression=name)
+            torch.testing.assert_close(found.cpu(), expected)
+    for name in ("dithering:7", "randomk:0.1"):  # their seeds depend on the tensor's name
+        pushes = [bytes(Coder(parse(name), "x").encode(each, 1)) for each in (mine, on_host)]
+        assert pushes[0] == pushes[1], name
+
+
 def build() -> nn.Sequential:
     torch.manual_seed(3)
     return nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 8)).to(DEVICE)
@@ -145,6 +166,7 @@ def main() -> None:
     for side in (False, True):
         late_gradients(side)
     dtypes()
+    codings()
     large_broadcast()
     differences = {how: like_one_process(how) for how in ("optimizer", "cross-barrier", "ddp")}
     if gradsum.rank() == 0:

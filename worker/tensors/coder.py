@@ -4,23 +4,27 @@
   Nesterov's, applied before encoding.
 - With both, elements that ``topk`` has sent lose their momentum, as in Deep Gradient Compression:
   stale momentum would select them again in place of others.
-- ``encode`` does not change the state. ``commit`` does, so a skipped step leaves no trace.
+- Encoding does not change the state. ``commit`` does, so a skipped step leaves no trace.
 - The state does not include the loss scale, and never holds an infinity or a NaN.
+- Methods only allocate tensors and queue tasks for the coding thread. A task captures all of its
+  inputs, so attributes may be assigned at any time. Reading a tensor waits for pending tasks.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
-from gradsum.proto.codings.coding import AT_ONCE, Array
 from gradsum.proto.codings.names import Form, form_of
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.tensors.wire_bytes import host_copy, reals
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.coding_ops import DeviceOps, HostOps, Ops, Values
+from gradsum.worker.tensors.coding_thread import Task, submit_task
 
 
 class CoderState(NamedTuple):
@@ -30,101 +34,249 @@ class CoderState(NamedTuple):
     momentum: torch.Tensor | None = None
 
 
+class _Push(NamedTuple):
+    """An uncommitted push: its gradient in float32 and its bytes, on the gradient's device."""
+
+    gradient: torch.Tensor
+    coded: torch.Tensor
+
+
 class Coder:
     """The encoder of one tensor name on one rank."""
 
     def __init__(self, form: Form, name: str) -> None:
-        self.state = CoderState()
-        """May be assigned tensors on any device; those of another size count as zeros."""
+        self.form = form
         self.stateful = bool(form.feedback or form.momentum)
         self.deferred = False
-        """Whether the owner calls ``commit``; otherwise ``encode`` does."""
+        """Whether the owner calls ``commit``; otherwise encoding commits."""
         self.scale: torch.Tensor | None = None
-        """The loss scale of the gradient, read by ``encode`` and by ``commit``; None for 1."""
+        """The loss scale of the gradient, read when encoding and by ``commit``; None for 1."""
         self.seed: int | None = None
-        """Replaces name and version as the seed of random codings. Equal on all ranks."""
-        self.gradient: torch.Tensor | None = None
-        """A flat copy of the uncommitted gradient of a stateful coder."""
-        self._form = form
+        """Replaces name and version as the seed of random codings."""
         self._name = name
-        self._coded = np.empty(0, np.uint8)
+        self._state = CoderState()
+        self._push: _Push | None = None
+        self._host_push: _Push | None = None
+        self._task: Task | None = None
+        self._device: torch.device | None = None  # of the last task
+
+    @property
+    def state(self) -> CoderState:
+        """The committed state, on the gradient's device. The next commit updates it in place.
+
+        May be assigned tensors on any device; those of another size count as zeros.
+        """
+        self._hand_over(self._state)
+        return self._state
+
+    @state.setter
+    def state(self, state: CoderState) -> None:
+        self._state = state
+
+    @property
+    def gradient(self) -> torch.Tensor | None:
+        """A flat float32 copy of the uncommitted gradient, valid until the next push."""
+        if self._push is None:
+            return None
+        self._hand_over(self._push)
+        return self._push.gradient
 
     def encode(self, tensor: torch.Tensor, version: int) -> memoryview:
-        """Return the bytes to push as ``version``. Replaces an uncommitted push."""
-        dense, coding = _numbers(tensor), self._form.coding
-        seed = make_seed(self._name, version) if self.seed is None else self.seed
-        self.state = CoderState(
-            _fit(self.state.residual, dense.size) if self._form.feedback else None,
-            _fit(self.state.momentum, dense.size) if self._form.momentum else None,
-        )
-        coded = np.empty((-(-dense.size // coding.block), coding.room), np.uint8)
-        scale = self._read_scale()
-        with np.errstate(all="ignore"):
-            for rows, here in self._chunks(dense.size):
-                numbers = dense[here]
-                if self.stateful:
-                    numbers = self._correct(numbers / scale, here)[0] * scale
-                blocks = _whole(numbers, coding.block, wraps=coding.wraps)
-                coded[rows] = coding.encode(blocks, (seed + rows.start) & 0xFFFFFFFF)
-        if self.stateful:
-            self.gradient, self._coded = torch.from_numpy(dense.copy()), coded
-            if not self.deferred:
-                self.commit()
-        return coded.reshape(-1).data
+        """Like ``start_encoding``, but wait for the bytes and return them."""
+        coded = np.empty(self._count_bytes(tensor), np.uint8)
+        self.start_encoding(tensor, version, torch.from_numpy(coded)).wait()
+        return coded.data
 
-    def plain(self, tensor: torch.Tensor) -> memoryview:
-        """Return the values padded to whole blocks, for a relay that encodes the machine's sum."""
-        coding = self._form.coding
-        blocks = _whole(_numbers(tensor), coding.block, wraps=coding.wraps)
-        return blocks.reshape(-1).view(np.uint8).data
+    def start_encoding(
+        self, tensor: torch.Tensor, version: int, host: torch.Tensor, after: Ready | None = None
+    ) -> Ready:
+        """Start to write the push of ``version`` to ``host``. Replaces an uncommitted push.
+
+        The tensor must not change until the result is done. after: when ``host`` may be written.
+        """
+        source, ops = self._select_ops(tensor)
+        seed = make_seed(self._name, version) if self.seed is None else self.seed
+        self._push = push = None
+        inputs = self._capture_inputs(source)
+        if self.stateful and self.deferred:
+            self._push = push = self._allocate_push(source, ops)
+        return self._submit(
+            ops,
+            lambda: _Pass(self.form, ops, inputs).encode(source, seed, host, push),
+            [source, *inputs, *(push or ())],
+            after,
+        )
+
+    def start_padding(
+        self, tensor: torch.Tensor, host: torch.Tensor, after: Ready | None = None
+    ) -> Ready:
+        """Start to write whole blocks of float32 to ``host``, for a relay that encodes the sum."""
+        source, ops = self._select_ops(tensor)
+
+        def work() -> None:
+            values = ops.flatten(source)
+            for start in range(0, len(values), ops.chunk):
+                blocks = ops.pad(ops.to_float(values[start : start + ops.chunk]))
+                ops.copy_to_host(host, 4 * start, blocks)
+
+        return self._submit(ops, work, [source], after)
 
     def commit(self, unused: Sequence[slice] = ()) -> None:
         """Update the state with the last push. unused: elements whose sum was not applied."""
-        if self.gradient is None:
+        if self._push is None:
             return
-        dense, coding, scale = self.gradient.numpy(), self._form.coding, self._read_scale()
-        kept = [(t[s], t[s].clone()) for t in self.state if t is not None for s in unused]
-        residual, momentum = self.state
-        with np.errstate(all="ignore"):
-            for rows, here in self._chunks(dense.size):
-                numbers, velocity = self._correct(dense[here] / scale, here)
-                if residual is not None:
-                    sent = coding.decode(self._coded[rows]).reshape(-1)[: numbers.size]
-                    _mend(np.subtract(numbers, sent / scale, out=residual.numpy()[here]))
-                    if momentum is not None and coding.chooses:
-                        velocity[sent != 0] = 0
-                if momentum is not None:
-                    _mend(velocity)
-                    momentum.numpy()[here] = velocity
-        for view, before in kept:
-            view.copy_(before)
-        self.roll_back()
+        push, self._push = self._push, None
+        gradient, ops = self._select_ops(push.gradient)
+        inputs = self._capture_inputs(gradient)
+        kept = [range(len(gradient))[elements] for elements in unused]
+        self._submit(
+            ops, lambda: _Pass(self.form, ops, inputs).commit(push, kept), [*push, *inputs]
+        )
 
     def roll_back(self) -> None:
         """Forget the last push, unless it is committed."""
-        self.gradient, self._coded = None, np.empty(0, np.uint8)
+        self._push = None
 
-    def _read_scale(self) -> np.float32:
-        return np.float32(1 if self.scale is None else self.scale.item())
+    def _allocate_push(self, source: torch.Tensor, ops: Ops) -> _Push:
+        """Reuse host memory, to avoid page faults. A device has torch's caching allocator."""
+        push = self._host_push if ops.lanes is None else None
+        if push is None or push.gradient.numel() != source.numel():
+            with torch.inference_mode(False):
+                gradient = ops.allocate(source.numel(), torch.float32)
+                push = _Push(gradient, ops.allocate(self._count_bytes(source), torch.uint8))
+        self._host_push = push if ops.lanes is None else None
+        return push
 
-    def _chunks(self, size: int) -> Iterator[tuple[slice, slice]]:
-        """Yield ranges of blocks that fit the cache, and their ranges of elements."""
-        block = self._form.coding.block
-        rows = max(AT_ONCE // block, 1)
-        for first in range(0, -(-size // block), rows):
-            yield slice(first, first + rows), slice(first * block, (first + rows) * block)
+    def _count_bytes(self, tensor: torch.Tensor) -> int:
+        return -(-tensor.numel() // self.form.coding.block) * self.form.coding.room
 
-    def _correct(self, gradient: Array, here: slice) -> tuple[Array, Array]:
-        """Return an unscaled gradient with momentum and residual added, and the new momentum."""
-        residual, momentum = self.state
-        numbers = velocity = gradient
-        if momentum is not None:
-            mu = np.float32(self._form.momentum)
-            velocity = gradient + mu * momentum.numpy()[here]
-            numbers = gradient + mu * velocity
-        if residual is not None:
-            numbers = numbers + residual.numpy()[here]
-        return numbers, velocity
+    def _select_ops(self, tensor: torch.Tensor) -> tuple[torch.Tensor, Ops]:
+        """Return the tensor to read and its operations. Devices without lanes use the host."""
+        lanes = devices.lanes_of(tensor.device)
+        source = tensor.data.cpu() if lanes is None else tensor.data
+        if source.device != self._device:
+            self._hand_over(self._state)  # it is about to move
+            self._device = source.device
+        if lanes is None:
+            return source, HostOps(self.form.coding)
+        return source, DeviceOps(self.form.coding, lanes, source.device)
+
+    def _capture_inputs(self, like: torch.Tensor) -> list[torch.Tensor | None]:
+        """Return residual, momentum and a copy of the scale, which GradScaler updates in place."""
+        self._state = CoderState(
+            _fit(self._state.residual, like) if self.form.feedback else None,
+            _fit(self._state.momentum, like) if self.form.momentum else None,
+        )
+        if self.scale is None or not self.stateful:
+            return [*self._state, None]
+        return [*self._state, self.scale.detach().to(like.device, torch.float32, copy=True)]
+
+    def _submit(
+        self,
+        ops: Ops,
+        work: Callable[[], None],
+        uses: Sequence[torch.Tensor | None],
+        after: Ready | None = None,
+    ) -> Task:
+        lanes = ops.lanes
+        points = [] if lanes is None else [lanes.mark()]
+        if after is not None:
+            points.append(after)
+
+        def run() -> Ready | None:
+            if lanes is not None:
+                return lanes.leave(work, [each for each in uses if each is not None], points)
+            with np.errstate(all="ignore"):
+                work()
+            return None
+
+        task = Task(self._name, lanes, run, self._task)
+        submit_task(task)
+        self._task = task
+        return task
+
+    def _hand_over(self, tensors: Sequence[torch.Tensor | None]) -> None:
+        if self._task is not None:
+            self._task.hand_over([t for t in tensors if t is not None and t.device == self._device])
+
+
+class _Pass:
+    """One pass over a tensor, chunk by chunk, on the coding thread."""
+
+    def __init__(self, form: Form, ops: Ops, inputs: Sequence[torch.Tensor | None]) -> None:
+        self._form = form
+        self._ops = ops
+        arrays = [None if each is None else ops.flatten(each) for each in inputs]
+        self._residual, self._momentum, self._scale = arrays
+        self._states = [each for each in arrays[:2] if each is not None]
+
+    def encode(
+        self, source: torch.Tensor, seed: int, host: torch.Tensor, push: _Push | None
+    ) -> None:
+        """Write the bytes to ``host``. Fill ``push`` for a later commit, or else commit now."""
+        ops = self._ops
+        flat = ops.flatten(source)
+        copies = [ops.flatten(each) for each in push or ()]
+        for elements, span in self._split(len(flat)):
+            gradient = ops.to_float(flat[elements])
+            values = self._correct(gradient, elements, in_place=push is None)
+            blocks = ops.pad(values if self._scale is None else values * self._scale)
+            coded = ops.encode(blocks, seed + elements.start // self._form.coding.block)
+            ops.copy_to_host(host, span.start, coded)
+            if copies:
+                copies[0][elements], copies[1][span] = gradient, coded
+            else:
+                self._subtract_sent(coded, elements)
+
+    def commit(self, push: _Push, kept: Sequence[range]) -> None:
+        """Update the state, except for the elements in ``kept``."""
+        gradient, coded = map(self._ops.flatten, push)
+        for elements, span in self._split(len(gradient)):
+            parts = [slice(max(k.start, elements.start), min(k.stop, elements.stop)) for k in kept]
+            views = [state[p] for state in self._states for p in parts if p.start < p.stop]
+            copies = [view * 1 for view in views]
+            self._correct(gradient[elements], elements, in_place=True)
+            self._subtract_sent(coded[span], elements)
+            for view, copy in zip(views, copies, strict=True):
+                view[:] = copy
+
+    def _split(self, count: int) -> Iterator[tuple[slice, slice]]:
+        """Yield the elements of each chunk, and its bytes in the push."""
+        chunk, coding = self._ops.chunk, self._form.coding
+        nbytes = chunk // coding.block * coding.room
+        for i in range(-(-count // chunk)):
+            yield slice(i * chunk, (i + 1) * chunk), slice(i * nbytes, (i + 1) * nbytes)
+
+    def _correct(self, gradient: Values, elements: slice, *, in_place: bool) -> Values:
+        """Return the unscaled gradient with momentum and residual added.
+
+        in_place: advance the state itself, which ``_subtract_sent`` must then complete.
+        """
+        values = gradient = gradient if self._scale is None else gradient / self._scale
+        if self._momentum is not None:
+            velocity = self._momentum[elements]
+            if in_place:
+                velocity *= self._form.momentum
+            else:
+                velocity = velocity * self._form.momentum
+            velocity += gradient
+            values = velocity * self._form.momentum
+            values += gradient
+        if self._residual is None:
+            return values
+        residual = self._residual[elements]
+        if not in_place:
+            return residual + values
+        residual += values
+        return residual
+
+    def _subtract_sent(self, coded: Values, elements: slice) -> None:
+        """Remove from the state what was pushed, and what is not finite."""
+        if self._residual is not None:
+            momentum = None if self._momentum is None else self._momentum[elements]
+            self._ops.subtract_sent(coded, self._residual[elements], momentum, self._scale)
+        for state in self._states:
+            self._ops.zero_nonfinite(state[elements])
 
 
 def make_seed(name: str, step: int) -> int:
@@ -132,35 +284,15 @@ def make_seed(name: str, step: int) -> int:
     return zlib.crc32(name.encode(errors="replace")) + step * 0x5BD1E995
 
 
-def _fit(kept: torch.Tensor | None, size: int) -> torch.Tensor:
-    if kept is None or kept.numel() != size:
-        return torch.from_numpy(np.zeros(size, "f4"))
-    return kept.cpu()
-
-
-def _numbers(tensor: torch.Tensor) -> Array:
-    found: Array = reals(host_copy(tensor.detach())).to(torch.float32).numpy()
-    return found
-
-
-def _whole(numbers: Array, block: int, *, wraps: bool) -> Array:
-    """Rows of whole blocks. The last one is filled up with zeros, or with its own numbers."""
-    room = -(-numbers.size // block) * block
-    if numbers.size < room:
-        last = numbers[numbers.size // block * block :]
-        filled = np.resize(last, block) if wraps else np.zeros(block, "f4")
-        filled[: last.size] = last
-        numbers = np.concatenate((numbers[: numbers.size - last.size], filled))
-    return numbers.reshape(-1, block)
-
-
-def _mend(kept: Array) -> None:
-    """Infinities and NaNs of one step are not carried into the next."""
-    if not np.isfinite(np.dot(kept, kept)):
-        kept[~np.isfinite(kept)] = 0
+def _fit(kept: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
+    """Return a state tensor for ``like``: ``kept`` on its device, or zeros."""
+    if kept is not None and kept.numel() == like.numel():
+        return kept.detach().to(like.device, torch.float32).contiguous()
+    with torch.inference_mode(False):
+        return like.new_zeros(like.numel(), dtype=torch.float32)
 
 
 def coder_of(spec: TensorSpec) -> Coder | None:
-    """A new coder for a tensor; None if it is sent as it is."""
+    """Return a new coder for a tensor; None if its wire type is not a coding."""
     form = form_of(spec.wire)
     return None if form is None else Coder(form, spec.name)

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from gradsum.proto.codings.coding import Coding
 from gradsum.worker.tensors.wire_bytes import WIRE, wire_bytes
@@ -59,10 +60,19 @@ def write_halves(
     piece.copy_(wide.mul_(2.0**exponent).div_(divisor))
 
 
-def write_coded(rest: torch.Tensor, payload: memoryview, coding: Coding, divisor: int) -> None:
-    """Coded numbers, at the beginning of ``rest``, which may end within the last block."""
-    numbers = coding.read(np.frombuffer(payload, np.uint8)).reshape(-1)
-    size = min(numbers.size, rest.numel())
-    with np.errstate(all="ignore"):
-        mean = numbers[:size] if divisor == 1 else numbers[:size] / np.float32(divisor)
-    rest[:size].copy_(torch.from_numpy(np.require(mean, requirements="W")))
+def write_coded(out: torch.Tensor, payload: memoryview, coding: Coding, divisor: int) -> None:
+    """Decode a sum to the start of a flat CPU tensor, which may end within the last block."""
+    reply = np.frombuffer(payload, np.uint8)
+    if out.dtype is torch.float32:
+        elements = coding.split_reply(reply).elements
+        if elements <= out.numel():
+            alias = torch.asarray(to_dlpack(out), device="cpu")  # numpy() would forbid resizing
+            array = alias.numpy()[:elements]
+            coding.read(reply, array)
+            if divisor != 1:
+                array /= np.float32(divisor)
+            return
+    values = coding.read(reply).reshape(-1)[: out.numel()]
+    if divisor != 1:
+        values /= np.float32(divisor)
+    out[: values.size].copy_(torch.from_numpy(values))

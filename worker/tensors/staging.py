@@ -1,8 +1,8 @@
 """Staging: what a tensor needs for one round, wherever it lies: bytes to push, and a sink.
 
 A CUDA tensor is copied to pinned memory behind the kernels that compute it, and sent once the I/O
-thread sees that the copy has completed. Its sum arrives in the same memory. A cast for the network
-runs on the device, so that fewer bytes cross the bus.
+thread sees that the copy has completed. Its sum arrives in the same memory. Casts and codings
+run on the device, so that fewer bytes cross the bus.
 """
 
 from __future__ import annotations
@@ -12,16 +12,20 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, TypeAlias
 
+import numpy as np
 import torch
 
+from gradsum.proto import dtypes
+from gradsum.proto.codings.names import form_of
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.places import ALIGNED, DevicePlace, Pinned, Staging, typed
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.wire_bytes import WIRE, source_bytes, wire_bytes
+from gradsum.worker.tensors.wire_bytes import WIRE, in_place, source_bytes, wire_bytes
 
 Target: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
 
@@ -50,12 +54,13 @@ def exchange(
     *,
     relayed: bool = False,
 ) -> tuple[TensorSink, Leaving]:
-    """The sink and the bytes of a tensor to push. target: where the sum or mean goes. staging,
-    coder: the pinned memory of this name, and what codes it as this version.
-    relayed: a relay does that."""
+    """Return the sink and the bytes of a tensor, which must not change until its round has ended.
+
+    target: receives the sum or mean. staging, coder: the pinned memory and encoder of this name.
+    relayed: send float32, since a relay encodes the machine's sum.
+    """
     if coder is not None:
-        coded = coder.plain(tensor) if relayed else coder.encode(tensor, version)
-        return TensorSink(target, spec.wire, average), Leaving(coded, None)
+        return _exchange_coded(tensor, spec, target, average, staging, coder, version, relayed)
     lanes = devices.lanes_of(tensor.device)
     if lanes is None:
         return TensorSink(target, spec.wire, average), Leaving(source_bytes(tensor, spec), None)
@@ -67,6 +72,45 @@ def exchange(
     leaving = _leave(lanes, source, cast, pinned, start)
     place = DevicePlace(lanes, source, target, staging, [start], (pinned, offset))
     return TensorSink(place, spec.wire, average), leaving
+
+
+def _exchange_coded(
+    tensor: torch.Tensor,
+    spec: TensorSpec,
+    target: Target,
+    average: bool,
+    staging: Staging,
+    coder: Coder,
+    version: int,
+    relayed: bool,
+) -> tuple[TensorSink, Leaving]:
+    nbytes = dtypes.dense(spec.wire, spec.nbytes) if relayed else spec.nbytes
+    lanes = devices.lanes_of(tensor.device)
+    if lanes is None:
+        sink = TensorSink(target, spec.wire, average)
+        if (
+            relayed
+            and in_place(tensor)
+            and (tensor.dtype, tensor.nbytes) == (torch.float32, nbytes)
+        ):
+            return sink, Leaving(wire_bytes(tensor), None)
+        host, free = torch.from_numpy(np.empty(nbytes, np.uint8)), None
+    else:
+        pinned = staging.take(lanes, nbytes)
+        host, free = pinned.host[:nbytes], pinned.landed
+        sink = CodedSink(
+            target,
+            spec.wire,
+            average,
+            coding=coder.form.coding,
+            lanes=lanes,
+            staging=staging,
+            after=[lanes.mark()],
+            pushed=pinned,
+        )
+    if relayed:
+        return sink, Leaving(host.numpy().data, coder.start_padding(tensor, host, free))
+    return sink, Leaving(host.numpy().data, coder.start_encoding(tensor, version, host, free))
 
 
 def _leave(
@@ -102,6 +146,10 @@ def absent(
     lanes = devices.lanes_of(like.device)
     if lanes is None:
         return TensorSink(target, spec.wire, average)
+    if (form := form_of(spec.wire)) is not None:
+        return CodedSink(
+            target, spec.wire, average, coding=form.coding, lanes=lanes, staging=staging
+        )
     return TensorSink(DevicePlace(lanes, like, target, staging), spec.wire, average)
 
 

@@ -12,12 +12,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch
 from gradsum.deploy.status import describe
-from gradsum.errors import ConfigError, MismatchError, UsageError
+from gradsum.errors import ConfigError, GradsumError, MismatchError, UsageError
 from gradsum.proto.codings.names import parse
 from gradsum.worker.calls import auto_compression
 from gradsum.worker.tensors.saved_state import unpack_entry
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.grouped import machines
+from tests.e2e.scenarios.staged import late
 from tests.e2e.stage import Stage, close, equal, scenario, until
 
 COUNT = 50_001  # not a whole number of blocks
@@ -50,7 +51,7 @@ def expected(name: str, given: list[torch.Tensor]) -> torch.Tensor:
 @scenario(services=("plain", "slices of 64"))
 def codings_equal_their_model(stage: Stage) -> None:
     given = gradients(stage.size)
-    for name in ("int8", "fp8", "onebit", "topk:0.01"):
+    for name in ("int8", "fp8", "onebit", "onebit+ef", "dithering:1+ef", "topk:0.01"):
         found = gradsum.push_pull(given[stage.rank], name=name, compression=name)
         equal(found, expected(name, given), name)
 
@@ -298,3 +299,33 @@ def a_relay_codes_the_sum_of_its_machine_once(stage: Stage) -> None:
     for name in ("int8", "onebit", "topk:0.01"):
         found = gradsum.push_pull(given[stage.rank], name=name, average=False, compression=name)
         equal(found, expected(name, [given[0] + given[1]]), name)
+
+
+@scenario(services=("slices of 64", "relay"))
+def a_device_trains_to_the_bits_of_the_host(stage: Stage) -> None:
+    relayed = stage.session.relayed
+    for name in ("fp8", "topk:0.1") if relayed else ("int8+ef", "topk:0.1+ef+nesterov:0.5"):
+        on_host = linear(name, 4, stage)[0]
+        with late() as lanes:
+            equal(linear(name, 4, stage)[0].weight.detach(), on_host.weight.detach(), name)
+        equal(lanes.waits, 0, "waits of the host for the device")
+
+
+@scenario(services=("slices of 64",))
+def randomk_loses_nothing_when_seeds_differ(stage: Stage) -> None:
+    mine = torch.full((COUNT,), 1.0 + stage.rank)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gradsum.worker.tensors.coder.make_seed", lambda *_: 1000 * stage.rank)
+        found = gradsum.push_pull(mine, name="r", average=False, compression="randomk:0.25")
+    stage.same(found)
+    equal(found.unique().tolist(), [0, 1, 2, 3])
+    equal(float(found[: 12 * 4096].sum()), 12 * 1024 * 3.0)
+
+
+@scenario(fails_job=True)
+def an_error_of_the_coding_thread_reaches_all_ranks(stage: Stage) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        if stage.rank == 0:
+            patch.setattr(type(parse("fp8").coding), "encode", lambda *_: 1 / 0)
+        with pytest.raises(GradsumError, match="compressing 'x' has failed: ZeroDivisionError"):
+            gradsum.push_pull(torch.ones(8192), name="x", compression="fp8")

@@ -1,0 +1,142 @@
+"""CodedSink: copies a compressed sum to a device, and decodes it there.
+
+The size of a sum is known only when all slices have arrived. They are then joined in pinned memory,
+so that the number of kernels depends on the size of the tensor and not on the number of slices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from gradsum.proto.codings.coding import Coding, Reply
+from gradsum.worker.protocol.rounds import Ready
+from gradsum.worker.tensors import device_codings
+from gradsum.worker.tensors.lanes import Lanes
+from gradsum.worker.tensors.places import Pinned, Staging, align_size
+from gradsum.worker.tensors.sinks import TensorSink
+
+
+class _Piece(NamedTuple):
+    """The sum of one slice. start: its first element in the tensor."""
+
+    start: int
+    divisor: int
+    reply: Reply
+
+
+class _Batch:
+    """Adjacent pieces of one layout and divisor, which are copied and decoded together."""
+
+    def __init__(self, pieces: Sequence[_Piece]) -> None:
+        self.start, self.divisor, (self.layout, _, _) = pieces[0]
+        self.elements = sum(piece.reply.elements for piece in pieces)
+        self._fields = list(zip(*(piece.reply.fields for piece in pieces), strict=True))
+        sizes = [sum(part.size for part in parts) for parts in self._fields]
+        *starts, self.nbytes = accumulate(map(align_size, sizes), initial=0)
+        self.spans = [slice(at, at + size) for at, size in zip(starts, sizes, strict=True)]
+
+    def move_to(self, host: torch.Tensor) -> None:
+        """Write each field to its span of ``host``."""
+        for parts, span in zip(self._fields, self.spans, strict=True):
+            np.concatenate(parts, out=host.numpy()[span])
+        self._fields = []
+
+
+class CodedSink(TensorSink):
+    """The sink of a coded tensor on a device.
+
+    after: what writing the target must wait for. pushed: the buffer with this rank's push.
+    """
+
+    def __init__(
+        self,
+        target: torch.Tensor | Callable[[], torch.Tensor],
+        wire: str,
+        average: bool,
+        *,
+        coding: Coding,
+        lanes: Lanes,
+        staging: Staging,
+        after: Sequence[Ready] = (),
+        pushed: Pinned | None = None,
+    ) -> None:
+        self._make_target = lambda: target if isinstance(target, torch.Tensor) else target()
+        super().__init__(self._make_target, wire, average)
+        self._coding = coding
+        self._lanes = lanes
+        self._staging = staging
+        self._after = after
+        self._pushed = pushed
+        self._pieces: dict[int, _Piece] = {}
+        self._landing: tuple[torch.Tensor, Ready] | None = None
+
+    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+        if payload:
+            reply = self._coding.split_reply(np.frombuffer(payload, np.uint8).copy())
+            start = offset // self._coding.room * self._coding.block
+            self._pieces[start] = _Piece(start, members if self.average else 1, reply)
+
+    def whole(self) -> None:
+        self._land()
+
+    def finish(self) -> torch.Tensor:
+        target, end = self._land()
+        self._lanes.lead(end, target)
+        return target
+
+    def _land(self) -> tuple[torch.Tensor, Ready]:
+        """Start to copy and decode, once. Returns the tensor and the end of that work."""
+        if self._landing is not None:
+            return self._landing
+        lanes, batches = self._lanes, self._take_batches()
+        *starts, nbytes = accumulate((batch.nbytes for batch in batches), initial=0)
+        pinned, self._pushed = self._pushed, None
+        if pinned is None or pinned.host.numel() < nbytes:
+            if pinned is not None:
+                self._staging.give(pinned)
+            pinned = self._staging.take_clean(lanes, nbytes)
+        staged = [
+            (b, pinned.host[at : at + b.nbytes]) for b, at in zip(batches, starts, strict=True)
+        ]
+        for batch, host in staged:
+            batch.move_to(host)
+        with lanes.inside():
+            target = self._make_target()
+        data = target.data
+        pinned.landed = end = lanes.land(lambda: self._decode(staged, data), [data], self._after)
+        self._staging.give(pinned)
+        self._landing = target, end
+        return self._landing
+
+    def _take_batches(self) -> list[_Batch]:
+        groups: list[list[_Piece]] = []
+        expected = None
+        for start in sorted(self._pieces):
+            piece = self._pieces.pop(start)
+            stop, kind = start + piece.reply.elements, (piece.reply.layout, piece.divisor)
+            if (start, kind) != expected or stop - groups[-1][0].start > device_codings.CHUNK:
+                groups.append([])
+            groups[-1].append(piece)
+            expected = stop, kind
+        return [_Batch(group) for group in groups]
+
+    def _decode(self, staged: Sequence[tuple[_Batch, torch.Tensor]], target: torch.Tensor) -> None:
+        flat = target.view(-1) if target.is_contiguous() else target.new_empty(target.numel())
+        if sum(min(batch.elements, len(flat) - batch.start) for batch, _ in staged) < len(flat):
+            flat.zero_()  # no rank has pushed some of the slices
+        for batch, host in staged:
+            coded = target.new_empty(batch.nbytes, dtype=torch.uint8)
+            self._lanes.cross(coded, host)
+            fields = [coded[span] for span in batch.spans]
+            values = device_codings.decode_reply(self._coding, batch.layout, fields)
+            if batch.divisor != 1:
+                values = device_codings.divide_exactly(values, batch.divisor)
+            part = flat[batch.start : batch.start + batch.elements]
+            part.copy_(values[: len(part)])
+        if not target.is_contiguous():
+            target.copy_(flat.view(target.shape))
