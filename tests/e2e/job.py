@@ -16,6 +16,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from gradsum.proto.transport.keys import generate
 from tests.e2e.stage import Place
 from tests.warm import commands
 
@@ -42,6 +43,8 @@ class Service(NamedTuple):
     settings: Mapping[str, Any] = MappingProxyType({})
     both: Mapping[str, Any] = MappingProxyType({})  # for daemons and workers
     relay: int = 0  # shards of the relay that the workers push to
+    keys: bool = False
+    elastic: bool = False
 
 
 SERVICES: Mapping[str, Service] = MappingProxyType(
@@ -62,6 +65,19 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
             settings={"slice_bytes": 65536}, both={"credit_bytes": 1024, "skew_bytes": 1024}
         ),
         "huge": Service(servers=1, settings={"slice_bytes": 10**18}, both={"credit_bytes": 10**18}),
+    }
+    | {
+        name + " elastic" * elastic: Service(
+            servers=1,
+            settings={"deterministic": int(local == "group")},  # for its four ranks
+            both={"local": local, "transport": "auto" if local == "relay" else "tcp"}
+            | ({"heartbeat": 0.05} if elastic else {}),
+            relay=int(local == "relay"),
+            keys=True,
+            elastic=elastic,
+        )
+        for name, local in {"keys": "off", "keys group": "group", "keys relay": "relay"}.items()
+        for elastic in (False, True)
     }
 )
 
@@ -144,17 +160,27 @@ class Daemons:
         self._processes[label] = process
         return process
 
+    def _prepare_service(self, name: str) -> Service:
+        """Return the service, with a folder of keys in its settings if it uses keys."""
+        service, keys = SERVICES[name], self._folder / "keys"
+        if not service.keys:
+            return service
+        if not keys.exists():
+            generate(keys)
+        return service._replace(both={**service.both, "keys": str(keys)})
+
     def _coordinator(self, name: str, ranks: int) -> None:
-        service = SERVICES[name]
+        service = self._prepare_service(name)
         label = f"coordinator {name} {ranks}"
         file = self._folder / f"{name}-{ranks}.address".replace(" ", "-")
         words = ["coordinator", "--bind", "127.0.0.1:0", "--port-file", str(file)]
         words += ["--workers", str(ranks), "--servers", str(service.servers)]
+        words += ["--min-workers", "1"] if service.elastic else []
         self._run(label, words, dict(service.settings) | dict(service.both))
         self._files[name, ranks] = file
 
     def _place(self, name: str, ranks: int) -> Place:
-        service = SERVICES[name]
+        service = self._prepare_service(name)
         if not service.servers:
             return Place(None, (), {})
         address = self._files[name, ranks].read_text().strip()

@@ -1,0 +1,98 @@
+"""The product of ways, compressions, practices and topologies, and what is refused in it."""
+
+import itertools
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from tests.combinations.practices import PRACTICES
+from tests.combinations.problems import LinearLoss, Regression, SparseLinearLoss
+from tests.combinations.ways import WAYS
+
+RANDOM = "dithering:4"
+COMPRESSIONS = (
+    "none",
+    "bf16",
+    "int8",
+    "topk:0.1+ef",
+    "topk:0.1+ef+nesterov:0.5",
+    "onebit+ef",
+    RANDOM,
+)
+
+
+class Topology(NamedTuple):
+    """per_machine: ranks that add their tensors first. service: see tests/e2e/job.py."""
+
+    ranks: int
+    per_machine: int
+    service: str
+
+
+TOPOLOGIES = {
+    "direct": Topology(2, 1, "keys"),
+    "group": Topology(4, 2, "keys group"),
+    "relay": Topology(2, 2, "keys relay"),
+}
+
+REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
+    "attach-*-elastic-*": "has fixed members",
+    "backend-*-elastic-*": "has fixed members",
+    "*-elastic-group": "needs fixed members",
+    "*+ef*-relay": "relays sum the ranks of each machine first",
+}
+
+
+class Case(NamedTuple):
+    way: str
+    compression: str
+    practice: str
+    topology: str = "direct"
+
+    @property
+    def id(self):
+        return "-".join(self)
+
+    @property
+    def effective_compression(self):
+        return self.compression if WAYS[self.way].compresses else "none"
+
+    @property
+    def refusals(self):
+        """The messages that may refuse this case; none if it must work."""
+        name = self._replace(compression=self.effective_compression).id
+        return [text for pattern, text in REFUSALS.items() if fnmatchcase(name, pattern)]
+
+    @property
+    def problem(self):
+        """LinearLoss if timing is free, or if random numbers depend on buckets and slices."""
+        unknown_seed = self.effective_compression == RANDOM and self.topology != "direct"
+        if WAYS[self.way].deterministic and not unknown_seed:
+            return Regression
+        return SparseLinearLoss if "+nesterov" in self.compression else LinearLoss
+
+    @property
+    def pairs(self):
+        """The pairs that this case tests. A practice meets a compression only where it is lossy."""
+        pairs = set(itertools.combinations(self[:3], 2))
+        if not (WAYS[self.way].compresses and WAYS[self.way].deterministic):
+            pairs.remove((self.compression, self.practice))
+        return pairs
+
+
+CASES = [
+    Case(*rest, topology)
+    for topology in TOPOLOGIES
+    for rest in itertools.product(WAYS, COMPRESSIONS, PRACTICES)
+]
+
+
+def cover_pairs():
+    """Choose few direct cases that have every pair, in a working case if there is one."""
+    chosen, covered = set(), set()
+    for refused in (False, True):
+        cases = [c for c in CASES if c.topology == "direct" and bool(c.refusals) == refused]
+        for least, case in itertools.product((3, 2, 1), cases):
+            if len(case.pairs - covered) >= least:
+                chosen.add(case)
+                covered |= case.pairs
+    return chosen

@@ -1,0 +1,358 @@
+"""Practices: what a training script does besides the plain loop.
+
+A practice is a subclass of Plain with an entry in PRACTICES. Its docstring is its row in
+docs/compatibility.md. An instance is the script of one rank. Workers call ``run``; the reference
+calls ``prepare``, ``backward`` and ``update`` of one instance per rank, with no way attached.
+"""
+
+import contextlib
+import copy
+import math
+import time
+from typing import NamedTuple
+
+import torch
+import torch.distributed.checkpoint as dcp
+
+import gradsum
+from tests.e2e.stage import until
+
+STEPS = 8
+MIDDLE = 4
+"""The step before which a run is interrupted or changed. DiLoCo has a fragment in flight there."""
+
+
+class History(NamedTuple):
+    """What the reference needs to know about a run."""
+
+    steps: int = STEPS
+    rejoined: int | None = None  # the last rank was absent from step MIDDLE up to this one
+
+
+class Plain:
+    """a plain loop"""
+
+    passes = 1
+    uses_no_sync = False
+    has_unused_parameters = False
+    needs_process_group = False
+    elastic = False
+    dtype = torch.float32
+
+    def __init__(self, problem, rank, seed):
+        self.rank = rank
+        self.model = self.forward = problem(seed).to(self.dtype)
+        self.optimizer = self.make_optimizer()
+        self.way = None
+
+    def make_optimizer(self, parameters=None, kind=torch.optim.SGD, **options):
+        options = {"lr": self.model.lr, "momentum": self.model.momentum} | options
+        return kind(parameters or self.model.parameters(), **options)
+
+    def get_loss_scale(self):
+        return 1.0
+
+    def compute_loss(self, step, index, use_expert=True):
+        return self.forward(self.model.make_batch(self.rank, step, index), use_expert)
+
+    def prepare(self, step):
+        self.optimizer.zero_grad()
+
+    def backward(self, step, index):
+        self.compute_loss(step, index).backward()
+
+    def update(self):
+        self.optimizer.step()
+
+    def train(self, steps):
+        for step in steps:
+            self.prepare(step)
+            for index in range(self.passes):
+                held = self.uses_no_sync and index < self.passes - 1
+                with self.way.no_sync() if held else contextlib.nullcontext():
+                    self.backward(step, index)
+            self.update()
+
+    @classmethod
+    def run(cls, worker):
+        with worker.start_script() as script:
+            script.train(range(STEPS))
+        return History()
+
+
+class Scaler(Plain):
+    """`GradScaler`: overflows on one rank, a changing scale"""
+
+    overflows = ((0, 0), (1, 2), (1, 6))  # (rank, step); step 2 ends a round of local steps
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=2)
+
+    def get_loss_scale(self):
+        return self.scaler.get_scale()
+
+    def backward(self, step, index):
+        with contextlib.ExitStack() as stack:
+            if (self.rank, step) in self.overflows:  # all other gradients stay finite
+                stack.enter_context(self.model.second.weight.register_hook(self.overflow))
+            self.scaler.scale(self.compute_loss(step, index)).backward()
+
+    @staticmethod
+    def overflow(gradient):
+        return gradient.put(torch.tensor([5]), torch.tensor([math.inf]))
+
+    def update(self):
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+
+class FusedScaler(Scaler):
+    """`GradScaler` with a fused optimizer"""
+
+    overflows = ((1, 2), (0, 6))  # fused SGD leaves its momentum uninitialized if it skips step 0
+
+    def make_optimizer(self):
+        return super().make_optimizer(fused=True)
+
+
+class Accumulation(Plain):
+    """gradient accumulation"""
+
+    passes = 2
+
+
+class NoSync(Accumulation):
+    """gradient accumulation with `no_sync()`"""
+
+    uses_no_sync = True
+
+
+class Clipping(Plain):
+    """`clip_grad_norm_`"""
+
+    def update(self):
+        if self.way:
+            self.way.synchronize()
+        torch.nn.utils.clip_grad_norm_(self.model.parameters(), self.model.max_norm)
+        super().update()
+
+
+class Added(Plain):
+    """`add_param_group` during training"""
+
+    def make_optimizer(self):
+        self.model.first.requires_grad_(False)
+        return super().make_optimizer([p for p in self.model.parameters() if p.requires_grad])
+
+    def prepare(self, step):
+        if step == MIDDLE:
+            self.model.first.requires_grad_(True)
+            self.optimizer.add_param_group({"params": self.model.first.parameters()})
+            if self.way:
+                self.way.add_parameters()
+        super().prepare(step)
+
+
+class Frozen(Plain):
+    """frozen parameters in the optimizer"""
+
+    def make_optimizer(self):
+        self.model.first.requires_grad_(False)
+        return super().make_optimizer()
+
+
+class Unused(Plain):
+    """parameters that some or all ranks do not use in a step"""
+
+    has_unused_parameters = True
+
+    def compute_loss(self, step, index):
+        return super().compute_loss(step, index, step % 4 in (self.rank % 2, 3))
+
+
+class OptimizerWrapper(torch.optim.Optimizer):
+    """Delegates to an optimizer without calling Optimizer.__init__, as accelerate's does."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    state = property(lambda self: self.optimizer.state)
+    defaults = property(lambda self: self.optimizer.defaults)
+    param_groups = property(lambda self: self.optimizer.param_groups)
+
+    def state_dict(self):
+        return self.optimizer.state_dict()
+
+    def load_state_dict(self, state_dict):
+        self.optimizer.load_state_dict(state_dict)
+
+    def zero_grad(self, set_to_none=True):
+        self.optimizer.zero_grad(set_to_none)
+
+    def step(self, closure=None):
+        return self.optimizer.step(closure)
+
+
+class Wrapped(Plain):
+    """an optimizer in a wrapper like accelerate's"""
+
+    def make_optimizer(self):
+        return OptimizerWrapper(super().make_optimizer())
+
+
+class CountingSGD(torch.optim.SGD):
+    """Halves the learning rate in every second call, so an extra call changes the result."""
+
+    calls = 0
+
+    def step(self, closure=None):
+        self.calls += 1
+        for group in self.param_groups:
+            group["lr"] = self.defaults["lr"] / (1 + self.calls % 2)
+        return super().step(closure)
+
+
+class Derived(Plain):
+    """an optimizer subclass that calls `super().step()`"""
+
+    def make_optimizer(self):
+        super().make_optimizer()  # from now on the base class runs the step hooks, too
+        return super().make_optimizer(kind=CountingSGD)
+
+
+class Rollback(Plain):
+    """rollback to a checkpoint after a NaN"""
+
+    def compute_loss(self, step, index):
+        return super().compute_loss(step, index) * (math.nan if step > STEPS else 1.0)
+
+    @classmethod
+    def run(cls, worker):
+        with worker.start_script() as script:
+            state = script.way.make_state()
+            script.train(range(MIDDLE))
+            saved = copy.deepcopy(state.state_dict())
+            script.train(range(STEPS, STEPS + 4))
+            state.load_state_dict(saved)
+            script.train(range(MIDDLE, STEPS))
+        return History()
+
+
+class Resume(Plain):
+    """resuming from `State.state_dict()`, one file per rank"""
+
+    def save(self, folder):
+        torch.save(self.way.make_state().state_dict(), folder / f"checkpoint.{self.rank}")
+
+    def load(self, folder):
+        saved = torch.load(folder / f"checkpoint.{self.rank}", weights_only=True)
+        self.way.make_state().load_state_dict(saved)
+
+    @classmethod
+    def run(cls, worker):
+        """Both the job that saves and the one that resumes must equal the reference."""
+        with worker.start_script() as script:
+            script.train(range(MIDDLE))
+            script.save(worker.stage.folder)
+            script.train(range(MIDDLE, STEPS))
+        worker.stage.again()
+        with worker.start_script() as script:
+            script.load(worker.stage.folder)
+            script.train(range(MIDDLE, STEPS))
+        return History()
+
+
+class ResumeDcp(Resume):
+    """resuming from torch.distributed.checkpoint"""
+
+    needs_process_group = True
+
+    def save(self, folder):
+        dcp.save({"state": self.way.make_state()}, checkpoint_id=folder / "checkpoint")
+
+    def load(self, folder):
+        dcp.load({"state": self.way.make_state()}, checkpoint_id=folder / "checkpoint")
+
+
+class Compiled(Plain):
+    """`torch.compile` of the model and of `step()`"""
+
+    @classmethod
+    def run(cls, worker):
+        torch.compiler.reset()  # after too many recompilations Dynamo would stop compiling
+        with worker.start_script() as script:
+            script.forward = torch.compile(script.forward, backend="eager")
+            script.update = torch.compile(script.update, backend="eager")
+            script.train(range(STEPS))
+        return History()
+
+
+class BFloat16(Plain):
+    """bfloat16 parameters"""
+
+    dtype = torch.bfloat16
+
+
+class Elastic(Plain):
+    """an elastic job: a worker leaves, a new one joins"""
+
+    elastic = True
+    alone = False
+
+    def compute_loss(self, step, index):
+        # The result of LinearLoss is known only if no residual spans a change of the divisor.
+        return super().compute_loss(step, index) * (not (self.alone and self.model.lossless))
+
+    def train_until_complete(self, state, ranks):
+        """Train until the job has had all its ranks again for some steps."""
+        for step in state.steps(2000):
+            self.alone = gradsum.size() < ranks
+            if self.alone:
+                time.sleep(0.02)
+            elif state.rejoined is None:
+                state.rejoined = step
+            elif step == state.rejoined + STEPS - MIDDLE:
+                return History(step, state.rejoined)
+            self.train([step])
+        raise TimeoutError("the new worker has not joined")
+
+    @classmethod
+    def run(cls, worker):
+        stage = worker.stage
+        with contextlib.suppress(SystemExit), worker.start_script() as script:
+            state = script.way.make_state(rejoined=None)
+            script.train(state.steps(MIDDLE))
+            script.way.flush()
+            if stage.rank == stage.size - 1:
+                raise SystemExit
+            until(lambda: gradsum.size() < stage.size, "the last rank has left", 60.0)
+            stage.meet()
+            return script.train_until_complete(state, stage.size)
+        job = stage.session.settings.job
+        gradsum.shutdown()
+        stage.meet()
+        stage.enter(job=job)
+        with worker.start_script() as script:
+            return script.train_until_complete(script.way.make_state(rejoined=None), stage.size)
+
+
+PRACTICES = {
+    "plain": Plain,
+    "scaler": Scaler,
+    "fused_scaler": FusedScaler,
+    "accumulation": Accumulation,
+    "no_sync": NoSync,
+    "clipping": Clipping,
+    "added": Added,
+    "frozen": Frozen,
+    "unused": Unused,
+    "wrapped": Wrapped,
+    "derived": Derived,
+    "rollback": Rollback,
+    "resume": Resume,
+    "resume_dcp": ResumeDcp,
+    "compiled": Compiled,
+    "bfloat16": BFloat16,
+    "elastic": Elastic,
+}

@@ -1,0 +1,37 @@
+"""The table of combinations in docs/compatibility.md. Run this module to rewrite it."""
+
+import re
+from pathlib import Path
+
+from tests.combinations.cases import CASES, COMPRESSIONS
+from tests.combinations.practices import PRACTICES
+from tests.combinations.ways import WAYS
+
+PAGE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+ROWS = {
+    "practice": {name: practice.__doc__ for name, practice in PRACTICES.items()},
+    "compression": {name: f"compression `{name}`" for name in COMPRESSIONS if name != "none"},
+    "topology": {"group": "`GRADSUM_LOCAL=group`", "relay": "relays"},
+}
+
+
+def describe_cell(way, axis, value):
+    cases = [case for case in CASES if case.way == way and getattr(case, axis) == value]
+    if all(case.refusals for case in cases):
+        return "refused"
+    return "ignored" if all(c.effective_compression != c.compression for c in cases) else "yes"
+
+
+def render_page():
+    rows = [["with", *(way.__doc__ for way in WAYS.values())]]
+    for axis, titles in ROWS.items():
+        for value, title in titles.items():
+            rows.append([title, *(describe_cell(way, axis, value) for way in WAYS)])
+    lines = [f"| {' | '.join(row)} |\n" for row in rows]
+    lines.insert(1, "|---" * len(rows[0]) + "|\n")
+    before, after = re.split(r"(?m)^\| with \|.*\n(?:\|.*\n)*", PAGE.read_text("utf-8"))
+    return before + "".join(lines) + after
+
+
+if __name__ == "__main__":
+    PAGE.write_text(render_page(), "utf-8")

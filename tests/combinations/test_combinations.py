@@ -1,0 +1,79 @@
+"""Every combination equals its single-process reference, or is refused by name at set-up."""
+
+import itertools
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
+from tests.combinations.practices import PRACTICES, History
+from tests.combinations.table import PAGE, render_page
+from tests.combinations.ways import WAYS
+from tests.combinations.worker import make_scenario
+from tests.e2e.crew import Crew
+
+QUICK = cover_pairs()
+CASES_PER_LAUNCH = 250
+"""Workers never free a process group (tests/process_groups.py), so they are replaced in time."""
+
+
+@pytest.fixture(scope="module")
+def play(tmp_path_factory):
+    def play(case):
+        if next(played) % CASES_PER_LAUNCH == 0:
+            assert not crew.close()
+        return crew.play(make_scenario(case))
+
+    played, threads = itertools.count(), torch.get_num_threads()
+    torch.set_num_threads(1)  # as in the workers, for the same order of additions
+    with closing(Crew(tmp_path_factory.mktemp("crew"))) as crew:
+        yield play
+        torch.set_num_threads(threads)
+        assert not crew.close()
+
+
+def compute_reference(case, history):
+    ranks, per_machine, _ = TOPOLOGIES[case.topology]
+    scripts = [PRACTICES[case.practice](case.problem, rank, 0) for rank in range(ranks)]
+    network = case.effective_compression, per_machine, case.topology == "relay"
+    with np.errstate(all="ignore"):
+        return WAYS[case.way].reference(scripts, *network).run(history)
+
+
+def check_results(case, results):
+    refusals = [result.get("refusal", "") for result in results]
+    if case.refusals:
+        assert all(any(text in each for text in case.refusals) for each in refusals), results
+        return
+    assert not any(refusals), refusals
+    (history,) = {History(*result["history"]) for result in results}
+    expected = compute_reference(case, history)
+    assert all(weight.isfinite().all() for weight in expected.values())
+    ranks = [torch.load(result["weights"], weights_only=True) for result in results]
+    tolerance = 1e-5 if case.problem.lossless else 0.0
+    torch.testing.assert_close(ranks[0], [expected] * (len(ranks[0]) or 1), rtol=0, atol=tolerance)
+    for other in ranks[1:]:
+        torch.testing.assert_close(other, ranks[0], rtol=0, atol=0)
+    shutil.rmtree(Path(results[0]["weights"]).parent)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case", [pytest.param(c, id=c.id, marks=[] if c in QUICK else pytest.mark.long) for c in CASES]
+)
+def test_case(case, play):
+    check_results(case, play(case))
+
+
+def test_the_quick_cases_cover_every_pair():
+    covered = {pair for case in QUICK for pair in case.pairs}
+    for one, other in itertools.combinations((WAYS, COMPRESSIONS, PRACTICES), 2):
+        assert covered >= set(itertools.product(one, other))
+
+
+def test_the_table_in_the_manual_is_current():
+    assert PAGE.read_text("utf-8") == render_page(), "run: python -m tests.combinations.table"

@@ -1,0 +1,77 @@
+"""One rank's side of a case, as a scenario of tests/e2e/crew.py."""
+
+import contextlib
+import os
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+
+from gradsum.errors import UsageError
+from tests.combinations.cases import CASES, TOPOLOGIES, Case
+from tests.combinations.practices import PRACTICES
+from tests.combinations.ways import WAYS
+from tests.e2e.stage import Scenario
+from tests.process_groups import process_group
+
+MACHINE_ID = "gradsum.worker.training.machine.ranks.machine"
+
+
+class RefusedAtSetUp(Exception):
+    pass
+
+
+class Worker:
+    def __init__(self, stage):
+        self.stage = stage
+        self.case = Case(*stage.name.split("-"))
+        self.started = 0
+        self.weights = []  # of each script that has run to its end
+
+    @contextlib.contextmanager
+    def start_script(self):
+        """Set up a new model and optimizer, with initial weights that no other script has."""
+        case, stage, way = self.case, self.stage, WAYS[self.case.way]
+        seed = self.started * stage.size + stage.rank
+        self.started += 1
+        script = PRACTICES[case.practice](case.problem, stage.rank, seed)
+        with contextlib.ExitStack() as stack:
+            try:
+                if case.topology == "group":
+                    stack.enter_context(mock.patch(MACHINE_ID, lambda: str(stage.rank // 2)))
+                if way.backend or script.needs_process_group or case.topology == "group":
+                    store = dist.FileStore(str(stage.folder / f"store.{self.started}"), stage.size)
+                    backend = way.backend or "gloo"
+                    stack.enter_context(process_group(backend, store, stage.rank, stage.size))
+                script.way = way(script, case.compression, stack)
+            except UsageError as error:
+                raise RefusedAtSetUp(str(error)) from error
+            yield script
+            script.way.flush()
+        self.weights.append(script.model.state_dict())
+
+
+def run_case(stage):
+    worker = Worker(stage)
+    case = worker.case
+    try:
+        with mock.patch.dict(os.environ):
+            if case.compression != case.effective_compression:  # this way has no argument for it
+                os.environ["GRADSUM_COMPRESSION"] = case.compression
+                stage.again()
+            history = PRACTICES[case.practice].run(worker)
+    except RefusedAtSetUp as error:
+        stage.meet()
+        return {"refusal": str(error)}
+    file = stage.folder / f"weights.{stage.rank}"
+    torch.save(worker.weights, file)
+    return {"history": history, "weights": str(file)}
+
+
+def make_scenario(case):
+    ranks, _, service = TOPOLOGIES[case.topology]
+    service += " elastic" if PRACTICES[case.practice].elastic else ""
+    return Scenario(case.id, run_case, ranks, service, limit=30.0, long=False, fails_job=False)
+
+
+run_case.scenarios = [make_scenario(case) for case in CASES]
