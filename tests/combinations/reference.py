@@ -51,11 +51,13 @@ class Reference:
 class LockStep(Reference):
     """Every rank steps with the mean gradient. A skipped step leaves no trace."""
 
-    def __init__(self, scripts, *network, every_pass=False):
+    def __init__(self, scripts, *network, every_pass=False, sends_zeros=False):
         """every_pass: as in DDP, each backward pass outside of no_sync() ends with a mean. With
-        residuals or momentum, that must not change the result."""
+        residuals or momentum, that must not change the result. sends_zeros: a rank that has not
+        used a parameter sends a zero gradient, and with it its residual, instead of nothing."""
         super().__init__(scripts, *network)
         self.every_pass = every_pass and not scripts[0].uses_no_sync and not self.means.stateful
+        self.sends_zeros = sends_zeros
         self.applied = 0
 
     def take_step(self, step):
@@ -77,8 +79,9 @@ class LockStep(Reference):
 
     def average_gradient(self, name):
         replicas, scale = self.get_replicas(name), self.scripts[0].get_loss_scale()
-        gradients = [replica.grad for replica in replicas]
-        if any(gradient is not None for gradient in gradients):
+        missing = torch.zeros_like(replicas[0]) if self.sends_zeros else None
+        gradients = [missing if p.grad is None else p.grad for p in replicas]
+        if any(p.grad is not None for p in replicas):
             mean = self.means.compute(name, gradients, make_seed(name, self.applied), scale)
             for replica in replicas:
                 replica.grad = mean.to(replica.dtype, copy=True)

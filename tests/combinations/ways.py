@@ -91,6 +91,8 @@ class GradsumDdp(Way):
 
 
 class TorchDdp(GradsumDdp):
+    reference = partial(LockStep, every_pass=True, sends_zeros=True)
+
     def set_up(self):
         self.script.forward = DistributedDataParallel(
             self.script.model,
