@@ -17,7 +17,7 @@ SILENT: Final = ("--http", "off")
 
 def environment(launch: Launch) -> dict[str, str]:
     """Their environment: no variables about ranks, and none that the launcher has warned about."""
-    env = rank_variables.clean(launch.env) | {"GRADSUM_JOB": launch.job}
+    env = rank_variables.clean(launch.env) | launch.job_variables
     not_theirs = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
     return {name: value for name, value in env.items() if name not in not_theirs}
 

@@ -143,7 +143,8 @@ class _Job:
             port = free_port()
         common = rank_variables.master_address(launch.layout, launch.env, launch.master_addr, port)
         # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
-        common["GRADSUM_JOB"] = common["TORCHELASTIC_RUN_ID"] = launch.job
+        common["TORCHELASTIC_RUN_ID"] = launch.job
+        common |= launch.job_variables
         common["GRADSUM_LAUNCHER"] = uuid.uuid4().hex
         if address:
             common["GRADSUM_COORDINATOR"] = address

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from gradsum.deploy import rank_variables
 from gradsum.errors import ConfigError
+from gradsum.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
 
 DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's folder must not shadow modules
 
@@ -26,7 +27,9 @@ class Launch:
     max_workers: int = 0  # an elastic job admits new workers up to this number
     max_restarts: int = 0  # restarts of failed children, all together
     join: bool = False  # join a running job: the coordinator assigns free ranks
-    job: str = "default"
+    job: str = DEFAULT_JOB
+    unnamed: bool = False  # the user has not chosen that name
+    run: str = ""  # the run ID, if all launchers of the job can agree on one
     master_addr: str | None = None
     master_port: int | None = None
     grace: float = 10.0  # from the request to end until processes are killed
@@ -37,6 +40,12 @@ class Launch:
     port_range: str | None = None  # of servers and relay
     verbose: bool = False  # show the daemons' output, at log level INFO
     daemon: tuple[str, ...] = DAEMON
+
+    @property
+    def job_variables(self) -> dict[str, str]:
+        """The variables that tell workers and relays which job they belong to."""
+        fallback = {FALLBACK_VARIABLE: self.job} if self.unnamed else {}
+        return {"GRADSUM_JOB": self.job} | fallback | ({RUN_VARIABLE: self.run} if self.run else {})
 
     @property
     def relayed(self) -> bool:

@@ -8,10 +8,11 @@ start is a launcher of its own.
 from __future__ import annotations
 
 import re
+import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gradsum import launchers
+from gradsum import launchers, runs
 from gradsum.errors import ConfigError
 
 _RANKS = (
@@ -29,6 +30,8 @@ _RANKS = (
     "GRADSUM_LOCAL_SIZE",
 )
 _JOB = (
+    runs.RUN_VARIABLE,
+    runs.FALLBACK_VARIABLE,
     "GRADSUM_COORDINATOR",
     "GRADSUM_JOB",
     "GRADSUM_LAUNCHER",
@@ -95,6 +98,14 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
         if not (text.isascii() and text.isdecimal()):
             raise ConfigError(f"{variable}={text!r} is not a number", hint="its launcher sets it")
     return {name: int(text) for name, (_, text) in found.items()} if "rank" in found else {}
+
+
+def choose_run_id(where: Layout, env: Mapping[str, str]) -> str:
+    """Return a new run ID for a single launcher. Several launchers have that of the srun or mpirun
+    that has started all of them, or none."""
+    if where.launchers == 1:
+        return uuid.uuid4().hex
+    return runs.find_run(clean(env), where.launchers).id
 
 
 def first_host(nodelist: str) -> str:

@@ -45,6 +45,8 @@ class Hello(NamedTuple):
     memory: int = 0  # server: bytes that it may use, 0 if unknown
     pulse: bytes = b""  # routing id of the connection that answers even if Python is busy
     local: str = ""  # worker: its setting of that name, "" for auto
+    run: str = ""  # ID shared by the workers and relays of one start of a job, "" if unknown
+    unnamed: bool = False  # ``job`` is a fallback, not the user's choice
 
 
 class Welcome(NamedTuple):

@@ -279,6 +279,8 @@ def test_table_shows_every_setting_with_its_doc() -> None:
         "unknown",
         "file",
         "company",
+        "run",
+        "unnamed",
     }
     assert set(rows) == fields
     assert all(doc for _, _, doc in rows.values())

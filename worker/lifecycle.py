@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from gradsum.errors import Evicted, UsageError
 from gradsum.integers import whole
+from gradsum.runs import Run
 from gradsum.worker import api
 from gradsum.worker.session.global_session import default
 
@@ -73,7 +74,9 @@ def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     world = whole(num_workers, "num_workers", 1) * settings.local_size
     rank = whole(global_rank, "global_rank")
     rank = before.session.rank if rank < 0 else rank
-    default.open(dataclasses.replace(settings, world_size=world, rank=rank))
+    # A larger job includes workers that this one's launcher has not started.
+    run = Run() if world > (settings.world_size or 0) else settings.run
+    default.open(dataclasses.replace(settings, world_size=world, rank=rank, run=run))
     default.suspended = None
     for optimizer in before.optimizers():
         optimizer.move(default.get())

@@ -5,6 +5,8 @@
 - A place that looks taken is a ``Doubt`` first: the end of a killed process may be reported a few
   milliseconds after the Hello of its successor.
 - A running elastic job admits workers to free places; a worker without a rank gets any of them.
+- All workers that start a job have the same run ID, or none. A worker with another run ID never
+  joins it; one without may join a running elastic job.
 - A worker that is restarted after its job has ended is told to leave. It opens no new job.
 """
 
@@ -136,6 +138,7 @@ def malformed(hello: Hello) -> Refusal | None:
         hello.machine,
         hello.pulse,
         hello.local,
+        hello.run,
     )
     if max(map(len, texts)) > MAX_TEXT:
         return Refusal(f"a field of Hello is longer than {MAX_TEXT}", "use shorter names")
@@ -155,7 +158,8 @@ def _worker(members: Membership, hello: Hello) -> Place:
     wrong = _wrong(members, hello)
     if wrong is not None:
         return wrong
-    if members.sealed or members.ending or members.job not in (None, hello.job):
+    foreign = members.job not in (None, hello.job) or _is_other_run(members, hello)
+    if members.sealed or members.ending or foreign:
         return _closed_to(members, hello)
     if hello.rank is None:
         if members.places and hello.world is None:
@@ -166,6 +170,12 @@ def _worker(members: Membership, hello: Hello) -> Place:
     if holder is None:
         return hello.rank
     return _taken(holder, hello) if holder.closed is None else None
+
+
+def _is_other_run(members: Membership, hello: Hello) -> bool:
+    """Return whether a worker belongs to another start of a job with the same name."""
+    joins = members.places and (members.sealed or (hello.rank is None and hello.world is None))
+    return hello.job == members.job and hello.run != members.run and bool(hello.run or not joins)
 
 
 def comes_back(members: Membership, hello: Hello) -> bool:
@@ -216,6 +226,8 @@ def _closed_to(members: Membership, hello: Hello) -> Place:
     alive = any(m.present and m.closed is None for m in members.workers.values())
     if members.ending or not alive:
         return None
+    if _is_other_run(members, hello):
+        return None if _has_left(members, hello) else _refuse_other_run(members)
     if members.places and hello.job == members.job:
         return _free_place(members, hello)
     if _has_left(members, hello):
@@ -237,6 +249,17 @@ def _closed_to(members: Membership, hello: Hello) -> Place:
             "start all ranks again",
         )
     return _taken(holder, hello) if holder.closed is None else None
+
+
+def _refuse_other_run(members: Membership) -> Doubt:
+    first = next(member for member in members.workers.values() if member.present)
+    text = (
+        f"job {members.job!r} was started by another launch: "
+        f"rank {first.rank} is taken by pid {first.hello.pid} on {first.hello.host}"
+    )
+    join = ", add workers to it with gradsum launch --join" if members.places else ""
+    hint = f"wait for its end{join}, or run both jobs on a coordinator with --jobs"
+    return Doubt(Refusal(text, hint))
 
 
 def _has_left(members: Membership, hello: Hello) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import listing
-from gradsum.scheduler.members.member import ROLES, Member, State
+from gradsum.scheduler.members.member import ROLES, WORKER, Member, State
 from gradsum.scheduler.members.relays import Relays
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ class Membership:
         "over",
         "places",
         "relays",
+        "run",
         "sealed",
         "server_count",
         "servers",
@@ -63,6 +64,7 @@ class Membership:
         self.server_count = servers
         self._outdated: list[bytes] = []  # tokens of restored members of another protocol
         self.job: str | None = None
+        self.run = ""  # run ID of the job's first worker
         self.sealed = False
         self.ending = False
         self.left: set[int] = set()  # ranks that left the running job
@@ -172,9 +174,11 @@ class Membership:
     def enter(self, place: int, peer: bytes, hello: Hello, now: float) -> Member:
         """Register a new member in a free place."""
         self._incarnation += 1
+        if hello.role == WORKER and self.sealed:  # keep the run ID in the journal, whoever leaves
+            hello = hello._replace(run=self.run)
         member = Member(hello, place, self._incarnation, self._make_token(), peer, now)
         if member.is_worker:
-            self.job = hello.job
+            self.job, self.run = hello.job, hello.run
             self.workers[place] = member
             self.left.discard(place)
             if self.sealed:
@@ -264,7 +268,7 @@ class Membership:
             proven=proven,
         )
         if member.is_worker:
-            self.job = seat.hello.job
+            self.job, self.run = seat.hello.job, seat.hello.run
             self.workers[seat.rank] = member
             if state is State.LEFT:
                 self.left.add(seat.rank)

@@ -142,6 +142,8 @@ class Shard:
             machine(),
             machine_limits.memory().total,
             new_name(),
+            run=settings.run.id if role == "relay" and settings.launcher else "",
+            unnamed=role == "relay" and settings.unnamed,
         )
         self._protocol = CoordinatorProtocol(
             hello,

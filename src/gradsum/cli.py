@@ -126,7 +126,7 @@ def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.command import resolve
     from gradsum.deploy.launch import run
     from gradsum.deploy.launch_options import Launch, require_fitting
-    from gradsum.deploy.rank_variables import layout, without_ranks
+    from gradsum.deploy.rank_variables import choose_run_id, layout, without_ranks
 
     require_fitting(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)
@@ -155,6 +155,8 @@ def _launch(args: argparse.Namespace) -> int:
             max_restarts=args.max_restarts,
             join=args.join,
             job=settings.job,
+            unnamed=settings.unnamed,
+            run="" if args.join else choose_run_id(where, os.environ),
             master_addr=args.master_addr,
             master_port=args.master_port,
             grace=args.grace,

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from gradsum import configfile, foreign_variables, launchers
+from gradsum import configfile, foreign_variables, launchers, runs
 from gradsum.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.errors import ConfigError
 from gradsum.integers import index
@@ -45,10 +45,14 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
             if option.kind in PATHS:
                 values[option.name] = str(absolute(values[option.name], folder))
     chosen = flags.get("world_size") or env.get("GRADSUM_WORLD_SIZE")
+    known = [*known_variables(), runs.RUN_VARIABLE, runs.FALLBACK_VARIABLE]
+    job = values.get("job", runs.DEFAULT_JOB)
     settings = Settings(
         **values,
         origins=tuple(origins.items()),
-        unknown=tuple(foreign_variables.unknown(env, known_variables())),
+        unknown=tuple(foreign_variables.unknown(env, known)),
+        run=runs.find_run(env, values.get("world_size")),
+        unnamed=runs.is_unnamed(job, origins.get("job", "default"), env),
         company="" if chosen else launchers.company(env),
         file=str(path.absolute()) if path else None,
     )

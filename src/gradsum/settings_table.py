@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from gradsum import foreign_variables
 from gradsum.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.errors import ConfigError
+from gradsum.runs import DEFAULT_JOB, Run
 from gradsum.setting_values import (
     ADDRESSES,
     FILE,
@@ -62,7 +63,7 @@ class Settings:
         "address of the coordinator, HOST:PORT; several addresses are separated by commas",
     )
     job: str = _option(
-        "default",
+        DEFAULT_JOB,
         TEXT,
         "name of the job; jobs that share a coordinator need different names",
         "TORCHELASTIC_RUN_ID",
@@ -217,6 +218,10 @@ class Settings:
     """The TOML file that was read."""
     company: str = field(default="", repr=False, compare=False)
     """Evidence that a worker without a coordinator was started as one of several; "" for none."""
+    run: Run = field(default_factory=Run, repr=False, compare=False)
+    """The start of the job that this process belongs to."""
+    unnamed: bool = field(default=False, repr=False, compare=False)
+    """Whether ``job`` is a fallback rather than the user's choice."""
 
     def origin(self, name: str) -> str:
         """Where the value came from: ``flag --slice-bytes``, ``RANK``, ``gradsum.toml``, ..."""

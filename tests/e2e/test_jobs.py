@@ -19,6 +19,7 @@ from gradsum.deploy.status import ask
 from gradsum.errors import UsageError
 from gradsum.proto.address import parse_address
 from gradsum.proto.transport.keys import generate
+from gradsum.proto.transport.ports import free_port
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, connect_dealer, new_context
 from tests.e2e.daemons import QUICK, START, Daemons, Process, until
 
@@ -194,6 +195,44 @@ def test_a_flood_from_one_connection_keeps_no_job_from_starting(house: House) ->
     assert [worker.wait(1.0) for worker in workers] == [0, 0]
     assert sent > 200
     assert house.coordinator.rss - before < 100 * len(junk)
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        "gradsum launch --nproc-per-node 2 --local relay --",
+        pytest.param(
+            "torch.distributed.run --nproc-per-node 2 --master-port {port}", marks=pytest.mark.long
+        ),
+        pytest.param(
+            "torch.distributed.run --nnodes 2 --node-rank {node} --master-port {port}",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            "torch.distributed.run --nnodes 2 --rdzv-backend c10d --local-addr 127.0.0.1 "
+            "--rdzv-endpoint 127.0.0.1:{port}",
+            marks=pytest.mark.long,
+        ),
+    ],
+)
+def test_unnamed_jobs_get_their_own_sums(house, tmp_path, launcher):
+    """Rank 0 of one job and rank 1 of the other arrive first."""
+    script, gate = str(Path(__file__).with_name("marked_worker.py")), tmp_path / "gate"
+    until(lambda: not house.jobs, START, "earlier jobs are over")
+    jobs = {1: [], 100: []}
+    for first, (mark, nodes) in enumerate(jobs.items()):
+        port = free_port()
+        for node in range(2 if "--nnodes" in launcher else 1):
+            words = [sys.executable, "-m", *launcher.format(port=port, node=node).split()]
+            words += [script, str(mark), str(first), str(gate)]
+            nodes.append(house.spawn("launch", words, GRADSUM_COORDINATOR=house.address))
+    until(lambda: len(house.jobs) == 2, 3 * START, "two jobs wait for their second rank")
+    assert "default" in house.jobs
+    gate.touch()
+    for mark, nodes in jobs.items():
+        assert not any(node.wait(START) for node in nodes), nodes[0].err
+        assert sum(node.out.count(f"total [{3.0 * mark}]") for node in nodes) == 2
+    until(lambda: not house.jobs, START, "both jobs are over")
 
 
 def test_jobs_with_relays_share_a_machine(house: House) -> None:

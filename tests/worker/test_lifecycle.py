@@ -10,7 +10,9 @@ import pytest
 
 import gradsum
 from gradsum.errors import Evicted, UsageError
+from gradsum.runs import Run
 from gradsum.settings_table import Settings
+from gradsum.worker.lifecycle import resume
 from gradsum.worker.session.global_session import GlobalSession, default
 
 
@@ -66,3 +68,13 @@ def test_others_hear_why_a_rank_ended_without_the_stack_that_cpp_adds() -> None:
     own.client = cast(Any, SimpleNamespace(session=session))
     own._abort(RuntimeError("running the callback: rank 1 has left\n\nAt:\n  handle.py(132): wait"))
     assert told == ["RuntimeError: running the callback: rank 1 has left"]
+
+
+@pytest.mark.parametrize(("machines", "run"), [(1, "r"), (2, "r"), (3, "")])
+def test_a_job_that_resumes_with_more_machines_has_no_run_id(monkeypatch, machines, run):
+    opened = []
+    monkeypatch.setattr(default, "open", opened.append)
+    monkeypatch.setattr(default, "settings", Settings(world_size=2, run=Run("r")))
+    monkeypatch.setattr(default, "suspended", SimpleNamespace(optimizers=list))
+    resume(machines, 1, 0)
+    assert opened[0].run == Run(run)

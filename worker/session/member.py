@@ -26,6 +26,7 @@ from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.worker.protocol.handle import Ticket
+from gradsum.worker.session.run_id import resolve_run_id
 
 SETTLE: Final = 2.0
 """Seconds that a leaver waits for its last sums to become stable (E6)."""
@@ -45,6 +46,8 @@ class Member:
                 hint="set GRADSUM_COORDINATOR=HOST:PORT, or start with: gradsum launch",
             )
         addresses = parse_addresses(settings.coordinator, "coordinator")
+        here = f"{socket.gethostname()} {machine()}"
+        run = resolve_run_id(settings.run, here, settings.connect_timeout)
         trace = Trace.of(settings.trace, "worker")
         self.trace = trace
         self.timeline = None if trace is None else Timeline(trace)
@@ -66,6 +69,8 @@ class Member:
             machine(),
             pulse=new_name(),
             local="" if settings.local == "auto" else settings.local,
+            run=run,
+            unnamed=settings.unnamed,
         )
         require_sendable(hello, "what this process says of itself")
         self.protocol = CoordinatorProtocol(

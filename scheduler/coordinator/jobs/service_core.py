@@ -28,9 +28,15 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import Replan
 from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.jobs.names import (
+    NEEDS_NAME,
+    identify_run,
+    make_suffix,
+    resolve_name,
+)
 from gradsum.scheduler.coordinator.jobs.service_status import overview
 from gradsum.scheduler.coordinator.jobs.slot import Slot
-from gradsum.scheduler.coordinator.jobs.terms import NAMES, Terms, mismatch, unknown, unnamed
+from gradsum.scheduler.coordinator.jobs.terms import NAMES, Terms, mismatch, refuse_name, unknown
 from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
 from gradsum.scheduler.members.admission import comes_back, malformed
 from gradsum.scheduler.members.events import (
@@ -171,9 +177,14 @@ class ServiceCore:
     # -- processes that say hello --------------------------------------------------------------
 
     def _greet(self, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
-        refusal = malformed(hello) or (None if hello.role == SERVER else unnamed(hello))
+        refusal = malformed(hello) or (None if hello.role == SERVER else refuse_name(hello))
         if refusal is not None:
             yield from self._refuse(peer, hello, refusal)
+            return
+        hello = identify_run(hello)
+        name = resolve_name(hello, self._jobs)
+        if name is None and hello.role == WORKER:
+            yield from self._refuse(peer, hello, NEEDS_NAME)
             return
         guest = self._room.enter(peer, hello, now)
         if guest is None:
@@ -184,6 +195,10 @@ class ServiceCore:
             for needy in self.active:
                 yield from self._supply(needy, now)
             return
+        if name is None:  # a relay: its launcher ends it once the workers have been refused
+            yield Send(peer, Waiting(NEEDS_NAME.message))
+            return
+        hello = hello._replace(job=name)
         slot = self._slot_for(hello)
         late = hello.rank is None and hello.world is None and self.terms.elastic
         if slot is None and (hello.role != WORKER or late):
@@ -228,11 +243,15 @@ class ServiceCore:
             except GradsumError as error:
                 yield from self._refuse(peer, hello, Refusal(error.message, error.hint or ""))
                 return
-            self._jobs.pop(hello.job, None)
+            slot.run = hello.run
+            past = self._jobs.pop(hello.job, None)
+            if past is not None and past.run not in ("", slot.run):  # its workers may be restarted
+                self._jobs.setdefault(past.job + make_suffix(past.run), past)
             self._jobs[hello.job] = slot
         yield from self._hand_over(slot, peer, hello, now)
-        for other, waiting in self._room.awaiting(slot.job):
-            yield from self._hand_over(slot, other, waiting, now)
+        for other, waiting in self._room.awaiting():
+            if not slot.over and resolve_name(waiting, self._jobs) == slot.job:
+                yield from self._hand_over(slot, other, waiting, now)
 
     def _hand_over(self, slot: Slot, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
         self._room.leave(peer)
@@ -245,6 +264,8 @@ class ServiceCore:
         taken = any(hello.pulse in other.pulses for other in self.active if other is not slot)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE) else hello.pulse
         slot.pulses.add(pulse)
+        if hello.role != SERVER:
+            hello = identify_run(hello)._replace(job=slot.job)
         return hello._replace(pulse=pulse, memory=hello.memory // self.terms.jobs)
 
     # -- the jobs ------------------------------------------------------------------------------
@@ -282,7 +303,7 @@ class ServiceCore:
         for peer, hello in slot.core.later:
             self._unbind(peer)
             yield from self._greet(peer, hello, now)
-        past = [each.job for each in self._jobs.values() if each.over]
+        past = [job for job, each in self._jobs.items() if each.over]
         for job in past[:-REMEMBERED]:
             del self._jobs[job]
 

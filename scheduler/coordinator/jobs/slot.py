@@ -40,6 +40,7 @@ class Slot:
     pulses: set[bytes] = field(default_factory=set)  # routing ids of pulse connections
     over: bool = False  # the core only answers its last workers
     rest: float = 0.0  # no Tick before this time, so that a bug in one core leaves time to others
+    run: str = ""  # the job's run ID
 
     def take(self, event: Event, now: float) -> list[Action]:
         """Step the core."""

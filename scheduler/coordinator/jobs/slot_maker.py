@@ -97,7 +97,7 @@ class SlotMaker(NamedTuple):
             path.unlink(missing_ok=True)
 
         step = JournaledCore(core, journal, self.holder, now).step
-        return Slot(job, core, step, journal.close, drop)
+        return Slot(job, core, step, journal.close, drop, run=core.members.run)
 
 
 def adopt(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:

@@ -47,7 +47,7 @@ class Terms(NamedTuple):
         )
 
 
-def unnamed(hello: Hello) -> Refusal | None:
+def refuse_name(hello: Hello) -> Refusal | None:
     """The refusal of a worker or relay whose job has no usable name."""
     if hello.job and hello.job.isprintable():
         return None

@@ -63,7 +63,7 @@ class WaitingRoom:
         """All servers that wait."""
         return {peer: guest for peer, guest in self.guests.items() if guest.hello.role == SERVER}
 
-    def awaiting(self, job: str) -> list[tuple[bytes, Hello]]:
-        """Relays and workers that wait for this job."""
+    def awaiting(self) -> list[tuple[bytes, Hello]]:
+        """Relays and workers that wait for a job."""
         found = [(peer, guest.hello) for peer, guest in self.guests.items()]
-        return [(p, hello) for p, hello in found if hello.role != SERVER and hello.job == job]
+        return [(p, hello) for p, hello in found if hello.role != SERVER]

@@ -1,0 +1,57 @@
+"""Names for jobs whose users have not chosen one.
+
+Such a job gets its fallback name (``default``, or Slurm's job ID) if that is free. Otherwise a part
+of its run ID is appended. Its processes find it by their run ID, which the journal stores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from gradsum.proto.control import Hello, Refusal
+from gradsum.runs import DEFAULT_JOB, make_id
+from gradsum.scheduler.coordinator.jobs.slot import Slot
+from gradsum.scheduler.members.admission import comes_back
+from gradsum.scheduler.members.member import WORKER
+
+NEEDS_NAME: Final = Refusal(
+    "this job has no name, and the service cannot tell its workers from those of other jobs",
+    "use the same name on all of its machines: gradsum launch --job NAME, or GRADSUM_JOB=NAME; "
+    "to join a running job, use the name that gradsum jobs shows",
+)
+
+
+def identify_run(hello: Hello) -> Hello:
+    """Give a run ID to the only worker of an unnamed job, which needs no launcher for that."""
+    if hello.role == WORKER and hello.unnamed and hello.world == 1 and not hello.run:
+        return hello._replace(run=make_id(hello.host, hello.machine, hello.pid))
+    return hello
+
+
+def resolve_name(hello: Hello, jobs: Mapping[str, Slot]) -> str | None:
+    """Return the name of the job that a process joins or begins, or None if that is ambiguous."""
+    if not hello.unnamed:
+        return hello.job
+    if not hello.run:
+        return None if _is_ambiguous(hello, jobs) else hello.job
+    short = hello.job.removesuffix(make_suffix(hello.run))
+    long = short + make_suffix(hello.run)
+    own = [name for name in (short, long) if name in jobs and jobs[name].run == hello.run]
+    for name in sorted(own, key=lambda name: jobs[name].over):
+        if not jobs[name].over or comes_back(jobs[name].core.members, hello):
+            return name
+    return long if short in jobs and not jobs[short].over else short
+
+
+def _is_ambiguous(hello: Hello, jobs: Mapping[str, Slot]) -> bool:
+    """Return whether a fallback name without a run ID may mean several jobs."""
+    if hello.role != WORKER:  # a relay without a launcher serves whichever job has the name
+        return hello.job == DEFAULT_JOB and bool(hello.launcher)
+    others = (s for s in jobs.values() if not s.over and s.job == hello.job + make_suffix(s.run))
+    return hello.job == DEFAULT_JOB or (hello.world is None and not hello.token and any(others))
+
+
+def make_suffix(run: str) -> str:
+    """Return what is appended to a name that another run has."""
+    return f"-{make_id(run)[:8]}"

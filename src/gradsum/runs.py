@@ -1,0 +1,71 @@
+"""Run IDs, which tell two starts of a job apart even if they have the same name, or none.
+
+A run ID comes only from a launcher that has started all workers of the job, so that they agree on
+it. Workers that were started separately have none; only the name of their job identifies them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from gradsum import launchers
+
+DEFAULT_JOB: Final = "default"
+RUN_VARIABLE: Final = "GRADSUM_LAUNCHER_RUN"
+"""Set by ``gradsum launch`` to the run ID, if it has one."""
+FALLBACK_VARIABLE: Final = "GRADSUM_LAUNCHER_JOB"
+"""Set by ``gradsum launch`` to the name of the job, unless the user has chosen that name."""
+
+
+class Run(NamedTuple):
+    """What the environment says about the run of a process."""
+
+    id: str = ""
+    store: tuple[str, int] | None = None  # torchrun's store, where the workers agree on an ID
+    one_node: bool = False  # all workers are on the machine of that store
+
+
+def find_run(env: Mapping[str, str], world_size: int | None) -> Run:
+    """Return the run of a process whose job has ``world_size`` workers."""
+    size = "" if world_size is None else str(world_size)
+    # ROLE_WORLD_SIZE is the launcher's count even if a script has overwritten WORLD_SIZE.
+    started = env.get("ROLE_WORLD_SIZE")
+    if env.get("GRADSUM_LAUNCHER"):
+        return Run(env.get(RUN_VARIABLE, "") if started in (None, size) else "")  # None: a relay
+    if env.get("TORCHELASTIC_RUN_ID") and started == size:
+        return _find_torchrun(env)
+    place = launchers.place(env)
+    if "rank" not in place or "world_size" not in place or place["world_size"].text != size:
+        return Run()
+    match place["rank"].variable:
+        # The components of a heterogeneous step have different job IDs.
+        case "SLURM_PROCID" if env.get("SLURM_STEP_ID") and "SLURM_HET_SIZE" not in env:
+            if job := env.get("SLURM_JOB_ID"):
+                return Run(make_id(env.get("SLURM_CLUSTER_NAME"), job, env["SLURM_STEP_ID"]))
+        case "OMPI_COMM_WORLD_RANK" if env.get("PMIX_NAMESPACE"):
+            # The namespaces of Open MPI 4 differ in only 16 bits; this value is random.
+            nonce = env.get("OMPI_MCA_orte_precondition_transports")
+            return Run(make_id(env["PMIX_NAMESPACE"], nonce))
+    return Run()
+
+
+def _find_torchrun(env: Mapping[str, str]) -> Run:
+    host, port = env.get("MASTER_ADDR"), env.get("MASTER_PORT", "")
+    if not host or not port.isdecimal():
+        return Run()
+    if env.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+        return Run(store=(host, int(port)), one_node=env.get("GROUP_WORLD_SIZE") == "1")
+    return Run(make_id(host, port))  # the first node has sent its name and a free port to all
+
+
+def is_unnamed(job: str, origin: str, env: Mapping[str, str]) -> bool:
+    """Return whether the name of a job is a fallback rather than the user's choice."""
+    inherited = origin == "GRADSUM_JOB" and env.get(FALLBACK_VARIABLE) == job
+    return inherited or origin in ("default", "SLURM_JOB_ID")
+
+
+def make_id(*parts: object) -> str:
+    """Hash the values that identify a run."""
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:32]
