@@ -14,8 +14,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.training.byteps_ddp import Parallel
 from gradsum.worker.training.elastic_state import State as _State
-from gradsum.worker.training.local_sgd.local_steps import LocalSteps
-from gradsum.worker.training.local_sgd.stale_optimizer import wrap_stale
+from gradsum.worker.training.local_sgd.frontends import LocalSteps, wrap_stale
 from gradsum.worker.training.optimizer import Distributed, wrap
 
 
@@ -132,6 +131,7 @@ def LocalSGD(
     sync_every: int,
     *,
     compression: Compressor | str | None = None,
+    offload: bool = False,
 ) -> LocalSteps:
     """Let each rank train alone, and average the parameters of all ranks every few steps::
 
@@ -143,12 +143,15 @@ def LocalSGD(
     model: all ranks start with rank 0's parameters and buffers. Later each rank has its own
     buffers, such as running means. optimizer: any torch optimizer that is not wrapped; its state
     stays this rank's own. sync_every: steps between two averages. compression: as for
-    ``DistributedOptimizer``. Arguments must be the same on all ranks.
+    ``DistributedOptimizer``. offload: keep the common parameters, the buffers in flight and the
+    outer optimizer's state in host memory. Arguments must be the same on all ranks.
 
     At the end of the block all ranks get the same parameters, and at ``flush()`` of what ``with``
     returns. Raises UsageError for arguments that do not fit together.
     """
-    return LocalSteps(default.get(), model, optimizer, sync_every, compression=compression)
+    return LocalSteps(
+        default.get(), model, optimizer, sync_every, compression=compression, offload=offload
+    )
 
 
 def DiLoCo(
@@ -160,6 +163,7 @@ def DiLoCo(
     fragments: int = 1,
     overlap: int = 0,
     compression: Compressor | str | None = None,
+    offload: bool = False,
 ) -> LocalSteps:
     """Let each rank train alone, and every few steps move the common parameters by an outer
     optimizer, which takes the mean change of all ranks for a gradient::
@@ -181,6 +185,7 @@ def DiLoCo(
         fragments=fragments,
         overlap=overlap,
         compression=compression,
+        offload=offload,
     )
 
 

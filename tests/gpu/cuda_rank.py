@@ -159,6 +159,20 @@ def like_one_process(how: str) -> float:
     return max((p - q).abs().max().item() for p, q in pairs)
 
 
+def diloco(offload: bool) -> None:
+    """Each step adds the rank's number, so all ranks end with the mean of these sums."""
+    model = nn.ParameterList(torch.zeros(1 << 16) for _ in range(2)).to(DEVICE, torch.bfloat16)
+    inner, outer = (torch.optim.SGD(model.parameters(), lr=1.0) for _ in range(2))
+    with gradsum.DiLoCo(model, inner, outer, 4, fragments=2, overlap=1, offload=offload):
+        for _ in range(10):
+            torch.cuda._sleep(CYCLES)
+            for parameter in model:
+                parameter.grad = torch.full_like(parameter, -gradsum.rank())
+            inner.step()
+            inner.load_state_dict(inner.state_dict())
+    assert all(bool((parameter == 5 * (gradsum.size() - 1)).all()) for parameter in model)
+
+
 def main() -> None:
     gradsum.init()
     dist.init_process_group("gloo")
@@ -168,6 +182,8 @@ def main() -> None:
     dtypes()
     codings()
     large_broadcast()
+    for offload in (False, True):
+        diloco(offload)
     differences = {how: like_one_process(how) for how in ("optimizer", "cross-barrier", "ddp")}
     if gradsum.rank() == 0:
         print(json.dumps(found | {"differences": differences}), flush=True)

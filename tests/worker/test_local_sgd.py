@@ -11,9 +11,8 @@ from torch import nn
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import join_call
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.local_sgd.local_steps import LocalSteps
+from gradsum.worker.training.local_sgd.frontends import LocalSteps, Stale, wrap_stale
 from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
-from gradsum.worker.training.local_sgd.stale_optimizer import Stale, wrap_stale
 from gradsum.worker.training.optimizer import wrap
 from tests.worker.models import assert_close, assert_equal, data, net, weights
 from tests.worker.naive import NaiveCluster
@@ -216,5 +215,5 @@ def test_an_outer_optimizer_that_fails_gives_the_gradients_back() -> None:
     for parameter in parameters:
         parameter.grad = torch.ones_like(parameter)
     with pytest.raises(ZeroDivisionError):
-        OuterOptimizer(outer)(parameters, weights(model), weights(model))
+        OuterOptimizer(outer).step(parameters, weights(model), weights(model))
     assert all(p.grad is not None and bool((p.grad == 1).all()) for p in parameters)

@@ -6,8 +6,7 @@ import random
 
 import pytest
 
-from gradsum.worker.training.local_sgd.clock import Clock
-from gradsum.worker.training.local_sgd.staleness import Staleness
+from gradsum.worker.training.local_sgd.clock import Clock, Staleness
 
 
 @pytest.mark.parametrize("window", [1, 2, 4])

@@ -59,6 +59,8 @@ def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Para
     pairs = [(f"{prefix}{name}", tensor) for name, tensor in _pairs(params)]
     require_same(client, f"broadcast of {prefix}*", entries(pairs, f"{_place(root)}/"), root)
     tensors(client, pairs, root)
+    for synchronizer in list(client.outer.values()):
+        synchronizer.note_broadcast(tensor for _, tensor in pairs)
 
 
 def tensors(

@@ -101,7 +101,7 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
 
 
 def _common(client: Client, named: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-    """Where ranks train alone, their outer parameters in the place of their own."""
+    """Where ranks train alone, replace their parameters by the common ones."""
     outer = {
         mine.data_ptr(): common
         for steps in client.outer.values()

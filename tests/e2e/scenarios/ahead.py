@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import itertools
 import json
 from typing import Any
 
@@ -9,7 +12,10 @@ import torch
 from torch import nn
 
 import gradsum
+from gradsum.worker.training.steps.weights import to_local
 from tests.e2e.models import mlp, seeded, square_loss
+from tests.e2e.scenarios.backend import group
+from tests.e2e.scenarios.staged import late
 from tests.e2e.stage import Stage, close, equal, scenario
 
 
@@ -122,3 +128,142 @@ def compressed_changes_leave_equal_parameters(stage: Stage) -> None:
             model(torch.randn(4, 100, generator=random)).square().mean().backward()
             inner.step()
     stage.same(*model.parameters())
+
+
+def make_site(seed=0, wrap=lambda model: model, dtype=torch.float32):
+    """Return a model with its inner and outer optimizer."""
+    layers = seeded(lambda: nn.Sequential(nn.Linear(64, 65), nn.Tanh(), nn.Linear(65, 64)), seed)
+    model = wrap(layers.to(dtype))
+    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
+    return model, torch.optim.AdamW(model.parameters(), lr=0.003), outer
+
+
+def site_loss(model, rank, step):
+    x = torch.randn(16, 64, generator=torch.Generator().manual_seed(100 * step + rank))
+    return (model(x.to(next(model.parameters()).dtype)) - x.flip(1) / 2).square().mean()
+
+
+def train_site(site, ranks, steps):
+    for step in steps:
+        (sum(site_loss(site[0], rank, step) for rank in ranks) / len(ranks)).backward()
+        site[1].step()
+        site[1].zero_grad()
+
+
+def check_distributed_checkpoints(stage, make, steps, **options):
+    """Resume from each of ``steps``, by State and by get_state_dict, before and in the block."""
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+    def transfer(call, site, step, by_state):
+        path = stage.folder / f"{stage.name} {options} {step} {by_state}".replace(":", "")
+        if by_state:
+            call(
+                {"s": gradsum.State(model=site[0], inner=site[1], outer=site[2])},
+                checkpoint_id=path,
+            )
+            return
+        state = dict(zip("mo", get_state_dict(*site[:2]), strict=True))
+        call(state, checkpoint_id=path)
+        if call is dcp.load:
+            set_state_dict(*site[:2], model_state_dict=state["m"], optim_state_dict=state["o"])
+
+    def compare(site, what):
+        for p, q in zip(site[0].parameters(), unbroken[0].parameters(), strict=True):
+            equal(to_local(p), to_local(q), what)
+
+    unbroken, saving = make(0), make(0)
+    with gradsum.DiLoCo(*unbroken, 4, **options):
+        train_site(unbroken, [stage.rank], range(9))
+    with gradsum.DiLoCo(*saving, 4, **options):
+        for step in range(9):
+            for by_state in (False, True) if step in steps else ():
+                transfer(dcp.save, saving, step, by_state)
+            train_site(saving, [stage.rank], [step])
+    compare(saving, "the run that saves")
+    for step, by_state, inside in itertools.product(steps, (False, True), (False, True)):
+        site = make(1)
+        if not inside:
+            transfer(dcp.load, site, step, by_state)
+        with gradsum.DiLoCo(*site, 4, **options):
+            if inside:
+                transfer(dcp.load, site, step, by_state)
+            train_site(site, [stage.rank], range(step, 9))
+        compare(site, f"{options}, {step=}, {by_state=}, {inside=}")
+
+
+@scenario(limit=60.0, long=True)
+def diloco_resumes_from_distributed_checkpoints(stage: Stage) -> None:
+    with group(stage, "gloo"):
+        for compression, dtype in (
+            ("randomk:0.2+ef+nesterov:0.5", torch.float32),
+            (None, torch.bfloat16),
+        ):
+            make = functools.partial(make_site, dtype=dtype)
+            check_distributed_checkpoints(
+                stage, make, (1, 3, 6), fragments=2, overlap=1, compression=compression
+            )
+
+
+@scenario()
+def residuals_stay_in_the_weights_until_a_flush(stage: Stage) -> None:
+    for overlap in (0, 3):
+        model, ramp = nn.ParameterList([torch.zeros(4096)]), torch.arange(4096.0) % 16
+        inner, outer = (torch.optim.SGD(model.parameters(), lr=1.0) for _ in range(2))
+        with gradsum.DiLoCo(model, inner, outer, 2, overlap=overlap, compression="topk:0.01+ef"):
+            for _ in range(8):
+                model[0].grad = -ramp * stage.mine(1, 3)
+                inner.step()
+            equal(model[0][1].item(), stage.mine(8, 24), "an element that was never sent")
+        equal(model[0].data, 16 * ramp)
+
+
+@scenario(long=True)
+def diloco_converges_with_error_feedback(stage: Stage) -> None:
+    for compression in ("int8", "fp8", "int8+ef", "onebit+ef", "topk:0.1+ef", "topk:0.01+ef"):
+        site = make_site()
+        before = site_loss(site[0], 99, 0)
+        with gradsum.DiLoCo(*site, 20, compression=compression):
+            train_site(site, [stage.rank], range(600))
+        after = site_loss(site[0], 99, 0)
+        assert after < before / 5, f"{compression}: from {before} to {after}"
+
+
+@scenario()
+def unbounded_slack_with_bfloat16_loads_and_new_parameters(stage: Stage) -> None:
+    model = nn.ParameterList(torch.full((3,), 1.0 + stage.rank) for _ in range(2)).bfloat16()
+    optimizer = torch.optim.SGD([model[0]], lr=1.0)
+    gradsum.DistributedOptimizer(optimizer, model=model, slack=None)
+    for step in range(12):
+        if step == 4:
+            model.load_state_dict({"0": torch.full((3,), 128.0), "1": torch.ones(3)})
+        if step == 8:
+            optimizer.add_param_group({"params": [model[1]]})
+        for parameter in model:
+            parameter.grad = torch.full_like(parameter, torch.nan if step == 1 else -stage.rank)
+        optimizer.step()
+    optimizer.flush()
+    equal([parameter[0].item() for parameter in model], [132, 3])
+
+
+@scenario()
+def ranks_join_with_fragments_in_flight(stage: Stage) -> None:
+    model = nn.ParameterList(torch.zeros(3) for _ in range(2))
+    inner, outer = (torch.optim.SGD(model.parameters(), lr=1.0) for _ in range(2))
+    with gradsum.DiLoCo(model, inner, outer, 4, fragments=2, overlap=1):
+        for _ in range(stage.mine(3, 13)):
+            for parameter in model:
+                parameter.grad = -torch.ones(3)
+            inner.step()
+        gradsum.join()
+    equal([parameter[0].item() for parameter in model], [8, 8])
+
+
+@scenario()
+def diloco_on_a_device_equals_that_on_the_host(stage: Stage) -> None:
+    sites = make_site(), make_site()
+    for site, device in zip(sites, (contextlib.nullcontext, late), strict=True):
+        with device(), gradsum.DiLoCo(*site, 4, fragments=2, overlap=1, compression="int8+ef"):
+            train_site(site, [stage.rank], range(7))
+    for p, q in zip(*(site[0].parameters() for site in sites), strict=True):
+        close(p, q)

@@ -15,6 +15,12 @@ import gradsum.torch
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.protocol.handle import Handle
 from tests.e2e.models import seeded, train, train_alone, weights
+from tests.e2e.scenarios.ahead import (
+    check_distributed_checkpoints,
+    make_site,
+    site_loss,
+    train_site,
+)
 from tests.e2e.scenarios.backend import group
 from tests.e2e.scenarios.staged import counted_steps, late
 from tests.e2e.scenarios.training import Digits, _cnn
@@ -97,3 +103,24 @@ def _noting(order: list[str], name: str, call: Any) -> Any:
         return call(*args, **more)
 
     return noted
+
+
+@scenario(ranks=(4,), limit=60.0, long=True)
+def diloco_between_sharded_sites(stage: Stage) -> None:
+    """It equals DiLoCo of whole models that see their site's batches, and it resumes."""
+    options = {"fragments": 2, "overlap": 1, "offload": True}
+    with group(stage, "gloo"):
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "gpu"))["gpu"]
+
+        def make(seed):
+            return make_site(seed + stage.rank // 2, lambda model: fully_shard(model, mesh=mesh))
+
+        sharded, whole = make(0), make_site()
+        for site, ranks in ((sharded, [stage.rank]), (whole, mesh.mesh.tolist())):
+            with gradsum.DiLoCo(*site, 4, **options):
+                train_site(site, ranks, range(9))
+                with torch.no_grad():
+                    site_loss(site[0], 0, 0)
+        for p, q in zip(sharded[0].parameters(), whole[0].parameters(), strict=True):
+            close(p.full_tensor(), q, 1e-5)
+        check_distributed_checkpoints(stage, make, (6,), **options)

@@ -1,1 +1,1 @@
-"""Training that does not wait: ranks train alone, and sum what their parameters have changed."""
+"""Local SGD, DiLoCo and bounded staleness: ranks step locally and average parameter deltas."""

@@ -1,21 +1,23 @@
-"""Clock: after which steps a rank sends its changes, and when it must have the mean of a round.
+"""The schedule of synchronization rounds, and a histogram of staleness.
 
-One formula covers local SGD, DiLoCo, bounded staleness and lock-step. Before step p begins, all
-rounds are applied that were sent ``behind`` steps before it or earlier. With ``behind = (slack + 1)
-* every - 1`` these are ``floor(p / every) - 1 - slack`` rounds, the usual bound for stale values.
+One formula covers local SGD, DiLoCo and bounded staleness. Before step p begins, all rounds that
+were sent at least ``delay`` steps earlier are applied. With ``delay = (slack + 1) * every - 1``
+these are ``floor(p / every) - 1 - slack`` rounds, the bound of stale synchronous parallel training.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+_BUCKETS: Final = 16
 
 
 class Clock(NamedTuple):
-    """every: steps in a round. behind: steps that a rank may begin after a round was sent, and
+    """every: steps in a round. delay: steps that a rank may begin after a round was sent, and
     before its mean is applied. first: the step that ends the first round, by default ``every``."""
 
     every: int
-    behind: int = 0
+    delay: int = 0
     first: int = 0
 
     @classmethod
@@ -30,7 +32,7 @@ class Clock(NamedTuple):
 
     def due(self, step: int) -> int:
         """Rounds that must be applied when ``step`` steps are done, before the next one begins."""
-        return self.sent(step - self.behind)
+        return self.sent(step - self.delay)
 
     def covered(self, rounds: int) -> int:
         """Steps of each rank that so many rounds contain."""
@@ -39,4 +41,22 @@ class Clock(NamedTuple):
     @property
     def open(self) -> int:
         """Rounds that may be open at once."""
-        return self.behind // self.every + 1
+        return self.delay // self.every + 1
+
+    def sends_at(self, step: int) -> bool:
+        """Return whether a round is sent after ``step``."""
+        return self.sent(step) > self.sent(step - 1)
+
+
+class Staleness:
+    """A histogram of how many steps of other ranks each step lacks: 0, 1, up to 2, 4, 8, ..."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * _BUCKETS  # read by another thread, so it keeps its length
+        self.most = 0
+
+    def add(self, missing: int) -> None:
+        """Count a step that begins without the last ``missing`` steps of each other rank."""
+        self.most = max(self.most, missing)
+        bucket = (missing - 1).bit_length() + 1 if missing else 0
+        self.counts[min(bucket, _BUCKETS - 1)] += 1

@@ -1,119 +1,247 @@
-"""Fragment: parameters whose changes are summed together, while training goes on.
+"""Fragment: parameters whose deltas are averaged together while training continues.
 
-A rank holds the outer parameters, which are the same on all ranks: the start, plus the mean change
-of every applied round. It works on these, plus its own changes that no applied round contains yet.
-So nothing that a rank has learnt is lost when a mean arrives late.
+The *common* parameters are equal on all ranks. A rank's own parameters are the common ones, plus
+its deltas in flight, plus what it has not sent yet. The first two terms are its *baseline*, which
+is computed for one parameter at a time and never stored.
+
+With error feedback, what compression drops returns to the rank's own parameters. If it were kept
+aside, the rank would learn it again in each round, and the accumulated residual would overshoot.
 """
 
 from __future__ import annotations
 
+import re
 from collections import deque
-from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
-from gradsum.scheduler.plan.policy import Policy
-from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.entry import Sum
+from gradsum.proto.codings.names import parse
+from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.tensors.coder import CoderState, make_seed
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.wire_bytes import spec_of
 from gradsum.worker.training.local_sgd.clock import Clock
-from gradsum.worker.training.local_sgd.flat import Flat, Tensors
+from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
+from gradsum.worker.training.local_sgd.replicas import (
+    ReplicaGroup,
+    copy_to_host,
+    digest,
+    group_by_type,
+    split_like,
+    widen,
+)
+from gradsum.worker.training.steps.weights import to_local
 
-Advance: TypeAlias = Callable[[Tensors, Tensors, Tensors], None]
-"""Moves outer parameters by a mean change: (model's parameters, outer ones, their change)."""
+Views = dict[int, torch.Tensor]
 
 
-class _Open(NamedTuple):
-    """A round on its way, and what this rank has contributed."""
+@dataclass
+class Round:
+    """One round of a fragment: views of flat buffers, by parameter index.
 
-    change: torch.Tensor
-    sum: Sum
+    deltas: what this rank has sent. Empty in a blocking round, whose means overwrite them.
+    """
+
+    means: Views = field(default_factory=dict)
+    deltas: Views = field(default_factory=dict)
+    residuals: Views = field(default_factory=dict)
+    sums: list[tuple[Sum, Entry, Views]] = field(default_factory=list)
+
+    def wait(self) -> None:
+        """Wait for the means."""
+        for started, entry, views in self.sums:
+            started.handle.wait()
+            started.finish()
+            if entry.coder is not None:
+                residual, entry.coder.state = entry.coder.state.residual, CoderState()
+                if residual is not None:
+                    pieces = split_like(residual, list(views.values()))
+                    self.residuals.update(zip(views, pieces, strict=True))
+        self.sums = []
 
 
 class Fragment:
-    """Parameters of one dtype and device, as one flat tensor on the wire."""
+    """A part of the model with its common values and its rounds in flight."""
 
     def __init__(
-        self, name: str, flat: Flat, clock: Clock, compressor: Compressor, advance: Advance
+        self,
+        group: ReplicaGroup,
+        number: int,
+        clock: Clock,
+        compressor: Compressor,
+        outer: OuterOptimizer | None,
+        offload: bool,
     ) -> None:
         self.clock = clock
-        self.sent = 0
-        self.applied = 0
-        self._name = name
-        self._flat = flat
-        self._compressor = compressor
-        self._advance = advance
-        self._outer = torch.empty(0, device="cpu")
-        self._mark = self._outer  # the parameters when this rank last sent, plus what came since
-        self._open: deque[_Open] = deque()
-        self._rooms: dict[int, torch.Tensor] = {}
+        self.parameters: Views = {}
+        self.common: Views = {}
+        self.trained: set[int] = set()
+        """The parameters that were trainable in some step since the last round was sent."""
+        self.rounds: deque[Round] = deque()
+        self._group = group
+        self._number = number
+        self._outer = outer
+        self._offload = offload
+        self._sent = 0
+        # Momentum acts on the mean: in the coder it would amplify the residual in each round.
+        coding = compressor.coding
+        self._momentum = parse(coding).momentum if coding else 0.0
+        self._compressor = compressor._replace(coding=re.sub(r"\+nesterov:[\d.]+", "", coding))
+        self._velocities: Views = {}
 
-    @property
-    def parameters(self) -> list[torch.Tensor]:
-        """The model's parameters."""
-        return self._flat.parameters
+    def add_parameter(self, index: int, parameter: torch.Tensor) -> None:
+        """Add a parameter. Its common value is zero until ``set_common``."""
+        device = "cpu" if self._offload else parameter.device
+        self.parameters[index] = parameter
+        self.common[index] = parameter.detach().to(device, widen(parameter.dtype), copy=True)
+        to_local(self.common[index]).zero_()
+        if self._outer is not None:
+            self._outer.place_state(parameter, self.common[index])
 
-    @property
-    def outer(self) -> list[torch.Tensor]:
-        """The outer ones, in the same order."""
-        return self._flat.cut(self._outer)
+    def set_common(self, index: int, value: torch.Tensor) -> None:
+        """Replace a common value. The rounds in flight no longer apply to it."""
+        to_local(self.common[index]).copy_(to_local(value))
+        self._velocities.pop(index, None)
+        for round_ in self.rounds:
+            round_.means.pop(index, None)
+            round_.deltas.pop(index, None)
 
-    def begin(self, outer: torch.Tensor | None = None) -> None:
-        """Take the parameters as they are for the outer ones; or the given ones for both."""
-        if outer is not None:
-            self._flat.write(outer.to(self._flat.parameters[0]))
-        self._outer = self._flat.read()
-        self._mark = self._outer
+    def compute_baseline(self, index: int) -> torch.Tensor:
+        """Return a parameter's baseline in its own dtype, so that rounding is not a delta."""
+        value = common = to_local(self.common[index])
+        for round_ in self.rounds:
+            if (delta := round_.deltas.get(index)) is not None:
+                value = value + delta if value is common else value.add_(delta)
+        return value.to(self.parameters[index].dtype)
 
-    def send(self, client: Client) -> None:
-        """Start to sum what has changed since the last time."""
-        now = self._flat.read()
-        change = self._room(client)
-        torch.sub(now, self._mark, out=change)
-        self._mark = now
-        lane = self.sent % self.clock.open  # a name has one open round at a time
-        name = f"{self._name}.{lane}" if lane else self._name
-        form = self._compressor.form_for(change, alone=client.session.alone)
-        (entry,) = client.enter([spec_of(name, change, Policy(), 1, form)])
-        target = change if self.clock.open == 1 else torch.empty_like(change)
-        found = entry.sum(client.session, change, target, average=True, urgency=self.sent)
-        self._open.append(_Open(change, found))
-        self.sent += 1
+    def find_unsent(self) -> list[int]:
+        """Return the parameters that differ from their baselines."""
+        return [
+            index
+            for index, p in self.parameters.items()
+            if not torch.equal(to_local(p), self.compute_baseline(index).to(p.device))
+        ]
 
-    def ready(self) -> bool:
-        """Whether ``apply`` would not wait."""
-        return bool(self._open) and self._open[0].sum.handle.done()
+    def register(self) -> None:
+        """Register the tensors of the first round, which checks that the job can sum them."""
+        for indices in group_by_type(self.parameters):
+            self._find_entry(indices, compress=True)
 
-    def apply(self) -> None:
-        """Wait for the oldest open round, and move the outer parameters by its mean."""
-        round_ = self._open.popleft()
-        round_.sum.handle.wait()
-        mean = round_.sum.finish()
-        own = self._flat.read().sub_(self._mark)  # since the last round was sent
-        self._advance(self._flat.parameters, self.outer, self._flat.cut(mean))
-        self._mark = self._outer
-        for later in self._open:
-            self._mark = self._mark + later.change
-        self._flat.write(self._mark + own)
-        self.applied += 1
+    def _find_entry(self, indices: list[int], *, compress: bool) -> Entry:
+        values = [to_local(self.common[index]) for index in indices]
+        like = values[0].new_empty(1).expand(sum(value.numel() for value in values))
+        alone = self._group.session.alone
+        wire = self._compressor.form_for(like, alone=alone) if compress else None
+        slot = self._sent % self.clock.open  # a name has one open round at a time
+        name = f"{self._number}.{digest(repr((indices, wire)).encode()):x}.{slot}"
+        return self._group.register([name], like, wire)[0]
 
-    def state(self) -> dict[str, Any]:
-        """What a rank needs that joins a running job. No round may be open."""
-        return {"sent": self.sent, "outer": self._outer.cpu()}
+    def prepare_sync(self, *, blocking: bool, compress: bool = True) -> None:
+        """Start to average the deltas of ``trained``. blocking: ``perform_sync`` follows now."""
+        round_ = Round()
+        trained = {index: p for index, p in self.parameters.items() if index in self.trained}
+        for indices in group_by_type(trained):
+            values = [to_local(self.common[index]) for index in indices]
+            entry = self._find_entry(indices, compress=compress)
+            flat = self._group.allocate(sum(value.numel() for value in values), values[0])
+            deltas = dict(zip(indices, split_like(flat, values), strict=True))
+            for index, delta in deltas.items():
+                self._read_delta(index, delta)
+            mean = flat if blocking else torch.empty_like(flat)
+            round_.means.update(zip(indices, split_like(mean, values), strict=True))
+            if not blocking:
+                round_.deltas.update(deltas)
+            if entry.coder is not None:
+                entry.coder.seed = make_seed(f"fragment {self._number}", self._sent)
+            started = entry.sum(self._group.session, flat, mean, average=True, urgency=self._sent)
+            round_.sums.append((started, entry, deltas))
+        self.rounds.append(round_)
+        self.trained = set()
+        self._sent += 1
+        for index in round_.deltas:
+            if trained[index].dtype != self.common[index].dtype:  # it may round differently now
+                to_local(trained[index]).copy_(self.compute_baseline(index))
 
-    def restore(self, state: dict[str, Any]) -> None:
-        """Continue like the rank that has given ``state``."""
-        self.sent = self.applied = state["sent"]
-        self.begin(state["outer"])
+    def _read_delta(self, index: int, out: torch.Tensor) -> None:
+        baseline = self.compute_baseline(index)  # which may read ``out``
+        out.copy_(to_local(self.parameters[index])).sub_(baseline)
 
-    def _room(self, client: Client) -> torch.Tensor:
-        """Memory for a change. Servers on this machine read it without a copy, if they can."""
-        like, lane = self._flat.parameters[0], self.sent % self.clock.open
-        if like.device.type != "cpu" or not client.session.sharing:
-            return torch.empty_like(self._outer)
-        if lane not in self._rooms:
-            memory = client.session.buffer(self._outer.nbytes)
-            self._rooms[lane] = torch.frombuffer(memory, dtype=like.dtype)
-        return self._rooms[lane]
+    def is_ready(self) -> bool:
+        """Return whether ``perform_sync`` would not wait."""
+        return bool(self.rounds) and all(each.handle.done() for each, *_ in self.rounds[0].sums)
+
+    def perform_sync(self, *, plain: bool = False) -> None:
+        """Wait for the oldest round and apply it. plain: without outer optimizer or momentum."""
+        round_ = self.rounds[0]
+        round_.wait()
+        unsent = round_.deltas  # their memory now takes what the rank has learned since
+        for index, delta in unsent.items():
+            self._read_delta(index, delta)
+        self.rounds.popleft()
+        self._update_common(round_.means, plain)
+        for index, value in round_.means.items():
+            value.copy_(self.compute_baseline(index))
+            for own in (unsent, round_.residuals):
+                if index in own:
+                    value.add_(own[index].to(value.device))
+            to_local(self.parameters[index]).copy_(value)
+
+    def _update_common(self, means: Views, plain: bool) -> None:
+        if self._momentum and not plain:
+            for index, mean in means.items():
+                if index not in self._velocities:
+                    self._velocities[index] = torch.zeros_like(mean)
+                velocity = self._velocities[index].mul_(self._momentum).add_(mean)
+                mean.add_(velocity, alpha=self._momentum)
+        if self._outer is None or plain:
+            for index, mean in means.items():
+                to_local(self.common[index]).add_(mean)
+        elif means:
+            parameters = [self.parameters[index] for index in means]
+            self._outer.step(parameters, [self.common[i] for i in means], list(means.values()))
+
+    def clear(self) -> None:
+        """Discard all parameters, and the rounds in flight once they have ended."""
+        while self.rounds:
+            self.rounds.popleft().wait()
+        self.parameters, self.common, self._velocities = {}, {}, {}
+        self.trained, self._sent = set(), 0
+
+    def save_state(self) -> tuple[dict[str, Any], list[list[Views]]]:
+        """Return the common state and this rank's own. Waits for means without applying them."""
+        for round_ in self.rounds:
+            round_.wait()
+        common = {
+            "values": _copy_all(self.common),
+            "velocities": _copy_all(self._velocities),
+            "means": [_copy_all(round_.means) for round_ in self.rounds],
+            "outer": self._outer.save_state(self.parameters) if self._outer else {},
+            "trained": sorted(self.trained),
+            "sent": self._sent,
+        }
+        return common, [[_copy_all(r.deltas), _copy_all(r.residuals)] for r in self.rounds]
+
+    def load_state(
+        self, parameters: list[torch.Tensor], common: dict[str, Any], own: list[list[Views]] | None
+    ) -> None:
+        """Restore a saved state. Without ``own``, this rank counts as having sent the means."""
+        self.clear()
+        for index, value in common["values"].items():
+            self.add_parameter(index, parameters[index])
+            self.set_common(index, value)
+
+        def place(saved: Views) -> Views:
+            return {i: each.to(to_local(self.common[i]), copy=True) for i, each in saved.items()}
+
+        for position, means in enumerate(common["means"]):
+            deltas, residuals = (means, {}) if own is None else own[position]
+            self.rounds.append(Round(place(means), place(deltas), place(residuals)))
+        self._velocities = place(common["velocities"])
+        self.trained, self._sent = set(common["trained"]), common["sent"]
+        if self._outer is not None:
+            self._outer.load_state(common["outer"], self.parameters, self.common)
+
+
+def _copy_all(tensors: Views) -> Views:
+    return {index: copy_to_host(tensor) for index, tensor in tensors.items()}

@@ -1,36 +1,157 @@
-"""How outer parameters follow the mean change of a round."""
+"""Steps DiLoCo's outer optimizer on the common parameters.
+
+The user builds the optimizer over the model's parameters, and its state stays keyed by them. For
+the duration of a step the common parameters take their place, so the state has the dtype and the
+device of those.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
 import torch
 
-from gradsum.worker.training.local_sgd.flat import Tensors
-
-
-def average(_parameters: Tensors, outer: Tensors, change: Tensors) -> None:
-    """Local SGD: the outer parameters become the mean of all ranks' parameters."""
-    torch._foreach_add_(list(outer), list(change))
+from gradsum.errors import UsageError
+from gradsum.worker.training.local_sgd.replicas import ReplicaGroup, copy_to_host, shard_like
+from gradsum.worker.training.steps.patching import unwrap_optimizer
+from gradsum.worker.training.steps.tracker import parameters_of
+from gradsum.worker.training.steps.weights import to_local
 
 
 class OuterOptimizer:
-    """DiLoCo: a torch optimizer takes the change, with the sign turned, for a gradient."""
+    """Wraps a torch optimizer that takes the negated mean delta as its gradient."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = optimizer
+        self._optimizer = optimizer = unwrap_optimizer(optimizer)
+        self._loading: dict[str, Any] = {}
+        self.restored: dict[torch.Tensor, dict[str, Any]] = {}
+        """State from the inner optimizer's checkpoint. Until the next local step it overrides what
+        is loaded into the outer optimizer itself, which DCP may have rounded."""
+        self._stepping = False
+        self._probed = False  # torch.distributed.checkpoint has filled the state with placeholders
+        self.hooks = [
+            optimizer.register_step_pre_hook(self._note_probe),
+            optimizer.register_load_state_dict_pre_hook(lambda _, new: self._loading.update(new)),
+            optimizer.register_load_state_dict_post_hook(self._undo_cast),
+        ]
 
-    def __call__(self, parameters: Tensors, outer: Tensors, change: Tensors) -> None:
-        """Lend the model's parameters to the optimizer, which knows no others."""
-        held = [p for group in self._optimizer.param_groups for p in group["params"]]
-        gradients = [parameter.grad for parameter in held]
-        for parameter in held:
-            parameter.grad = None  # the optimizer skips it
+    def _note_probe(self, *_: object) -> None:
+        self._probed |= not self._stepping and not self._optimizer.state
+
+    def _undo_cast(self, optimizer: torch.optim.Optimizer) -> None:
+        """Replace state that ``load_state_dict`` has rounded to the dtype of the model."""
+        loaded, self._loading, self._probed = self._loading, {}, False
+        keys = [key for group in loaded["param_groups"] for key in group["params"]]
+        for key, parameter in zip(keys, parameters_of(optimizer), strict=True):
+            for name, value in loaded["state"].get(key, {}).items():
+                if isinstance(value, torch.Tensor) and value.dim():
+                    optimizer.state[parameter][name] = value.clone()
+        self._install(self.restored)
+
+    def _install(self, states: dict[torch.Tensor, dict[str, Any]]) -> None:
+        for parameter, state in states.items():
+            self._optimizer.state.pop(parameter, None)
+            if state:
+                self._optimizer.state[parameter] = state
+
+    def _require_held(self, parameters: Sequence[torch.Tensor]) -> None:
+        held = set(parameters_of(self._optimizer))
+        if missing := sum(parameter not in held for parameter in parameters):
+            raise UsageError(
+                f"the outer optimizer lacks {missing} parameters that the inner one trains",
+                hint="call add_param_group() on both optimizers, or build the outer one over "
+                "model.parameters()",
+            )
+
+    def step(
+        self,
+        parameters: Sequence[torch.Tensor],
+        common: Sequence[torch.Tensor],
+        deltas: Sequence[torch.Tensor],
+    ) -> None:
+        """Update ``common``, the values of ``parameters``. Overwrites ``deltas``."""
+        optimizer = self._optimizer
+        self._require_held(parameters)
+        if self._probed:
+            optimizer.state.clear()
+        values = dict(zip(parameters, common, strict=True))
+        state, lists = optimizer.state, [group["params"] for group in optimizer.param_groups]
+        self._probed, self._stepping, self.restored = False, True, {}
         try:
-            with torch.no_grad():
-                torch._foreach_copy_(list(parameters), list(outer))
-                for parameter, moved in zip(parameters, change, strict=True):
-                    parameter.grad = moved.neg()
-                self._optimizer.step()
-                torch._foreach_copy_(list(outer), list(parameters))
+            optimizer.state = defaultdict(dict)
+            for (parameter, value), delta in zip(values.items(), deltas, strict=True):
+                value.grad = shard_like(delta.neg_(), value)
+                optimizer.state[value] = state[parameter] = _place(state[parameter], value)
+            for group in optimizer.param_groups:
+                group["params"] = [values[p] for p in group["params"] if p in values]
+            optimizer.step()
         finally:
-            for parameter, gradient in zip(held, gradients, strict=True):
-                parameter.grad = gradient
+            for parameter, value in values.items():
+                state[parameter], value.grad = optimizer.state[value], None
+            for group, held in zip(optimizer.param_groups, lists, strict=True):
+                group["params"] = held
+            optimizer.state, self._stepping = state, False
+
+    def save_state(self, parameters: dict[int, torch.Tensor]) -> dict[int, dict[str, Any]]:
+        """Return a host copy of the state of ``parameters``."""
+        state = {} if self._probed else self._optimizer.state
+        return {
+            index: {name: copy_to_host(value) for name, value in state[parameter].items()}
+            for index, parameter in parameters.items()
+            if parameter in state
+        }
+
+    def load_state(
+        self,
+        saved: dict[int, dict[str, Any]],
+        parameters: dict[int, torch.Tensor],
+        common: dict[int, torch.Tensor],
+    ) -> None:
+        """Restore the result of ``save_state``."""
+        self._probed = False
+        for index, parameter in parameters.items():
+            state = {name: copy_to_host(value) for name, value in saved.get(index, {}).items()}
+            self.restored[parameter] = _place(state, common[index])
+        self._install(self.restored)
+
+    def get_options(self) -> list[dict[str, Any]]:
+        """Return the hyperparameters of each group."""
+        groups = self._optimizer.param_groups
+        return [{key: group[key] for key in group if key != "params"} for group in groups]
+
+    def set_options(self, options: list[dict[str, Any]]) -> None:
+        """Set the hyperparameters of each group."""
+        for group, each in zip(self._optimizer.param_groups, options, strict=True):
+            group.update(each)
+
+    def broadcast_state(self, group: ReplicaGroup) -> None:
+        """Give all replicas the root's state and hyperparameters, one parameter at a time."""
+        parameters = list(parameters_of(self._optimizer))
+        state = self._optimizer.state
+        indices = [i for i, p in enumerate(parameters) if state.get(p) and not self._probed]
+        options, indices = group.broadcast_value((self.get_options(), indices))
+        self.set_options(options)
+        for index, parameter in enumerate(parameters):
+            own = state.pop(parameter, {})
+            if index in indices:
+                sent = group.broadcast_value({name: copy_to_host(v) for name, v in own.items()})
+                state[parameter] = sent
+        self._probed, self.restored = False, {}
+
+    def place_state(self, parameter: torch.Tensor, common: torch.Tensor) -> None:
+        """Move the state of a parameter to where its common value is."""
+        if parameter in self._optimizer.state:
+            self._optimizer.state[parameter] = _place(self._optimizer.state[parameter], common)
+
+
+def _place(state: dict[str, Any], common: torch.Tensor) -> dict[str, Any]:
+    """Return a parameter's state with the dtype, device and sharding of its common value."""
+    like, placed = to_local(common), dict(state)
+    for name, value in state.items():
+        if isinstance(value, torch.Tensor) and name != "step":
+            dtype = like.dtype if value.is_floating_point() else value.dtype
+            local = to_local(value).to(like.device, dtype)
+            placed[name] = shard_like(local, common) if local.shape == like.shape else local
+    return placed

@@ -1,0 +1,285 @@
+"""What users hold: the context manager of LocalSGD and DiLoCo, and the optimizer with ``slack``."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterable, Iterator
+from types import TracebackType
+from typing import Any, Self, cast
+
+import torch
+
+from gradsum.errors import UsageError
+from gradsum.integers import whole
+from gradsum.proto.codings.names import parse
+from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.same_names import entries, require_same, same_settings
+from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.parameter_names import ParameterNames, plain_name
+from gradsum.worker.tensors.wire_bytes import require_dense
+from gradsum.worker.training.added_class import add_class, reduced
+from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
+from gradsum.worker.training.local_sgd.rounds import RoundSynchronizer
+from gradsum.worker.training.local_sgd.running import RunningSynchronizer
+from gradsum.worker.training.local_sgd.synchronizer import Synchronizer, reshard
+from gradsum.worker.training.steps.patching import unwrap_optimizer
+from gradsum.worker.training.steps.tracker import parameters_of
+from gradsum.worker.training.steps.weights import to_local
+from gradsum.worker.training.wrappable import require_alone
+
+_LOG = logging.getLogger("gradsum.worker")
+
+Named = list[tuple[str, torch.Tensor]]
+
+
+class LocalSteps:
+    """A context manager inside which ``optimizer`` steps with this rank's own gradients."""
+
+    def __init__(
+        self,
+        client: Client,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        sync_every: int,
+        *,
+        outer: torch.optim.Optimizer | None = None,
+        fragments: int = 1,
+        overlap: int = 0,
+        compression: Compressor | str | None = None,
+        offload: bool = False,
+    ) -> None:
+        """See ``wrappers.DiLoCo``. outer: None to average the parameters."""
+        every, parts = whole(sync_every, "sync_every", 1), whole(fragments, "fragments", 1)
+        delay = whole(overlap, "overlap", 0)
+        if parts > every:
+            raise UsageError(
+                f"fragments={parts}, but sync_every={every}",
+                hint="use fewer fragments: each is sent after another step",
+            )
+        _require_unwrapped(client, optimizer)
+        named = _name_parameters(model, optimizer)
+        if outer is not None:
+            _require_unwrapped(client, outer)
+            _require_outer(outer, optimizer, named)
+        self._client = client
+        self._model = model
+        self._optimizer = optimizer
+        self._outer = outer
+        self._clocks = [Clock(every, delay, every * (part + 1) // parts) for part in range(parts)]
+        self._compression = compression
+        self._offload = offload
+        self._synchronizer: Synchronizer | None = None
+
+    def __enter__(self) -> Self:
+        if self._synchronizer is not None:
+            raise UsageError("this block is in use", hint="leave it before you enter it again")
+        client, model = self._client, self._model
+        compressor = settled(client, self._compression, client.session.settings.compression)
+        named, tensors = _name_parameters(model, self._optimizer), _name_tensors(model)
+        settings = self._describe(compressor.name)
+        if self._outer is not None and compressor.coding and client.session.rank == 0:
+            _warn_if_untested(compressor.coding)
+        synchronizer = RoundSynchronizer(
+            _create_group(client, "LocalSGD() or DiLoCo()", settings, named, tensors),
+            self._optimizer,
+            model,
+            self._clocks,
+            compressor,
+            outer=self._outer,
+            offload=self._offload,
+        )
+        synchronizer.open(tensors)
+        self._synchronizer = synchronizer
+        return self
+
+    def _describe(self, compression: str) -> str:
+        """Return the settings that must be equal on all ranks."""
+        clock = self._clocks[0]
+        if self._outer is None:
+            return f"LocalSGD(sync_every={clock.every}, compression={compression})"
+        return (
+            f"DiLoCo(sync_every={clock.every}, fragments={len(self._clocks)}, "
+            f"overlap={clock.delay}, compression={compression}, offload={self._offload})"
+        )
+
+    def _require_entered(self, call: str) -> Synchronizer:
+        if self._synchronizer is None:
+            raise UsageError(f"{call} outside of the block", hint="call it inside `with`")
+        return self._synchronizer
+
+    def flush(self) -> None:
+        """Synchronize now, so that all ranks have the same parameters. All ranks must call it."""
+        self._require_entered("flush()").finish()
+
+    def skip_step(self) -> None:
+        """Count a batch for which this rank does not call ``optimizer.step()``."""
+        self._require_entered("skip_step()").tracker.skip_step()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        synchronizer, self._synchronizer = self._synchronizer, None
+        if synchronizer is not None:
+            with contextlib.closing(synchronizer):
+                if kind is None:
+                    synchronizer.finish()
+
+
+class Stale(torch.optim.Optimizer):
+    """Added to the class of an optimizer with ``slack`` or ``window``.
+
+    It has the methods of a lock-step optimizer, so that a training loop need not change.
+    """
+
+    _steps: Synchronizer
+
+    @property
+    def windows(self) -> int:
+        """Number of steps of this rank."""
+        return self._steps.windows
+
+    def flush(self) -> None:
+        """Synchronize now, so that all ranks have the same parameters. All ranks must call it."""
+        self._steps.finish()
+
+    def skip_step(self) -> None:
+        """Count a batch for which this rank does not call ``step()``."""
+        self._steps.tracker.skip_step()
+
+    def synchronize(self) -> None:
+        """Do nothing: gradients are not sent."""
+
+    @contextlib.contextmanager
+    def skip_synchronize(self) -> Iterator[None]:
+        """Do nothing: gradients are not sent."""
+        yield
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Do nothing: gradients are not sent."""
+        yield
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Do nothing: ``step()`` uses whatever has accumulated."""
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Copies and pickles are plain optimizers: they do not take part in the job."""
+        return reduced(self)
+
+
+def wrap_stale(
+    client: Client,
+    optimizer: torch.optim.Optimizer,
+    named_parameters: Iterable[tuple[str, torch.Tensor]] | None,
+    model: torch.nn.Module | None,
+    compression: Compressor | str | None,
+    *,
+    slack: int | None,
+    window: int,
+) -> Stale:
+    """Make ``optimizer`` a Stale one, in place. Collective. slack: None for no bound."""
+    client.session.check()
+    _require_unwrapped(client, optimizer)
+    compressor = settled(client, compression, client.session.settings.compression)
+    if slack is None and compression is not None and compressor.name != "none":
+        raise UsageError(
+            f"slack=None with compression={compressor.name}",
+            hint="leave out compression: what it loses would add up in the common parameters",
+        )
+    groups = optimizer.param_groups
+    named = ParameterNames(groups, named_parameters, model).fresh(groups)
+    settings = f"slack={slack}, window={window}, compression={compressor.name}"
+    others = [] if model is None else _name_tensors(model)
+    held = set(parameters_of(optimizer))
+    tensors = named + [(f"model/{name}", tensor) for name, tensor in others if tensor not in held]
+    group = _create_group(client, "DistributedOptimizer()", settings, named, tensors)
+    synchronizer: Synchronizer
+    if slack is not None:
+        clocks = [Clock.stale(window, slack)]
+        synchronizer = RoundSynchronizer(group, optimizer, model, clocks, compressor, eager=True)
+    else:
+        synchronizer = RunningSynchronizer(group, optimizer, model, window)
+    synchronizer.open(tensors)
+    add_class(optimizer, Stale)
+    wrapped = cast(Stale, optimizer)
+    wrapped._steps = synchronizer
+    return wrapped
+
+
+def _create_group(
+    client: Client, call: str, settings: str, parameters: Named, tensors: Named
+) -> ReplicaGroup:
+    """Check that all ranks make the same call, and find this rank's replicas."""
+    for name, tensor in tensors:
+        require_dense(to_local(tensor), name)
+    if not client.session.outside:
+        same_settings(client, call, settings)
+        trainable = [(name, p) for name, p in parameters if p.requires_grad]
+        require_same(client, call, entries(tensors) + entries(trainable, "~trainable/"), 0)
+    return ReplicaGroup(client, [tensor for _, tensor in tensors])
+
+
+def _warn_if_untested(coding: str) -> None:
+    form = parse(coding)
+    if form.kind not in (("int8", "fp8", "onebit", "topk") if form.feedback else ("int8", "fp8")):
+        _LOG.warning(
+            "DiLoCo is not known to converge with compression=%r: compare it with an uncompressed "
+            "run, or use 'int8+ef'",
+            coding,
+        )
+
+
+def _name_tensors(model: torch.nn.Module) -> Named:
+    """Return the tensors of the model's state dict, tied ones once."""
+    items = model.state_dict(keep_vars=True).items()
+    names = {value: plain_name(key) for key, value in items if isinstance(value, torch.Tensor)}
+    for key, parameter in model.named_parameters():  # some models save only a part of them
+        if parameter.requires_grad:
+            names.setdefault(parameter, f"parameter/{plain_name(key)}")
+    return [(name, tensor) for tensor, name in names.items()]
+
+
+def _name_parameters(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> Named:
+    """Return the optimizer's parameters with their names in the model."""
+    reshard(model)
+    held = set(parameters_of(optimizer))
+    named: Named = [(plain_name(name), p) for name, p in model.named_parameters() if p in held]
+    if len(named) < len(held):
+        raise UsageError(
+            f"the optimizer has {len(held) - len(named)} parameters that are not the model's",
+            hint="pass the model whose parameters the optimizer changes",
+        )
+    return named
+
+
+def _require_unwrapped(client: Client, optimizer: torch.optim.Optimizer) -> None:
+    require_alone(optimizer)
+    inner = unwrap_optimizer(optimizer)
+    require_alone(inner)
+    if any(each.optimizer is inner for each in client.outer.values()):
+        raise UsageError(
+            "the optimizer is inside a LocalSGD or DiLoCo block already",
+            hint="leave that block first",
+        )
+
+
+def _require_outer(
+    outer: torch.optim.Optimizer, inner: torch.optim.Optimizer, named: Named
+) -> None:
+    """Raise UsageError unless ``outer`` is a second optimizer of all trainable parameters."""
+    if unwrap_optimizer(outer) is unwrap_optimizer(inner):
+        raise UsageError("inner and outer are the same optimizer", hint="create two optimizers")
+    held = set(parameters_of(outer))
+    lacking = [name for name, p in named if p.requires_grad and p not in held]
+    if lacking:
+        raise UsageError(
+            f"the outer optimizer lacks {len(lacking)} parameters, such as {lacking[0]!r}",
+            tensor=lacking[0],
+            hint="give it all that the inner one has: model.parameters()",
+        )

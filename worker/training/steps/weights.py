@@ -1,0 +1,112 @@
+"""Detects parameters that were written outside of an optimizer step.
+
+Writes through ``.data`` do not increment a tensor's version counter, so values are sampled.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+import torch
+
+SAMPLES: Final = 32
+"""Elements of each parameter that are compared."""
+
+_PRIME: Final = 2_654_435_761
+
+
+class Load(NamedTuple):
+    """A write that looks like a load. indices: the parameters concerned. changed: some value is
+    new. replaced: most values are. announced: ``load_state_dict`` was called."""
+
+    indices: list[int]
+    changed: bool
+    replaced: bool
+    announced: bool
+
+
+class WeightWatch:
+    """Tells loads from edits, such as clamping, which change few values or follow every step."""
+
+    def __init__(self, parameters: dict[int, torch.Tensor]) -> None:
+        """parameters: by index. Call ``mark`` after adding to them."""
+        self._parameters = parameters
+        self._announced = False
+        self._previous: dict[int, int] = {}  # changed samples at the last check
+        self.mark()
+
+    def mark(self) -> None:
+        """Record the current values, without a device synchronization."""
+        self._samples = self.sample()
+        self._versions = [p._version for p in self._parameters.values()]
+        self._restored: torch.Tensor | None = None
+
+    def sample(self) -> torch.Tensor:
+        """Return a row of samples for each parameter."""
+        return sample_weights(self._parameters.values())
+
+    def announce_load(self) -> None:
+        """Report a ``load_state_dict``. One that completes a restored checkpoint is ignored."""
+        self._announced |= self._restored is None or bool(self._count_changes(self._restored))
+
+    def was_written(self) -> bool:
+        """Return whether any parameter was written since ``mark``, even with the same values."""
+        versions = [p._version for p in self._parameters.values()]
+        return versions != self._versions or bool(self._count_changes(self._samples))
+
+    def detect_load(self) -> Load | None:
+        """Return the load since ``mark``, if any. Synchronizes the device."""
+        counts, previous = self._count_changes(self._samples), self._previous
+        announced, self._announced, self._previous = self._announced, False, counts
+        if not counts and not announced:
+            return None
+        half = sum(p.requires_grad for p in self._parameters.values()) / 2
+        replaced = [index for index, count in counts.items() if count > SAMPLES / 2]
+        unusual = [index for index in replaced if previous.get(index, 0) <= SAMPLES / 2]
+        if announced or max(len(unusual), len(counts.keys() - previous.keys())) > half:
+            return Load(list(self._parameters), bool(counts), len(replaced) > half, announced)
+        return Load(unusual, True, False, False) if unusual else None
+
+    def _count_changes(self, old: torch.Tensor) -> dict[int, int]:
+        new = self.sample()
+        same = torch.isclose(new, old.to(new), rtol=0, atol=0, equal_nan=True)
+        counts = zip(self._parameters, (~same).sum(1).tolist(), strict=True)
+        return {index: count for index, count in counts if count}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what makes a resumed run detect the same loads."""
+        return {
+            "samples": self._samples.cpu(),
+            "current": self.sample().cpu(),
+            "previous": self._previous,
+            "announced": self._announced,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Compare with the weights of a checkpoint from now on."""
+        self._samples, self._restored = state["samples"], state["current"]
+        self._previous, self._announced = state["previous"], state["announced"]
+
+
+def to_local(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a detached alias of a tensor, or of this rank's shard of a DTensor."""
+    local: torch.Tensor = getattr(tensor, "_local_tensor", tensor)
+    return local.detach()
+
+
+def sample_weights(parameters: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Return SAMPLES elements of each parameter, as rows on the device of the first."""
+    rows = [
+        t.take(_choose_indices(t.numel(), t.device)) if t.numel() else t.new_zeros(SAMPLES)
+        for t in map(to_local, parameters)
+    ]
+    if not rows:
+        return torch.empty(0, SAMPLES, device="cpu")
+    return torch.stack([row.to(rows[0].device) for row in rows])
+
+
+@functools.lru_cache(1024)
+def _choose_indices(numel: int, device: torch.device) -> torch.Tensor:
+    return torch.arange(SAMPLES, device=device) * _PRIME % numel
