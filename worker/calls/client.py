@@ -35,6 +35,8 @@ class Client:
         self._optimizers: list[weakref.ref[Any]] = []
         self.holders: weakref.WeakSet[Any] = weakref.WeakSet()
         """The GradientKeys of all wrapped optimizers; several may hold the same parameter."""
+        self.parallel_models: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The models whose gradients the service sums unless they are inside ``no_sync()``."""
         self.memory = OpenMemory()
         self.chosen: Any = None
         """The Compressor that ``compression="auto"`` stands for, once that is known."""
@@ -111,8 +113,8 @@ class Client:
         """This rank has joined a running job: continue with the version numbers of the others."""
         for entry in self._entries.values():
             entry.catch_up(self.session.begun(entry.key))
-        for optimizer in self.optimizers():
-            optimizer.catch_up()
+        for gradients in list(self.holders):
+            gradients.catch_up()
 
     def optimizers(self) -> list[Any]:
         """The wrapped optimizers, in the order of wrapping."""

@@ -8,7 +8,7 @@ Rules:
   reaching an output, and counts as well.
 - Parameters that no pass reached are ABSENT.
 - Weights are broadcast from rank 0 at the start, buffers such as running means before each forward
-  pass in training mode.
+  pass in training mode outside of ``no_sync``.
 - Copies and pickles are no members of the job: they become torch's DataParallel without devices,
   which only calls its module.
 """
@@ -79,6 +79,7 @@ class Parallel(torch.nn.Module):
         held = [*module.named_parameters(), *module.named_buffers()]
         broadcast.parameters(client, held, 0, self._prefix)
         self._gradients.adopt(self._groups())
+        client.parallel_models.add(self)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         state = {name: value for name, value in self.__dict__.items() if name not in _OURS}
@@ -106,7 +107,7 @@ class Parallel(torch.nn.Module):
         if torch.is_grad_enabled():
             self._expecting = True
             self._gradients.module = weakref.ref(self)
-        if self._buffered and self.training and torch.is_grad_enabled():
+        if self._buffered and self.training and torch.is_grad_enabled() and not self._holding:
             buffers = [(f"{self._prefix}{name}", b) for name, b in self.module.named_buffers()]
             broadcast.tensors(self._client, buffers, 0)
 

@@ -149,6 +149,7 @@ def attach(client: Client, model: DistributedDataParallel, compressor: Compresso
     client.session.check()
     _require_attachable(client, model)
     model.register_comm_hook(None, BucketSums(client, model, compressor).hook)
+    client.parallel_models.add(model)
     vars(model).get("_comm_hooks", [None]).pop()  # else copies of the model hold the session, too
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Iterator
 
 import pytest
@@ -276,3 +277,11 @@ def c28_ddp_on_the_backend_joins_with_uneven_batches(stage: Stage) -> None:
             stage.same(*results[-1])
     for ours, theirs in zip(*results, strict=True):
         close(ours, theirs, 1e-6)
+
+
+@scenario()
+def a_subgroup_keeps_its_device(stage):
+    if "device_id" in inspect.signature(dist.new_group).parameters:
+        with group(stage):
+            device = torch.device("cuda", stage.rank)
+            assert dist.new_group(device_id=device).bound_device_id == device

@@ -293,7 +293,10 @@ def create_group(
         use_nccl = devices.can_use_nccl(store, rank, size)
     nccl = devices.create_nccl(options, pg_options) if use_nccl else None
     summed = [device for device, backend in chosen.items() if backend == NAME]
-    return GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, summed)
+    group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, summed)
+    if world is not None:  # DeviceMesh would split a bound default group, bypassing the service
+        group.bound_device_id = find_argument("_new_process_group_helper", "device_id")
+    return group
 
 
 def _sums(client: Client, place: int, ranks: tuple[int, ...], store: Store) -> AllReduce | None:
