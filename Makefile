@@ -102,9 +102,12 @@ $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@$(PIP) -e .
 	@touch $@
 
+# Two thirds of the installed modules are never imported, so bytecode is written at first use.
+# Importing torch here keeps parallel tests from compiling it several times.
 $(VENV)/.installed-test: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
-	@$(PIP) -e '.[test]'
+	@$(PIP) --no-compile -e '.[test]'
+	@$(BIN)/python -c 'import gc; gc.disable(); import torch._dynamo; gc.freeze()'
 	@touch $(VENV)/.installed $@
 
 # Always installs: what is newest changes. No constraints.txt, which names one torch.

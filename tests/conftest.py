@@ -12,12 +12,30 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from tests.frozen_heap import frozen_heap
 from tests.held_port import held_port
 
 hypothesis.settings.register_profile("shared machine", deadline=None)
 hypothesis.settings.load_profile("shared machine")
 
 ROOT = Path(__file__).parent.parent
+
+LONGEST = ("tests/e2e/test_scenarios.py", "tests/combinations/", "tests/oracle/")
+"""Started first under xdist, so that no worker is left with a long file at the end."""
+
+# Idle OpenMP threads of torch would spin, on cores that other tests need.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    with frozen_heap():
+        return (yield)
+
+
+def pytest_collection_modifyitems(config, items):
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: [not item.nodeid.startswith(path) for path in LONGEST])
 
 
 @pytest.fixture(scope="session")

@@ -18,11 +18,15 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import torch
+from tests.frozen_heap import frozen_heap
 
-import gradsum
-from gradsum.worker.session.global_session import default
-from tests.e2e.stage import DUMP_STACKS, Meeting, Place, Stage, publish, read_counters
+with frozen_heap():
+    import torch
+    import torch._dynamo  # the first optimizer would import it
+
+    import gradsum
+    from gradsum.worker.session.global_session import default
+    from tests.e2e.stage import DUMP_STACKS, Meeting, Place, Stage, publish, read_counters
 
 
 def report_progress(file: int, parent: int) -> None:

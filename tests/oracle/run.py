@@ -19,6 +19,7 @@ import unittest
 from pathlib import Path
 from typing import Any, Final
 
+from tests.frozen_heap import frozen_heap
 from tests.oracle.exceptions import EXCEPTIONS
 
 RANKS: Final = (8, 4)
@@ -90,7 +91,8 @@ class Results(unittest.TestResult):
 
 def play(only: list[str]) -> dict[str, list[str]]:
     """Run tests in this process's forks; results by name."""
-    from tests.oracle.suite import Oracle
+    with frozen_heap():
+        from tests.oracle.suite import Oracle
 
     names = only or unittest.TestLoader().getTestCaseNames(Oracle)
     results = Results()

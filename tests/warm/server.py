@@ -25,6 +25,8 @@ def preload(words):
     for name in HEAVY:
         if name in FIRST.findall(text):
             importlib.import_module(name)
+    if re.search(r"^from transformers import .*Trainer", text, re.MULTILINE):
+        importlib.import_module("transformers.trainer")  # the package imports lazily
     if "sklearn" in text:
         importlib.import_module("sklearn.datasets")
 
@@ -76,8 +78,10 @@ def serve(path):
             words = ask["words"]
             os.chdir(ask["folder"])
             preload(words)
+            gc.freeze()  # else each fork's collector copies the whole heap
             parent, pid = os.getpid(), os.fork()
             if pid == 0:
+                gc.enable()
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 for each in (listener, wake, woken, client, *running):
@@ -89,9 +93,10 @@ def serve(path):
             running[client] = pid
 
 
+gc.disable()  # collections take a quarter of the time of these imports
+
 import torch  # noqa: E402
 
 torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)  # the first one imports much more
 torch.set_num_threads(1)
-gc.freeze()  # else each fork's collector copies all of it
 process.finish(serve(sys.argv[1]))
