@@ -142,6 +142,12 @@ def test_the_io_thread_makes_no_context_on_device_0_and_ends_no_capture(cuda: Cu
     assert cuda.streams == 2
 
 
+def test_events_name_the_stream_that_orders_them(cuda: Cuda) -> None:
+    one = lanes.lanes_of(OURS)
+    first, second, back = (run(lambda: None, [], []) for run in (one.leave, one.leave, one.land))
+    assert first.stream is second.stream is not back.stream
+
+
 def test_lanes_are_made_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lanes, "CudaLanes", lambda device: SimpleNamespace(device=device))
     monkeypatch.setattr(lanes, "_lanes", {})

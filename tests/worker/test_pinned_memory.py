@@ -8,6 +8,7 @@ import torch
 
 from gradsum.errors import GradsumError
 from gradsum.worker.calls import broadcast
+from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.network.server_io import StagedOps
 from gradsum.worker.tensors import broadcast_batches
 from gradsum.worker.tensors import lanes as devices
@@ -43,6 +44,18 @@ def test_a_buffer_is_not_shared_while_the_device_reads_it_or_between_devices(lan
     assert pool.take_clean(lanes, 120) is first
     assert first.host[:120].tolist() == [0] * 120
     assert lanes.waits == 0
+
+
+def test_all_reduces_of_100_sizes_share_their_buffers(lanes):
+    def rank_main(client):
+        group = AllReduce(client, "world")
+        for size in range(300, 400):
+            started = group.begin(torch.arange(size) * 4.0**client.session.rank, average=False)
+            started.handle.wait()
+            assert torch.equal(started.finish(), torch.arange(size) * 5.0)
+
+    NaiveCluster(2).run(rank_main)
+    assert lanes.allocations <= 2 * 2
 
 
 def state_of(rank):

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 import gradsum
+from gradsum.worker.tensors import broadcast_batches
 from tests.e2e.models import mlp, seeded, train_alone, weights
 from tests.e2e.scenarios.ddp import gloo, wrapped
 from tests.e2e.scenarios.training import Digits, _cnn
@@ -76,6 +77,19 @@ def c17_gradients_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
                 (before[0] + made, before[1] + 1, before[2] + 1),
             )
     like_one_process(stage, model, steps)
+
+
+@scenario(ranks=(3,))
+def a_large_broadcast_passes_through_two_buffers(stage: Stage) -> None:
+    stage.meet()
+    with late() as lanes, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(broadcast_batches, "BATCH_BYTES", 1024 << stage.rank)
+        for root in (0, 2, 0):
+            state = {str(n): torch.arange(200.0 + n) + n * stage.rank for n in range(30)}
+            gradsum.broadcast_parameters(state, root)
+            for n, tensor in enumerate(state.values()):
+                equal(tensor, torch.arange(200.0 + n) + n * root)
+        equal(lanes.allocations, 2)
 
 
 @scenario(ranks=(2,))
