@@ -137,7 +137,8 @@ def make_block_seeds(blocks: int, turn: int) -> Array:
 
 def largest(numbers: Array) -> Array:
     """Return the largest magnitude of each block, or NaN. Comparing the bits is faster."""
-    bits: Array = (numbers.view("u4") & np.uint32(0x7FFFFFFF)).max(axis=1)
+    magnitudes = (numbers.view("u4") & np.uint32(0x7FFFFFFF)).reshape(-1)
+    bits: Array = np.maximum.reduceat(magnitudes, np.arange(0, numbers.size, numbers.shape[1]))
     return bits.view("f4")
 
 

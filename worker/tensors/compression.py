@@ -2,8 +2,8 @@
 
 - ``Compression.fp16`` and ``Compression.bf16`` are casts. fp16 turns values beyond 65504 into
   infinities; bf16 keeps the range of float32 and has fewer digits.
-- A text such as "topk:0.01+ef" names a coding (proto/codings/). "fp16", "bf16" and "none" are the
-  casts. Tensors with fewer than LEAST numbers are sent unchanged: coding would save little. If the
+- A string such as "topk:0.01+ef" names a coding (proto/codings/). "fp16", "bf16" and "none" are the
+  casts. Tensors with fewer than LEAST elements are sent unchanged: coding would save little. If the
   coding has the momentum that the optimizer lacks, they are sent as int8, with the same options.
 - Only floating-point tensors are compressed. Sums are computed in float32, and the result has the
   tensor's own dtype.
@@ -19,10 +19,10 @@ from gradsum.proto.codings.names import CASTS, parse, wire_of
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 AUTO: Final = "auto"
-"""Stands for what fits the links; see calls/auto_compression.py."""
+"""Selects a compression by the speed of the links; see calls/auto_compression.py."""
 
 LEAST: Final = 4096
-"""Numbers of the smallest tensor that is coded."""
+"""Elements of the smallest tensor that is coded."""
 
 
 class Compressor(NamedTuple):
