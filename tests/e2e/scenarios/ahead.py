@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-import gradsum
+import gradsum.torch
 from gradsum.worker.training.steps.weights import to_local
 from tests.e2e.models import mlp, seeded, square_loss
 from tests.e2e.scenarios.backend import group
@@ -267,3 +267,26 @@ def diloco_on_a_device_equals_that_on_the_host(stage: Stage) -> None:
             train_site(site, [stage.rank], range(7))
     for p, q in zip(*(site[0].parameters() for site in sites), strict=True):
         close(p, q)
+
+
+@scenario()
+def parallel_models_do_not_sum_during_local_steps(stage: Stage) -> None:
+    def attach(model):
+        return gradsum.torch.attach(nn.parallel.DistributedDataParallel(model))
+
+    def train(model, optimizer):
+        for _ in range(2):
+            optimizer.zero_grad()
+            (-model(torch.tensor([stage.mine(1.0, 3.0)]))).sum().backward()
+            optimizer.step()
+        return model.module.weight.item()
+
+    with group(stage, "gloo"):
+        for wrap in (gradsum.DistributedDataParallel, attach):
+            model = wrap(nn.Linear(1, 1, bias=False))
+            nn.init.zeros_(model.module.weight)
+            optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+            equal(train(model, optimizer), 4)
+            with gradsum.LocalSGD(model.module, optimizer, 4):
+                equal(train(model, optimizer), stage.mine(6, 10))
+            equal(train(model, optimizer), 12)

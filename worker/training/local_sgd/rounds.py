@@ -47,7 +47,8 @@ class RoundSynchronizer(Synchronizer):
     ) -> None:
         super().__init__(group, optimizer, model)
         self._outer = None if outer is None else OuterOptimizer(outer)
-        self.hooks += self._outer.hooks if self._outer else []
+        for hook in self._outer.hooks if self._outer else ():
+            self.cleanup.callback(hook.remove)
         self._fragments = [
             Fragment(group, number, clock, compressor, self._outer, offload)
             for number, clock in enumerate(clocks)

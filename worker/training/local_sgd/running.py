@@ -110,6 +110,8 @@ class RunningSynchronizer(Synchronizer):
         self.tracker.restore()
         if not self.group.session.outside:
             self.group.broadcast(named)
+        if self.group.session.relayed:  # registering is refused: report it before the first step
+            self.inspect_parameters()
 
     def inspect_parameters(self) -> None:
         load = self.watch.detect_load()

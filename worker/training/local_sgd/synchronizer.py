@@ -6,6 +6,7 @@ parameter is identified by its index in the optimizer.
 
 from __future__ import annotations
 
+import contextlib
 import time
 import weakref
 from abc import ABC, abstractmethod
@@ -57,7 +58,7 @@ class Synchronizer(StepListener, ABC):
         self.left = False
         """Whether this rank has called ``join()``."""
         self.tracker = StepTracker(self, group.session, optimizer=optimizer)
-        self.hooks: list[Any] = []
+        self.cleanup = contextlib.ExitStack()
         self._began = 0.0
         self._missing = 0
 
@@ -72,6 +73,10 @@ class Synchronizer(StepListener, ABC):
             self.close()
             raise
         client.suspend_sums(held)
+        for module in list(client.parallel_models):  # unless other parameters need its sums
+            trainable = {p for p in module.parameters() if p.requires_grad}
+            if trainable & held and trainable <= held | others:
+                self.cleanup.enter_context(module.no_sync())
         wrap_once(torch.nn.Module, "load_state_dict", _load_module)
         _active[id(self)] = self
         client.session.notes["missing_steps"] = self.staleness.counts
@@ -81,8 +86,7 @@ class Synchronizer(StepListener, ABC):
         """Stop following the optimizer."""
         self.tracker.close()
         _active.pop(id(self), None)
-        for hook in self.hooks:
-            hook.remove()
+        self.cleanup.close()
         self.group.client.outer.pop(self.group.name, None)
 
     def find_trainable(self) -> dict[int, torch.Tensor]:
