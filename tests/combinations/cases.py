@@ -4,7 +4,7 @@ import itertools
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from tests.combinations.practices import PRACTICES
+from tests.combinations.practices import MIXES, SCRIPTS
 from tests.combinations.problems import LinearLoss, Regression, SparseLinearLoss
 from tests.combinations.ways import WAYS
 
@@ -73,17 +73,26 @@ class Case(NamedTuple):
     @property
     def pairs(self):
         """The pairs that this case tests. A practice meets a compression only where it is lossy."""
-        pairs = set(itertools.combinations(self[:3], 2))
-        if not (WAYS[self.way].compresses and WAYS[self.way].deterministic):
-            pairs.remove((self.compression, self.practice))
-        return pairs
+        lossy = WAYS[self.way].compresses and WAYS[self.way].deterministic
+        partners = (self.way, self.compression) if lossy else (self.way,)
+        return {
+            (self.way, self.compression),
+            *itertools.product(partners, self.practice.split("+")),
+        }
 
 
 CASES = [
     Case(*rest, topology)
     for topology in TOPOLOGIES
-    for rest in itertools.product(WAYS, COMPRESSIONS, PRACTICES)
+    for rest in itertools.product(WAYS, COMPRESSIONS, SCRIPTS)
 ]
+
+
+def find_diagonal(case):
+    """Order the cases as a Latin square does, which keeps the greedy cover small."""
+    order = sorted(SCRIPTS, key=lambda name: "+" in name or not any(name in m for m in MIXES))
+    place = list(WAYS).index(case.way) + order.index(case.practice)
+    return (COMPRESSIONS.index(case.compression) - place) % len(COMPRESSIONS)
 
 
 def cover_pairs():
@@ -91,8 +100,9 @@ def cover_pairs():
     chosen, covered = set(), set()
     for refused in (False, True):
         cases = [c for c in CASES if c.topology == "direct" and bool(c.refusals) == refused]
-        for least, case in itertools.product((3, 2, 1), cases):
-            if len(case.pairs - covered) >= least:
-                chosen.add(case)
-                covered |= case.pairs
+        pairs = {case: case.pairs for case in sorted(cases, key=find_diagonal)}
+        while new := {case: len(each - covered) for case, each in pairs.items() if each - covered}:
+            best = max(new, key=new.get)
+            chosen.add(best)
+            covered |= pairs[best]
     return chosen

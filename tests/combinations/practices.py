@@ -280,11 +280,14 @@ class Compiled(Plain):
 
     @classmethod
     def run(cls, worker):
-        torch.compiler.reset()  # after too many recompilations Dynamo would stop compiling
         with worker.start_script() as script:
-            script.forward = torch.compile(script.forward, backend="eager")
-            script.update = torch.compile(script.update, backend="eager")
-            script.train(range(STEPS))
+            if script.rank == 0:  # tracing takes longer than all the rest, so only one rank does
+                torch.compiler.reset()  # Dynamo gives up after too many recompilations
+                script.forward = torch.compile(script.forward, backend="eager")
+            script.train([0])
+            if script.rank == 0:  # with its state in place, the optimizer is traced only once
+                script.update = torch.compile(script.update, backend="eager")
+            script.train(range(1, STEPS))
         return History()
 
 
@@ -355,4 +358,17 @@ PRACTICES = {
     "compiled": Compiled,
     "bfloat16": BFloat16,
     "elastic": Elastic,
+}
+
+MIXES = (
+    "scaler+accumulation+added",
+    "fused_scaler+no_sync",
+    "rollback+frozen+unused",
+    "resume+clipping+wrapped+derived",
+    "resume_dcp+bfloat16+plain",
+)
+"""Several practices in one script. They test their interplay, and cover all pairs in few cases."""
+
+SCRIPTS = PRACTICES | {
+    mix: type(mix, tuple(PRACTICES[name] for name in mix.split("+")), {}) for mix in MIXES
 }

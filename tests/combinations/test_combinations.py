@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
-from tests.combinations.practices import PRACTICES, History
+from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
 from tests.combinations.ways import WAYS
 from tests.combinations.worker import make_scenario
@@ -38,7 +38,7 @@ def play(tmp_path_factory):
 
 def compute_reference(case, history):
     ranks, per_machine, _ = TOPOLOGIES[case.topology]
-    scripts = [PRACTICES[case.practice](case.problem, rank, 0) for rank in range(ranks)]
+    scripts = [SCRIPTS[case.practice](case.problem, rank, 0) for rank in range(ranks)]
     network = case.effective_compression, per_machine, case.topology == "relay"
     with np.errstate(all="ignore"):
         return WAYS[case.way].reference(scripts, *network).run(history)

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from tests.combinations.cases import CASES, TOPOLOGIES, Case
-from tests.combinations.practices import PRACTICES
+from tests.combinations.practices import SCRIPTS
 from tests.combinations.ways import WAYS
 from tests.e2e.stage import Scenario
 from tests.process_groups import process_group
@@ -34,7 +34,7 @@ class Worker:
         case, stage, way = self.case, self.stage, WAYS[self.case.way]
         seed = self.started * stage.size + stage.rank
         self.started += 1
-        script = PRACTICES[case.practice](case.problem, stage.rank, seed)
+        script = SCRIPTS[case.practice](case.problem, stage.rank, seed)
         with contextlib.ExitStack() as stack:
             try:
                 if case.topology == "group":
@@ -59,7 +59,7 @@ def run_case(stage):
             if case.compression != case.effective_compression:  # this way has no argument for it
                 os.environ["GRADSUM_COMPRESSION"] = case.compression
                 stage.again()
-            history = PRACTICES[case.practice].run(worker)
+            history = SCRIPTS[case.practice].run(worker)
     except RefusedAtSetUp as error:
         stage.meet()
         return {"refusal": str(error)}
@@ -70,7 +70,7 @@ def run_case(stage):
 
 def make_scenario(case):
     ranks, _, service = TOPOLOGIES[case.topology]
-    service += " elastic" if PRACTICES[case.practice].elastic else ""
+    service += " elastic" if SCRIPTS[case.practice].elastic else ""
     return Scenario(case.id, run_case, ranks, service, limit=30.0, long=False, fails_job=False)
 
 
