@@ -25,7 +25,6 @@ class Means:
         self.per_machine = per_machine
         self.relayed = relayed
         self.form = None if compression in CASTS else parse(compression)
-        self.stateful = "+" in compression
         self.state = {}  # (name, sender): (residual, momentum)
         self.uncommitted = {}
 
@@ -49,6 +48,9 @@ class Means:
         return (
             (sum(each.to(wire).float() for each in sums.values()) / len(tensors)).to(wire).float()
         )
+
+    def has_state(self, size):
+        return "+" in self.compression and self.choose_form(size) is not None
 
     def choose_form(self, size):
         if self.form is None or size >= SMALL:

@@ -38,6 +38,7 @@ class Plain:
     needs_process_group = False
     elastic = False
     dtype = torch.float32
+    bucket_cap_mb = 0.05  # several buckets, which DDP rebuilds after the first step
 
     def __init__(self, problem, rank, seed):
         self.rank = rank
@@ -277,6 +278,8 @@ class ResumeDcp(Resume):
 
 class Compiled(Plain):
     """`torch.compile` of the model and of `step()`"""
+
+    bucket_cap_mb = 1  # the least that Dynamo accepts
 
     @classmethod
     def run(cls, worker):

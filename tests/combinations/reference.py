@@ -56,7 +56,7 @@ class LockStep(Reference):
         residuals or momentum, that must not change the result. sends_zeros: a rank that has not
         used a parameter sends a zero gradient, and with it its residual, instead of nothing."""
         super().__init__(scripts, *network)
-        self.every_pass = every_pass and not scripts[0].uses_no_sync and not self.means.stateful
+        self.every_pass = every_pass and not scripts[0].uses_no_sync
         self.sends_zeros = sends_zeros
         self.applied = 0
 
@@ -65,8 +65,9 @@ class LockStep(Reference):
         for index in range(passes):
             for script in self.scripts:
                 script.backward(step, index)
-            if self.every_pass or index == passes - 1:
-                for name in self.names:
+            for name in self.names:
+                stateful = self.means.has_state(self.get_replicas(name)[0].numel())
+                if index == passes - 1 or (self.every_pass and not stateful):
                     self.average_gradient(name)
         gradients = [p.grad for p in self.scripts[0].model.parameters() if p.grad is not None]
         if all(gradient.isfinite().all() for gradient in gradients):

@@ -96,7 +96,7 @@ class TorchDdp(GradsumDdp):
     def set_up(self):
         self.script.forward = DistributedDataParallel(
             self.script.model,
-            bucket_cap_mb=0.05,
+            bucket_cap_mb=self.script.bucket_cap_mb,
             find_unused_parameters=self.script.has_unused_parameters,
         )
 
