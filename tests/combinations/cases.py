@@ -37,7 +37,9 @@ TOPOLOGIES = {
 REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
     "attach-*-elastic-*": "has fixed members",
     "backend-*-elastic-*": "has fixed members",
-    "*-elastic-group": "needs fixed members",
+    "optimizer-*-elastic-group": "needs fixed members",
+    "cross_barrier-*-elastic-group": "needs fixed members",
+    "gradsum_ddp-*-elastic-group": "needs fixed members",
     "*+ef*-relay": "relays sum the ranks of each machine first",
 }
 

@@ -24,6 +24,7 @@ class Means:
         self.compression = compression
         self.per_machine = per_machine
         self.relayed = relayed
+        self.ungrouped = set()  # names that each rank sends by itself
         self.form = None if compression in CASTS else parse(compression)
         self.state = {}  # (name, sender): (residual, momentum)
         self.uncommitted = {}
@@ -31,14 +32,14 @@ class Means:
     def compute(self, name, tensors, seed, scale=1.0):
         """Return the mean in float32. tensors: one per rank, None for a rank that has none."""
         like = next(each for each in tensors if each is not None)
-        sums = {}
+        sums, per_machine = {}, 1 if name in self.ungrouped else self.per_machine
         for rank, tensor in enumerate(tensors):
-            if tensor is None and self.per_machine == 1:
+            if tensor is None and per_machine == 1:
                 continue
             tensor = torch.zeros(like.shape) if tensor is None else tensor.float()
             if self.relayed and self.compression == "bf16":
                 tensor = tensor.bfloat16().float()
-            sums[rank // self.per_machine] = sums.get(rank // self.per_machine, 0) + tensor
+            sums[rank // per_machine] = sums.get(rank // per_machine, 0) + tensor
         if form := self.choose_form(like.numel()):
             pushes = [self.encode(form, (name, key), sums[key], seed, scale) for key in sums]
             total = sum(form.coding.decode(push) for push in pushes) / np.float32(len(tensors))

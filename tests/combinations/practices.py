@@ -312,7 +312,7 @@ class Elastic(Plain):
 
     def train_until_complete(self, state, ranks):
         """Train until the job has had all its ranks again for some steps."""
-        for step in state.steps(2000):
+        for step in state.steps(1000):
             self.alone = gradsum.size() < ranks
             if self.alone:
                 time.sleep(0.02)

@@ -69,10 +69,8 @@ class LinearLoss(nn.Module):
 
     def __init__(self, seed):
         super().__init__()
-        generator = make_generator(seed)
-        for name in SHAPES:
-            weight = torch.randint(-4, 5, (NARROW * WIDE,), generator=generator) / 8
-            self.add_module(name, Layer(weight, torch.dot))
+        for name, signs in zip(SHAPES, LinearLoss.signs, strict=True):  # all elements round alike
+            self.add_module(name, Layer(signs * (1 + seed) / 8, torch.dot))
 
     @classmethod
     def make_batch(cls, rank, step, index):

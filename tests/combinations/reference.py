@@ -88,6 +88,16 @@ class LockStep(Reference):
                 replica.grad = mean.to(replica.dtype, copy=True)
 
 
+class WrappedModel(LockStep):
+    """A group does not sum the parameters that were frozen when the model was wrapped."""
+
+    def __init__(self, scripts, *network):
+        super().__init__(scripts, *network, every_pass=True)
+        if not self.means.relayed:
+            named = scripts[0].model.named_parameters()
+            self.means.ungrouped = {name for name, p in named if not p.requires_grad}
+
+
 @dataclass
 class Fragment:
     number: int

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
 import gradsum.torch
-from tests.combinations.reference import LocalSteps, LockStep
+from tests.combinations.reference import LocalSteps, LockStep, WrappedModel
 
 
 class Way:
@@ -80,7 +80,7 @@ class CrossBarrier(Optimizer):
 class GradsumDdp(Way):
     """gradsum's DDP"""
 
-    reference = partial(LockStep, every_pass=True)
+    reference = WrappedModel
 
     def set_up(self):
         script = self.script

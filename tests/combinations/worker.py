@@ -37,9 +37,9 @@ class Worker:
         script = SCRIPTS[case.practice](case.problem, stage.rank, seed)
         with contextlib.ExitStack() as stack:
             try:
-                if case.topology == "group":
+                if grouped := case.topology == "group" and not script.elastic:
                     stack.enter_context(mock.patch(MACHINE_ID, lambda: str(stage.rank // 2)))
-                if way.backend or script.needs_process_group or case.topology == "group":
+                if way.backend or script.needs_process_group or grouped:
                     store = dist.FileStore(str(stage.folder / f"store.{self.started}"), stage.size)
                     backend = way.backend or "gloo"
                     stack.enter_context(process_group(backend, store, stage.rank, stage.size))
