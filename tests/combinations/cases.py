@@ -67,7 +67,9 @@ class Case(NamedTuple):
     @property
     def problem(self):
         """LinearLoss if timing is free, or if random numbers depend on buckets and slices."""
-        unknown_seed = self.effective_compression == RANDOM and self.topology != "direct"
+        ungrouped = self.topology == "group" and self.way in ("local_sgd", "diloco")
+        direct = self.topology == "direct" or ungrouped  # local steps do not sum by machine
+        unknown_seed = self.effective_compression == RANDOM and not direct
         if WAYS[self.way].deterministic and not unknown_seed:
             return Regression
         return SparseLinearLoss if "+nesterov" in self.compression else LinearLoss

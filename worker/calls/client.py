@@ -37,6 +37,8 @@ class Client:
         """The GradientKeys of all wrapped optimizers; several may hold the same parameter."""
         self.parallel_models: weakref.WeakSet[Any] = weakref.WeakSet()
         """The models whose gradients the service sums unless they are inside ``no_sync()``."""
+        self.compression_states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        """The CompressionState of each module, which outlives the module's wrappers."""
         self.memory = OpenMemory()
         self.chosen: Any = None
         """The Compressor that ``compression="auto"`` stands for, once that is known."""

@@ -65,7 +65,9 @@ class CodedSink(TensorSink):
         after: Sequence[Ready] = (),
         pushed: Pinned | None = None,
     ) -> None:
-        self._make_target = lambda: target if isinstance(target, torch.Tensor) else target()
+        self._make_target: Callable[[], torch.Tensor] = lambda: (
+            target if isinstance(target, torch.Tensor) else target()
+        )
         super().__init__(self._make_target, wire, average)
         self._coding = coding
         self._lanes = lanes

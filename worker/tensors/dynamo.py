@@ -40,7 +40,7 @@ def _exclude(function: F, *, recursive: bool) -> F:
         def call(*args: Any, **kwargs: Any) -> Any:
             return (disabled if "torch._dynamo" in sys.modules else plain)(*args, **kwargs)
 
-        frames.skip_code(call.__code__)
         function = cast(F, call)
+        frames.skip_code(function.__code__)
     vars(function)["_torchdynamo_disable"] = True
     return function

@@ -67,7 +67,7 @@ class Parallel(torch.nn.Module):
         self._client = client
         self._buffered = broadcast_buffers
         naming = ParameterNames(self._groups(), None, module)
-        state = CompressionState(client.session, compressor, parameters=module.parameters())
+        state = CompressionState.for_module(client, module, compressor)
         self._gradients = _Gradients(
             client, naming, compressor, 1, ForwardOrder(module), self._groups(), state
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import random
+from collections import defaultdict
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -19,6 +20,7 @@ from torch.utils._pytree import tree_map_only
 from gradsum.errors import UsageError
 from gradsum.worker.tensors.saved_state import KEY, SavedState, pack_entry, unpack_entry
 from gradsum.worker.training.steps import distributed_checkpoint
+from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
 
 
@@ -95,27 +97,44 @@ def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
     """
     parameters = list(parameters_of(optimizer))
     sharded = is_sharded(optimizer)
-    fresh = sharded and not optimizer.state
-    if fresh:
-        from torch.distributed.checkpoint.state_dict import _init_optim_state
-
-        _init_optim_state(optimizer)
-    rest = dict(optimizer.state_dict())
-    if fresh:
-        optimizer.state.clear()
+    rest, fresh = dict(optimizer.state_dict()), {}
     saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
     if "state" in rest and rest["state"].keys() <= set(range(len(parameters))):
         states, rest["state"] = rest["state"], {}
+        fresh = _create_missing_state(optimizer) if sharded else {}
+        states = states | fresh
         each = {str(index): states.get(index, {}) for index in range(len(parameters))}
         saved["state"] = each if sharded else {i: (_to_cpu(state),) for i, state in each.items()}
-    return saved | {"rest": (rest,), "fresh": fresh}
+    return saved | {"rest": (rest,), "fresh": tuple(fresh)}
+
+
+def _create_missing_state(optimizer: Optimizer) -> dict[int, Any]:
+    """Return placeholder state for trainable parameters without any, by index.
+
+    A copy of the optimizer steps over zeros, so that neither state nor weights change.
+    """
+    from torch.distributed.checkpoint.state_dict import _init_optim_state
+
+    parameters = list(parameters_of(optimizer))
+    lacking = [p for p in parameters if p.requires_grad and not optimizer.state.get(p)]
+    zeros = {p: torch.nn.Parameter(torch.zeros_like(p)) for p in lacking}
+    if not zeros:
+        return {}
+    probe = copy.copy(unwrap_optimizer(optimizer))
+    probe.state = defaultdict(dict)
+    probe.param_groups = [
+        group | {"params": [zeros[p] for p in group["params"] if p in zeros]}
+        for group in optimizer.param_groups
+    ]
+    _init_optim_state(probe)
+    return {index: probe.state[zeros[p]] for index, p in enumerate(parameters) if p in zeros}
 
 
 def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     state_dict = dict(saved["rest"][0])
-    if "state" in saved and not saved["fresh"]:
+    if "state" in saved:
         each = {int(i): s[0] if isinstance(s, tuple) else s for i, s in saved["state"].items()}
-        state_dict["state"] = {index: state for index, state in each.items() if state}
+        state_dict["state"] = {i: s for i, s in each.items() if s and i not in saved["fresh"]}
     state_dict = copy.deepcopy(state_dict)  # else steps would update the checkpoint in place
     optimizer.load_state_dict(state_dict | {KEY: saved[KEY]} if KEY in saved else state_dict)
 

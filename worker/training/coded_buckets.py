@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
+from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
@@ -45,7 +46,12 @@ class CodedBuckets:
         self._trained = [p for p in model.module.parameters() if p.requires_grad]
         wires = {id(p): compressor.form_for(p, alone=client.session.alone) for p in self._trained}
         self._wires = {key: wire for key, wire in wires.items() if wire is not None}
-        self._state = CompressionState(client.session, compressor, parameters=self._trained)
+        if client.session.relayed:  # refuse a coding that relays cannot run now, not in backward()
+            for parameter in [p for p in self._trained if id(p) in self._wires][:1]:
+                name = f"{group}/{names[id(parameter)]}"
+                spec = spec_of(name, parameter, Policy(), 1, self._wires[id(parameter)])
+                pool_of(client, spec).enter(spec)
+        self._state = CompressionState.for_module(client, model.module, compressor)
         may_be_unused = model.find_unused_parameters or model.static_graph
         self._counts_uses = self._state.stateful and may_be_unused
         self._used: set[int] = set()

@@ -20,6 +20,7 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.proto.codings.names import parse
+from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.coder import Coder, CoderState, make_seed
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.interfaces import Session
@@ -91,6 +92,7 @@ class CompressionState(StepListener):
     ) -> None:
         """Follow ``optimizer``, or whichever optimizers hold ``parameters``."""
         form = parse(compressor.coding) if compressor.coding else None
+        self._compressor = compressor
         self._momentum = bool(form and form.momentum)
         self.stateful = self._momentum or bool(form and form.feedback)
         self.means: dict[int, _Mean] = {}
@@ -111,6 +113,22 @@ class CompressionState(StepListener):
             self.tracker = StepTracker(self, session, optimizer=optimizer, parameters=held)
             self.tracker.restore()
 
+    @classmethod
+    def for_module(
+        cls, client: Client, module: torch.nn.Module, compressor: Compressor
+    ) -> CompressionState:
+        """Return the state of a module. It continues if the module is wrapped again, as DDP
+        requires after parameters are unfrozen."""
+        state: CompressionState | None = client.compression_states.get(module)
+        if state is None or state._compressor != compressor:
+            state = cls(client.session, compressor, parameters=module.parameters())
+            client.compression_states[module] = state
+        elif state.tracker is not None:
+            state.tracker.add_parameters(module.parameters())
+            added = (p for p in module.parameters() if id(p) not in state._by_parameter)
+            state._unoptimized |= {id(p): p for p in added}
+        return state
+
     # -- pushes --------------------------------------------------------------------------------
 
     def prepare_push(self, name: str, coder: Coder, segments: list[Segment]) -> None:
@@ -119,7 +137,7 @@ class CompressionState(StepListener):
             return
         coded = self._by_name.setdefault(name, _CodedTensor(coder, segments))
         coded.end_push()
-        if coded.coder is not coder:  # the optimizer has moved to another job
+        if coded.coder is not coder:  # after another wrapping, or in another job
             coder.state = coded.coder.state
         coded.coder, coded.segments = coder, segments
         coded.undecided = {id(segment.parameter) for segment in segments}

@@ -284,7 +284,7 @@ class State:
         return [(name, getattr(self, name)) for name in self._names]
 
     def _snapshot(self) -> dict[str, Any]:
-        found = {}
+        found: dict[str, Any] = {}
         for name, part in self._parts():
             if is_sharded(part):  # each rank keeps its own shard
                 found[name] = None

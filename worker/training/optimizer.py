@@ -156,10 +156,6 @@ class Distributed(torch.optim.Optimizer):
         self._gradients = self._gradients.moved(client, self.__dict__["param_groups"])
         client.keep(self)
 
-    def catch_up(self) -> None:
-        """This rank has joined a running job: continue with the window number of the others."""
-        self._gradients.catch_up()
-
     def settle(self) -> None:
         """Make all steps that ``cross_barrier`` has delayed."""
         if self._delayed is not None:

@@ -123,4 +123,4 @@ def diloco_between_sharded_sites(stage: Stage) -> None:
                     site_loss(site[0], 0, 0)
         for p, q in zip(sharded[0].parameters(), whole[0].parameters(), strict=True):
             close(p.full_tensor(), q, 1e-5)
-        check_distributed_checkpoints(stage, make, (6,), **options)
+        check_distributed_checkpoints(stage, make, (1, 3, 6), **options)

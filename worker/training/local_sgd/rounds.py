@@ -89,6 +89,7 @@ class RoundSynchronizer(Synchronizer):
             fragment.clear()
         if self._outer is not None:
             self._outer.broadcast_state(self.group)
+        order: dict[torch.Tensor, int]
         order = {} if self.model is None else {p: i for i, p in enumerate(self.model.parameters())}
         self.parameters.clear()
         trainable = self.find_trainable().items()

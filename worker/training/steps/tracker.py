@@ -125,6 +125,10 @@ class StepTracker:
         """Stop reporting."""
         _trackers.pop(self._number, None)
 
+    def add_parameters(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Also follow the optimizers that hold one of ``parameters``."""
+        self._parameters |= {id(p): p for p in parameters}
+
     def follows(self, optimizer: Optimizer) -> bool:
         """Return whether the steps of ``optimizer`` are reported."""
         if self.optimizer is not None:
