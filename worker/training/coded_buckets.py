@@ -86,7 +86,10 @@ class CodedBuckets:
                 self._commit_unreported_step()
             own, grad = self._state.withdraw_mean(parameter), parameter.grad
             if own is not None and grad is not None:
-                grad.detach().copy_(own.to_sparse(grad.sparse_dim()) if grad.is_sparse else own)
+                if grad.is_sparse:
+                    parameter.grad = own.to(grad.dtype).to_sparse(grad.sparse_dim())
+                else:
+                    grad.detach().copy_(own)
 
     def begin_sums(
         self, name: str, parameters: Sequence[torch.Tensor], buffer: torch.Tensor, urgency: int

@@ -166,3 +166,20 @@ def a_whole_training_step_can_be_compiled(stage):
     for factors in ([1.0, 2.0], [1.0, torch.inf], [3.0, 2.0]):
         assert step(torch.tensor(factors[stage.rank])) == sum(factors) / 2
     require_moved(model, optimizer.step, [4, 4, 4])
+
+
+@scenario()
+def sparse_gradients_accumulate_like_dense_ones(stage):
+    def train(sparse):
+        table = nn.Embedding.from_pretrained(RAMP.view(64, 64).clone(), False, sparse=sparse)
+        model = gradsum.torch.attach(DistributedDataParallel(table), TOPK)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for step in range(3):
+            optimizer.zero_grad()
+            for part in range(2):
+                model(torch.arange(30) + 7 * stage.rank + step + part).square().sum().backward()
+            optimizer.step()
+        return table.weight.detach()
+
+    with group(stage, "gloo"):
+        equal(train(True), train(False))
