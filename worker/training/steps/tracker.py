@@ -293,7 +293,7 @@ def _is_nested(optimizer: Optimizer) -> bool:
     frame, count = inspect.currentframe(), 0
     while frame is not None and count < 2:
         code = frame.f_code
-        if code is run_step.__code__:
+        if code.co_name == "run_step" and frame.f_globals is globals():
             count += frame.f_locals["optimizer"] is optimizer
         elif code.co_qualname.endswith("profile_hook_step.<locals>.wrapper"):
             count += frame.f_locals.get("self") is optimizer
