@@ -156,6 +156,10 @@ class Distributed(torch.optim.Optimizer):
         self._gradients = self._gradients.moved(client, self.__dict__["param_groups"])
         client.keep(self)
 
+    def catch_up(self) -> None:
+        """Continue with the window number of the other ranks, after joining a running job."""
+        self._gradients.catch_up()
+
     def settle(self) -> None:
         """Make all steps that ``cross_barrier`` has delayed."""
         if self._delayed is not None:
