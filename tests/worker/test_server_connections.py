@@ -17,7 +17,7 @@ from gradsum.proto.transport.sockets import DATA_LIMIT, bind_router, new_context
 from gradsum.scheduler.members.reachability import SILENT
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.worker.network.connection import RETRY_LATEST
+from gradsum.worker.network.connection import HANDSHAKE, RETRY, RETRY_LATEST
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Adopt
@@ -154,3 +154,17 @@ def test_e9_a_sum_ends_the_silence_of_its_server(worker):
     worker.data.send(*channel.encode(data.Frame(0, header, memoryview(b"sum 0")), None)[1:], route)
     worker.wait(lambda: worker.sums)
     assert worker.servers.describe(worker.now + SETTINGS.lease)[SILENT] == {"0": SETTINGS.lease}
+
+
+def test_e9_only_timeouts_extend_the_handshake_and_they_add_no_backoff(worker):
+    """Otherwise one stuck handshake after a burst of resets takes most of a lease."""
+    worker.adopt(1)
+    worker.accept()
+    connection, waits = worker.servers.by_server[0], []
+    for _ in range(8):
+        connection.reset(worker.now)
+    for _ in range(3):
+        now = connection.due
+        connection.expire(now)
+        waits.append(connection.due - now)
+    assert waits == pytest.approx([HANDSHAKE, RETRY, 1.5 * HANDSHAKE])

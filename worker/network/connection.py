@@ -29,7 +29,7 @@ from gradsum.worker.protocol.events import Connected, Disconnected, Records
 
 RETRY: Final = 0.02  # s until the next generation; doubles with each one that fails early
 RETRY_LATEST: Final = 0.5
-HANDSHAKE: Final = 1.0  # s for a step of the handshake; grows with each failure
+HANDSHAKE: Final = 1.0  # s for a step of the handshake; grows with each timeout
 
 _generations: Final = itertools.count(1)  # of all servers, since one may return in another place
 log = logging.getLogger("gradsum.worker")
@@ -68,6 +68,7 @@ class Connection:
         # The coordinator drops a member after a whole lease of silence (E9).
         self._silence = max(settings.lease / 2, 4 * settings.heartbeat)
         self._failures = 0
+        self._timeouts = 0  # of handshakes, since the last open generation
         self._opened: float | None = None
         self._accepted = False  # whether Accept has arrived since the last open generation
         self._channel: Channel | None = None
@@ -79,7 +80,9 @@ class Connection:
     def expire(self, now: float) -> None:
         """Start the next generation, or end one in which the server does not answer."""
         if self._control is not None:
+            self._timeouts += not self.open
             self.reset(now)
+            self.due = now + RETRY  # the timeout was the backoff
             return
         address = self._dialer.resolve(self.info.control, refresh=self._failures > 0)
         if address is None:
@@ -94,7 +97,7 @@ class Connection:
     def _extend_handshake(self, now: float) -> None:
         """Set the deadline of the next step. At first all workers connect at once, and starting
         again would only add to the server's load."""
-        limit = math.inf if self._opened is None else HANDSHAKE * (1 + self._failures / 2)
+        limit = math.inf if self._opened is None else HANDSHAKE * (1 + self._timeouts / 2)
         self.due = now + min(limit, self._silence)
 
     def reset(self, now: float, error: ProtocolError | None = None) -> None:
@@ -224,7 +227,7 @@ class Connection:
         if channel.unproven:
             return []
         self.open, self.local = True, channel.local
-        self._opened, self.due = now, now + self._silence
+        self._opened, self.due, self._timeouts = now, now + self._silence, 0
         self._memory.active |= channel.local
         if not channel.local:
             raise_dynamic_thresholds()
