@@ -48,7 +48,7 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
     raises the error of a failed sum (DDP: a RuntimeError with its text).
     """
     require_compressor(compression)
-    shards = fsdp_hook.is_sharded(model)
+    shards = fsdp_hook.is_fsdp_module(model)
     wrapped = shards or isinstance(model, DistributedDataParallel)
     if not wrapped and not api.alone():  # init() might wait for workers that were never started
         raise TypeError(

@@ -122,3 +122,18 @@ def test_checkpoints_of_different_steps_are_refused():
             state.sync()
 
     NaiveCluster(2).run(resume)
+
+
+def test_a_new_rank_counts_an_epoch_that_was_saved_at_its_last_batch():
+    def resume(client):
+        sampler, optimizer = gradsum.ElasticSampler(DATA), torch.optim.SGD([torch.ones(1)])
+        state = State(client, {"sampler": sampler, "optimizer": optimizer})
+        if client.session.rank == 0:
+            sampler.advance(len(DATA))
+        for _ in state.epochs(1):
+            assert not list(state.batches(DataLoader(DATA, 4, sampler=sampler)))
+            saved = state.state_dict()
+        state.load_state_dict(saved)
+        return state.epoch
+
+    assert NaiveCluster(2).run(resume) == [1, 1]

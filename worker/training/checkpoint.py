@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_map_only
 from gradsum.errors import UsageError
 from gradsum.worker.tensors.saved_state import KEY, SavedState, pack_entry, unpack_entry
 from gradsum.worker.training.steps import distributed_checkpoint
-from gradsum.worker.training.steps.patching import unwrap_optimizer
+from gradsum.worker.training.steps.patching import find_inner_optimizers, unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
 
 
@@ -33,8 +33,19 @@ class Stateful(Protocol):
     def load_state_dict(self, state_dict: Any) -> Any: ...
 
 
-def is_sharded(part: object) -> bool:
-    """Return whether ``part`` is a module or an optimizer with DTensor parameters."""
+def has_sharded_state(part: object) -> bool:
+    """Return whether each rank holds only a shard of the state of ``part``."""
+    return _has_dtensors(part) or _find_zero_shard(part) is not None
+
+
+def _find_zero_shard(part: object) -> Optimizer | None:
+    """Return this rank's local optimizer if ``part`` is a ZeroRedundancyOptimizer."""
+    outer: Any = unwrap_optimizer(part) if isinstance(part, Optimizer) else None
+    is_zero = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(outer).__mro__)
+    return outer.optim if is_zero else None
+
+
+def _has_dtensors(part: object) -> bool:
     if not isinstance(part, Module | Optimizer):
         return False
     held = part.parameters() if isinstance(part, Module) else parameters_of(part)
@@ -45,7 +56,7 @@ def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
     """Return the state dict of the parts. mid_epoch: a data loader is being iterated."""
     if distributed_checkpoint.is_imported():
         distributed_checkpoint.install()
-    saved, values, buffers = {}, {}, {}
+    saved, values, buffers, wrappers = {}, {}, {}, {}
     for name, part in parts.items():
         if isinstance(part, Module):
             saved[name] = part.state_dict()
@@ -56,9 +67,12 @@ def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
             }
         elif isinstance(part, Optimizer):
             saved[name] = _save_optimizer(part)
+            if find_inner_optimizers(unwrap_optimizer(part)):  # may nest their residuals or shards
+                wrappers[name] = saved[name]["rest"]
         else:
             values[name] = copy.deepcopy(part.state_dict() if isinstance(part, Stateful) else part)
     local = {"values": values, "buffers": buffers, "rng": _get_rng_state(), "mid_epoch": mid_epoch}
+    local["wrappers"] = wrappers
     shared = {"names": sorted(parts), "values": values}
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
 
@@ -82,7 +96,8 @@ def load_parts(
             part.load_state_dict(weights)
     for name, part in parts.items():
         if isinstance(part, Optimizer):
-            _load_optimizer(part, saved[name])
+            rest = local.get("wrappers", {}).get(name, saved[name]["rest"])
+            _load_optimizer(part, saved[name] | {"rest": rest})
         elif isinstance(part, Stateful) and name in values:
             part.load_state_dict(values.pop(name))
     if local:
@@ -95,8 +110,10 @@ def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
 
     DCP loads only the keys that exist. Sharded state stays visible to it, so that it can reshard.
     """
+    if (shard := _find_zero_shard(optimizer)) is not None:
+        return _save_zero(unwrap_optimizer(optimizer), shard)
     parameters = list(parameters_of(optimizer))
-    sharded = is_sharded(optimizer)
+    sharded = _has_dtensors(optimizer)
     rest, fresh = dict(optimizer.state_dict()), {}
     saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
     if "state" in rest and rest["state"].keys() <= set(range(len(parameters))):
@@ -106,6 +123,20 @@ def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
         each = {str(index): states.get(index, {}) for index in range(len(parameters))}
         saved["state"] = each if sharded else {i: (_to_cpu(state),) for i, state in each.items()}
     return saved | {"rest": (rest,), "fresh": tuple(fresh)}
+
+
+def _save_zero(optimizer: Optimizer, shard: Optimizer) -> dict[str, Any]:
+    """Return this rank's shard by global parameter index, so that DCP can repartition it."""
+    rest = Optimizer.state_dict(optimizer) | {"state": {}}  # ZeRO's own needs a consolidation
+    saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
+    owned = _index_shard(optimizer, shard)
+    saved["state"] = {index: (_to_cpu(shard.state.get(p, {})),) for index, p in owned.items()}
+    return saved | {"rest": (rest,), "fresh": ()}
+
+
+def _index_shard(optimizer: Optimizer, shard: Optimizer) -> dict[str, torch.Tensor]:
+    owned = set(parameters_of(shard))
+    return {str(index): p for index, p in enumerate(parameters_of(optimizer)) if p in owned}
 
 
 def _create_missing_state(optimizer: Optimizer) -> dict[int, Any]:
@@ -131,12 +162,22 @@ def _create_missing_state(optimizer: Optimizer) -> dict[int, Any]:
 
 
 def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    if (shard := _find_zero_shard(optimizer)) is not None:
+        if _index_shard(optimizer, shard).keys() - saved["state"].keys():
+            raise UsageError(
+                "the checkpoint lacks this rank's shard of the ZeroRedundancyOptimizer",
+                hint="load each rank's own file; to change the number of ranks, save with "
+                "torch.distributed.checkpoint",
+            )
+        shard.state.clear()
     state_dict = dict(saved["rest"][0])
     if "state" in saved:
         each = {int(i): s[0] if isinstance(s, tuple) else s for i, s in saved["state"].items()}
         state_dict["state"] = {i: s for i, s in each.items() if s and i not in saved["fresh"]}
     state_dict = copy.deepcopy(state_dict)  # else steps would update the checkpoint in place
     optimizer.load_state_dict(state_dict | {KEY: saved[KEY]} if KEY in saved else state_dict)
+    if shard is not None:
+        optimizer.state.clear()  # ZeRO has kept a second copy, which it never reads
 
 
 def _to_cpu(state: Any) -> Any:

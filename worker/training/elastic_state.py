@@ -27,7 +27,7 @@ from gradsum.worker.calls.same_names import sides
 from gradsum.worker.tensors.saved_state import with_residuals, without_local
 from gradsum.worker.training.checkpoint import (
     Stateful,
-    is_sharded,
+    has_sharded_state,
     load_parts,
     save_parts,
     set_rng_state,
@@ -107,6 +107,7 @@ class State:
         self._step, self._epoch = (_Iteration(client, self._parts()) for _ in range(2))
         self._batch: tuple[ElasticSampler, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
+        self._resumed = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return everything that this rank needs to resume, including its random number generators.
@@ -131,6 +132,7 @@ class State:
         values, own = load_parts(dict(self._parts()), state_dict, self._client.session.rank)
         for name, value in values.items():
             setattr(self, name, value)
+        self._resumed = True
         self._loaded = {key: own[key] for key in ("rng", "mid_epoch")} if own else {}
         if not self._step.end():  # an inner loop goes on with the loaded epoch
             self._epoch.end()
@@ -173,6 +175,7 @@ class State:
             if self._loaded.pop("mid_epoch", False):  # iter() has drawn a seed for the second time
                 set_rng_state(self._loaded["rng"])
                 self._epoch.stepped = True
+            self._epoch.stepped |= not len(sampler)  # also on a rank without its own checkpoint
             for batch in batches:
                 self._batch = sampler, size
                 self._step.begin()
@@ -233,8 +236,23 @@ class State:
                 hint="load the newest one that all ranks have saved, or one rank's on all of them",
             )
         if len(loaded) < len(resumed):
+            if loaded and not self._client.outer:  # local steps send shards between their sites
+                self._require_shards(fence)
             ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))
             self._share(fence, ranks, ranks)
+
+    def _require_shards(self, fence: int) -> None:
+        """Raise MismatchError if a rank has not loaded its shards, which no other rank can send."""
+        sharded = [name for name, part in self._parts() if has_sharded_state(part)]
+        if not sharded:
+            return
+        resumed = self._client.session.gather(f"shards at fence {fence}", self._resumed)
+        if missing := sorted(rank for rank, loaded in resumed.items() if not loaded):
+            raise MismatchError(
+                f"{sharded[0]!r} is sharded, but ranks {missing} have not loaded the checkpoint",
+                hint="load it on all ranks; to change the number of ranks, save with "
+                "torch.distributed.checkpoint",
+            )
 
     def _hand_over(self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]) -> None:
         """Send the state from the lowest rank that was there before to those that have joined."""
@@ -286,7 +304,7 @@ class State:
     def _snapshot(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for name, part in self._parts():
-            if is_sharded(part):  # each rank keeps its own shard
+            if has_sharded_state(part):  # each rank keeps its own shard
                 found[name] = None
             elif isinstance(part, torch.optim.Optimizer):
                 found[name] = without_local(part.state_dict())
@@ -301,7 +319,7 @@ class State:
                 hint="build the same State on every rank",
             )
         for name, part in self._parts():
-            if is_sharded(part):
+            if has_sharded_state(part):
                 continue
             if isinstance(part, torch.optim.Optimizer):
                 rank = self._client.session.rank

@@ -20,7 +20,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.training.shard_sums import ShardSums
 
 
-def is_sharded(module: object) -> bool:
+def is_fsdp_module(module: object) -> bool:
     """Whether ``fully_shard`` was called on the module itself."""
     kinds = type(module).__mro__
     return any(k.__name__ == "FSDPModule" and k.__module__.startswith("torch.") for k in kinds)
@@ -37,7 +37,7 @@ def attach(client: Client, model: torch.nn.Module) -> None:
     require_fixed(client.session, "FSDP")
     hooks, groups = ShardSums(client), _groups(client, model)
     module: Any
-    for module in filter(is_sharded, model.modules()):
+    for module in filter(is_fsdp_module, model.modules()):
         sums = groups.get(_mesh(module))
         if sums is not None:
             hooks.attach(module, sums)
@@ -54,7 +54,7 @@ def _mesh(module: Any) -> Any:
 def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | None]:
     """For each mesh the all-reduce over ranks with the same shard; None if there are no others."""
     session = client.session
-    meshes = list(dict.fromkeys(map(_mesh, filter(is_sharded, model.modules()))))
+    meshes = list(dict.fromkeys(map(_mesh, filter(is_fsdp_module, model.modules()))))
     found: dict[Any, AllReduce | None] = {}
     for mesh in filter(None, meshes):
         mine = (list(mesh.get_coordinate() or []), list(mesh.shape))

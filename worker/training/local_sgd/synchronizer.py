@@ -17,7 +17,7 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.trace import Span, StepArgs
-from gradsum.worker.training.fsdp_hook import is_sharded
+from gradsum.worker.training.fsdp_hook import is_fsdp_module
 from gradsum.worker.training.local_sgd.clock import Staleness
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
 from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
@@ -183,5 +183,5 @@ class Synchronizer(StepListener, ABC):
 def reshard(model: torch.nn.Module | None) -> None:
     """Free the gathered weights that FSDP keeps after a forward pass without a backward pass."""
     module: Any
-    for module in filter(is_sharded, () if model is None else model.modules()):
+    for module in filter(is_fsdp_module, () if model is None else model.modules()):
         module.reshard()

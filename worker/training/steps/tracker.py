@@ -3,6 +3,7 @@
 - A step is the outermost call of an optimizer's ``step()``. The calls that a subclass makes inside
   it belong to it. A proxy, such as accelerate's optimizer, steps when the optimizer behind it does.
 - ``GradScaler.step()`` is a step even if it finds an overflow. That step is *skipped*.
+- The loss scale and the skipped steps of a wrapper also apply to the optimizers inside it.
 - The call by which torch.distributed.checkpoint creates optimizer state is not a step.
 - The parameters of a step are those of the optimizer that require a gradient at that time.
 - What a feature carries from step to step is part of ``optimizer.state_dict()``.
@@ -42,7 +43,11 @@ from gradsum.worker.tensors.saved_state import (
 )
 from gradsum.worker.training.steps import distributed_checkpoint
 from gradsum.worker.training.steps.distributed_checkpoint import in_transit, is_probe_step
-from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
+from gradsum.worker.training.steps.patching import (
+    find_inner_optimizers,
+    unwrap_optimizer,
+    wrap_once,
+)
 
 
 @dataclass
@@ -157,9 +162,8 @@ class StepTracker:
 
     def is_unscaled(self) -> bool:
         """Return whether ``GradScaler.unscale_`` has been called for the coming step."""
-        key = id(self.optimizer)
-        states = [each._per_optimizer_states.get(key) for each in _alive(_active_scalers)]
-        return any(state and state["stage"] is OptState.UNSCALED for state in states)
+        optimizer = self.optimizer
+        return optimizer is not None and _record_of(optimizer).find_unscaler() is not None
 
     def bind_scaler(self, scaler: GradScaler | None) -> None:
         """Record which scaler a step has used: the other active ones scale other models."""
@@ -193,6 +197,20 @@ class _Record:
         self.steps = 0
         self.scaler: GradScaler | None = None  # set inside GradScaler.step()
         self.loaded: SavedEntry = {}  # what no listener has taken yet
+        self.inherited: SavedEntry = {}  # set inside load_state_dict() of a wrapper
+        self.scaler_key = 0  # the id of the optimizer or wrapper that GradScaler was given
+
+    def find_unscaler(self) -> GradScaler | None:
+        """Return the scaler that has unscaled the gradients of the coming step, if any."""
+        for scaler in _alive(_active_scalers):
+            state = scaler._per_optimizer_states.get(self.scaler_key)
+            if state and state["stage"] is OptState.UNSCALED:
+                return scaler
+        return None
+
+    def find_scaler(self) -> GradScaler | None:
+        """Return the scaler of the running step, which the program may have called directly."""
+        return self.scaler or self.find_unscaler()
 
     def take_state(self, name: str, rank: int) -> SavedState | None:
         """Remove one listener's state from the loaded entry and return it."""
@@ -271,12 +289,12 @@ def _report_skipped(optimizer: Optimizer) -> None:
 
 def _describe_step(optimizer: Optimizer, *, skipped: bool = False) -> Step:
     found_inf = skipped or getattr(optimizer, "found_inf", False)  # fused optimizers skip inside
-    return Step(optimizer, _read_scale(_record_of(optimizer).scaler), found_inf)
+    return Step(optimizer, _read_scale(_record_of(optimizer).find_scaler()), found_inf)
 
 
 def _begin(step: Step) -> None:
     for tracker in _followers(step.optimizer):
-        tracker.bind_scaler(_record_of(step.optimizer).scaler)
+        tracker.bind_scaler(_record_of(step.optimizer).find_scaler())
         tracker.listener.begin_step(step)
 
 
@@ -312,9 +330,26 @@ def observe_scalers(*methods: str) -> None:
 
 
 @untraced
-def _unscale(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Run eagerly: a DistributedOptimizer waits for its means when this call reads its groups."""
-    return original(*args, **kwargs)
+def _unscale(
+    original: Callable[..., Any], scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any
+) -> Any:
+    _prepare_for_scaler(scaler, optimizer)
+    return original(scaler, optimizer, *args, **kwargs)
+
+
+def _prepare_for_scaler(scaler: GradScaler, optimizer: Optimizer) -> list[Optimizer]:
+    """Wait for the means that the scaler will read. Returns the optimizers that its call covers."""
+    if not scaler.is_enabled():
+        return []
+    outer = unwrap_optimizer(optimizer)
+    inner = find_inner_optimizers(outer)
+    scaled = set(parameters_of(outer) if inner else ())  # not a wrapper's private master weights
+    covered = [*(each for each in inner if scaled.issuperset(parameters_of(each))), outer]
+    for each in covered:
+        _record_of(each).scaler_key = id(optimizer)
+        if synchronize := getattr(type(each), "_synchronize_once", None):  # DistributedOptimizer
+            synchronize(each)
+    return covered
 
 
 def _read_scale(scaler: GradScaler | None) -> torch.Tensor | None:
@@ -343,16 +378,20 @@ def _set_active(scaler: GradScaler, active: bool) -> None:
 def _step_with_scaler(
     original: Callable[..., Any], scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    inner = unwrap_optimizer(optimizer)
-    record = _record_of(inner)
-    steps, outer_scaler, record.scaler = record.steps, record.scaler, scaler
+    records = {each: _record_of(each) for each in _prepare_for_scaler(scaler, optimizer)}
+    steps = {record: record.steps for record in records.values()}
+    outer_scalers = {record: record.scaler for record in records.values()}
     try:
+        for record in records.values():
+            record.scaler = scaler
         result = original(scaler, optimizer, *args, **kwargs)
-        if record.steps == steps and scaler.is_enabled():
-            if any(scaler._found_inf_per_device(optimizer).values()):
-                _report_skipped(inner)
+        idle = [each for each, record in records.items() if record.steps == steps[record]]
+        if idle and any(scaler._found_inf_per_device(optimizer).values()):
+            for each in idle:
+                _report_skipped(each)
     finally:
-        record.scaler = outer_scaler
+        for record, outer_scaler in outer_scalers.items():
+            record.scaler = outer_scaler
     return result
 
 
@@ -401,13 +440,20 @@ def _load_state_dict(
     record = _record_of(optimizer)
     if record.loading or not isinstance(state_dict, dict):
         return original(optimizer, state_dict, *args, **kwargs)
+    entry = in_transit.get(id(optimizer)) or state_dict.get(KEY, record.inherited)
+    # A wrapper that returns the state dict of its inner optimizer has saved that one's entry.
+    inner = [_record_of(each) for each in find_inner_optimizers(optimizer) if _followers(each)]
     record.loading = True
+    for each in inner:
+        each.inherited = entry
     try:
         rest = {key: value for key, value in state_dict.items() if key != KEY}
         result = original(optimizer, rest if KEY in state_dict else state_dict, *args, **kwargs)
     finally:
         record.loading = False
-    record.loaded = upgrade_entry(in_transit.get(id(optimizer)) or state_dict.get(KEY, {}))
+        for each in inner:
+            each.inherited = {}
+    record.loaded = upgrade_entry(entry)
     for name, tracker in _name_followers(optimizer):
         tracker.listener.load_state(optimizer, record.take_state(name, tracker.session.rank))
     if record.loaded:

@@ -1,0 +1,116 @@
+"""Optimizers that hold other optimizers, with GradScaler and in checkpoints."""
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.amp import GradScaler
+
+from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.tensors.saved_state import SavedState
+from gradsum.worker.training.checkpoint import load_parts, save_parts
+from gradsum.worker.training.elastic_state import State
+from gradsum.worker.training.optimizer import wrap
+from tests.worker.naive import NaiveCluster
+from tests.worker.test_step_tracker import Chain, Listener, fresh
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of importing ZeRO
+
+
+class Nesting(Chain):
+    def state_dict(self):
+        return {"parts": [part.state_dict() for part in self.parts]}
+
+    def load_state_dict(self, state_dict):
+        for part, saved in zip(self.parts, state_dict["parts"], strict=True):
+            part.load_state_dict(saved)
+
+
+class Delegating(Chain):
+    def state_dict(self):
+        return self.parts[0].state_dict()
+
+    def load_state_dict(self, state_dict):
+        self.parts[0].load_state_dict(state_dict)
+
+
+def test_inner_optimizers_share_the_scale_and_the_skipped_steps():
+    model, chain = fresh(Chain)
+    listener, scaler = Listener(chain.parts[1]), GradScaler("cpu", 8.0)
+    for factor, step in (1.0, scaler.step), (torch.inf, scaler.step), (1.0, Chain.step):
+        model.zero_grad()
+        scaler.scale(model(torch.ones(2)) * factor).backward()
+        assert not listener.tracker.is_unscaled()
+        scaler.unscale_(chain)
+        assert listener.tracker.is_unscaled()
+        step(chain)
+        scaler.update()
+    assert listener.steps == [(False, 8), (True, 8), (False, 4)]
+
+
+def test_a_scaler_reads_the_means_of_inner_optimizers():
+    def train(client):
+        model, chain = fresh(Chain)
+        for part in chain.parts:
+            wrap(client, part, model=model)
+        scaler = GradScaler("cpu", 8.0)
+        scaler.scale(model(torch.ones(2) * client.session.rank)).backward()
+        scaler.unscale_(chain)
+        seen = model.weight.grad.tolist()
+        scaler.step(chain)
+        scaler.update()
+        return seen
+
+    assert NaiveCluster(2).run(train) == [[[0.5, 0.5]]] * 2
+
+
+@pytest.mark.parametrize("kind", [Nesting, Delegating])
+def test_a_rank_keeps_the_state_of_inner_optimizers(kind):
+    def save(rank):
+        _, wrapper = fresh(kind)
+        _inner = Listener(wrapper.parts[0], SavedState({}, {"residual": rank}), rank)
+        return save_parts({"optimizer": wrapper}, rank, mid_epoch=False)
+
+    saved = save(1)
+    saved["optimizer"]["rest"] = save(0)["optimizer"]["rest"]  # DCP stores equal keys once
+    _, wrapper = fresh(kind)
+    inner, _outer = Listener(wrapper.parts[0], rank=1), Listener(wrapper, rank=1)
+    load_parts({"optimizer": wrapper}, saved, 1)
+    assert inner.state.local == {"residual": 1}
+
+
+@pytest.fixture
+def zero():
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield lambda held: ZeroRedundancyOptimizer(held, torch.optim.SGD, lr=1.0, momentum=0.5)
+    dist.destroy_process_group()
+
+
+def test_zero_is_saved_without_consolidation(zero):
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad, parts, saved = torch.ones(1), {"zero": zero([weight])}, []
+    for _ in range(2):
+        saved.append(copy.deepcopy(save_parts(parts, 0, mid_epoch=False)))
+        parts["zero"].step()
+    for checkpoint, update in zip(saved, (1.0, 1.5), strict=True):
+        load_parts(parts, checkpoint, 0)
+        before = weight.item()
+        parts["zero"].step()
+        assert before - weight.item() == update
+    saved[1]["zero"]["state"].clear()
+    with pytest.raises(UsageError, match="lacks this rank's shard"):
+        load_parts(parts, saved[1], 0)
+
+
+def test_every_rank_must_load_its_shard(zero):
+    def resume(client):
+        state = State(client, {"zero": fresh(zero)[1]})
+        if client.session.rank == 0:
+            state.load_state_dict(state.state_dict())
+        with pytest.raises(MismatchError, match=r"'zero' is sharded, but ranks \[1\]"):
+            state.sync()
+
+    NaiveCluster(2).run(resume)
