@@ -2,6 +2,7 @@
 
 import copy
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.training.checkpoint import load_parts, save_parts
 from gradsum.worker.training.elastic_state import State
 from tests.worker.naive import NaiveCluster
 
@@ -137,3 +139,20 @@ def test_a_new_rank_counts_an_epoch_that_was_saved_at_its_last_batch():
         return state.epoch
 
     assert NaiveCluster(2).run(resume) == [1, 1]
+
+
+def test_the_file_of_another_rank_must_hold_the_same_shards():
+    def parts_of(rank):  # on a mesh of 2 replicas with 2 shards each
+        model = nn.Linear(2, 1)
+        model.weight.device_mesh = SimpleNamespace(get_coordinate=lambda: divmod(rank, 2))
+        model.weight.placements = [
+            SimpleNamespace(is_replicate=lambda: True),
+            SimpleNamespace(is_replicate=lambda: False),
+        ]
+        return {"model": model}
+
+    saved, replica = save_parts(parts_of(0), 0, mid_epoch=False), parts_of(2)
+    load_parts(replica, saved, 2)
+    assert torch.equal(replica["model"].weight, saved["model"]["weight"])
+    with pytest.raises(UsageError, match="shards of rank0"):
+        load_parts(parts_of(1), saved, 1)

@@ -18,10 +18,14 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from gradsum.errors import UsageError
-from gradsum.worker.tensors.saved_state import KEY, SavedState, pack_entry, unpack_entry
+from gradsum.worker.tensors.saved_state import KEY, SHARED, SavedState, pack_entry, unpack_entry
 from gradsum.worker.training.steps import distributed_checkpoint
 from gradsum.worker.training.steps.patching import find_inner_optimizers, unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
+
+SHARD_HINT = (
+    "load each rank's own file; to change the number of ranks, use torch.distributed.checkpoint"
+)
 
 
 @runtime_checkable
@@ -72,7 +76,7 @@ def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
         else:
             values[name] = copy.deepcopy(part.state_dict() if isinstance(part, Stateful) else part)
     local = {"values": values, "buffers": buffers, "rng": _get_rng_state(), "mid_epoch": mid_epoch}
-    local["wrappers"] = wrappers
+    local |= {"wrappers": wrappers, "shards": _locate_shards(parts)}
     shared = {"names": sorted(parts), "values": values}
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
 
@@ -88,6 +92,8 @@ def load_parts(
             f"{', '.join(shared.get('names', ())) or 'no State'}",
             hint="load what state.state_dict() has returned into a State with the same parts",
         )
+    if not local:
+        _require_same_shards(parts, saved[KEY])
     values = copy.deepcopy((local or shared)["values"])
     for name, part in parts.items():  # first, since an optimizer may restore a rank's own weights
         if isinstance(part, Module):
@@ -103,6 +109,29 @@ def load_parts(
     if local:
         set_rng_state(local["rng"])
     return values, local
+
+
+def _locate_shards(parts: dict[str, Any]) -> list[int]:
+    """Return this rank's mesh coordinate for each sharded dimension of the modules' parameters."""
+    modules: list[Any] = [part for part in parts.values() if isinstance(part, Module)]
+    return [
+        parameter.device_mesh.get_coordinate()[dim]
+        for module in modules
+        for parameter in module.parameters()
+        for dim, placement in enumerate(getattr(parameter, "placements", ()))
+        if not placement.is_replicate()
+    ]
+
+
+def _require_same_shards(parts: dict[str, Any], entry: dict[str, Any]) -> None:
+    """Raise UsageError for the file of another rank, unless that rank is a replica of this one."""
+    own = _locate_shards(parts)
+    for key, (state,) in entry.items():
+        if key != SHARED and state.get("shards", own) != own:
+            raise UsageError(
+                f"the checkpoint holds the shards of {key}, which are not this rank's",
+                hint=SHARD_HINT,
+            )
 
 
 def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
@@ -166,8 +195,7 @@ def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
         if _index_shard(optimizer, shard).keys() - saved["state"].keys():
             raise UsageError(
                 "the checkpoint lacks this rank's shard of the ZeroRedundancyOptimizer",
-                hint="load each rank's own file; to change the number of ranks, save with "
-                "torch.distributed.checkpoint",
+                hint=SHARD_HINT,
             )
         shard.state.clear()
     state_dict = dict(saved["rest"][0])

@@ -26,6 +26,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import sides
 from gradsum.worker.tensors.saved_state import with_residuals, without_local
 from gradsum.worker.training.checkpoint import (
+    SHARD_HINT,
     Stateful,
     has_sharded_state,
     load_parts,
@@ -250,8 +251,7 @@ class State:
         if missing := sorted(rank for rank, loaded in resumed.items() if not loaded):
             raise MismatchError(
                 f"{sharded[0]!r} is sharded, but ranks {missing} have not loaded the checkpoint",
-                hint="load it on all ranks; to change the number of ranks, save with "
-                "torch.distributed.checkpoint",
+                hint=SHARD_HINT,
             )
 
     def _hand_over(self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]) -> None:
