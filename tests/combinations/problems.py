@@ -65,12 +65,13 @@ class LinearLoss(nn.Module):
 
     lr, momentum, max_norm = 0.125, 0.0, 2 * (len(SHAPES) * NARROW * WIDE) ** 0.5
     lossless = True
+    offset = 0  # of the initial magnitudes
     signs = torch.randn(len(SHAPES), NARROW * WIDE, generator=make_generator()).sign()
 
     def __init__(self, seed):
         super().__init__()
         for name, signs in zip(SHAPES, LinearLoss.signs, strict=True):  # all elements round alike
-            self.add_module(name, Layer(signs * (1 + seed) / 8, torch.dot))
+            self.add_module(name, Layer(signs * (self.offset + (1 + seed) / 8), torch.dot))
 
     @classmethod
     def make_batch(cls, rank, step, index):
@@ -82,7 +83,13 @@ class LinearLoss(nn.Module):
 
 
 class SparseLinearLoss(LinearLoss):
-    """Top-k sends all of its gradient. Under momentum, the result depends on when it is sent."""
+    """Top-k sends all of its gradient. Under momentum, the result depends on when it is sent.
 
+    Momentum also fills the low bits of the weights. A bfloat16 step that grows a weight past a
+    power of two would round one off, and with slack that bit depends on which means have arrived.
+    So the weights start far enough from zero that steps only shrink them, which is exact.
+    """
+
+    offset = 7
     signs = LinearLoss.signs * (torch.arange(NARROW * WIDE) % 16 == 0)
     max_norm = LinearLoss.max_norm / 4
