@@ -80,21 +80,21 @@ class Authenticator:
         begin = key[:8].decode("ascii", "replace")
         if role is None:
             remedy = f"if it may connect, put its ROLE.public into {self.keys.folder / 'allowed'}"
-            self.turned_away(self._zap.host, f"with unknown key {begin}...", remedy)
+            self.turned_away(self._zap.host, f"with unknown key {begin}... was refused", remedy)
         else:
             remedy = f"a {domain} accepts keys of: {', '.join(allowed)}"
-            self.turned_away(self._zap.host, f"with key {begin}... of a {role}", remedy)
+            self.turned_away(self._zap.host, f"with key {begin}... of a {role} was refused", remedy)
         return False
 
-    def turned_away(self, host: str, who: str, remedy: str) -> None:
-        """Count and log a refused connection."""
+    def turned_away(self, host: str, outcome: str, remedy: str) -> None:
+        """Count and log a connection that was not authenticated."""
         self.refused += 1
         self._limited.log(
             logging.WARNING,
-            f"refused {host} {who}",
-            "a connection from %s %s was refused (%d so far); %s",
+            f"refused {host} {outcome}",
+            "a connection from %s %s (%d so far); %s",
             host or "an unknown address",
-            who,
+            outcome,
             self.refused,
             remedy,
         )

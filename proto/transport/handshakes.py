@@ -23,8 +23,16 @@ EVENTS: Final = (
 )
 """Monitor events that ``saw`` needs, in addition to EVENT_DISCONNECTED."""
 
-_FOREIGN: Final = "with the keys of another service", "copy this service's key folder to it"
-_NONE: Final = "without keys", "if it belongs to gradsum, start it with --keys DIR"
+_FOREIGN: Final = (
+    "with the keys of another service was refused",
+    "copy this service's key folder to it",
+)
+_NONE: Final = "without keys was refused", "if it belongs to gradsum, start it with --keys DIR"
+_CLOSED: Final = (
+    "ended during the handshake",
+    "the peer may have exited or only probed the port; if it has no keys, start it with --keys DIR",
+)
+"""A peer without keys may close the connection before its greeting is read."""
 
 
 class Handshakes:
@@ -46,7 +54,7 @@ class Handshakes:
             mismatch = value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
             self._failed = _NONE if mismatch else _FOREIGN
         elif kind == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            self._failed = _NONE
+            self._failed = _CLOSED
         elif kind == zmq.EVENT_DISCONNECTED:
             host, failed = self._hosts.pop(value, ""), self._failed
             self._failed = None

@@ -253,7 +253,7 @@ def test_a_question_that_fails_is_refused_and_the_next_one_answered(
 @pytest.mark.parametrize(
     ("who", "said"),
     [
-        ("nobody", "without keys was refused (1 so far); if it belongs to gradsum"),
+        ("nobody", "start it with --keys DIR"),  # either side may end the handshake first
         ("stranger", "with unknown key {key}... was refused (1 so far); if it may connect, put"),
         ("wrong server", "with the keys of another service was refused"),
         ("server", "of a server was refused (1 so far); a server accepts keys of: worker"),
@@ -306,9 +306,15 @@ def test_a_failed_handshake_is_that_of_the_connection_which_ends_next(
                 (zmq.EVENT_DISCONNECTED, 1 << 30),  # a member that goes
                 (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 32),
                 (zmq.EVENT_DISCONNECTED, 1 << 30),
+                (zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH),
+                (zmq.EVENT_DISCONNECTED, 1 << 30),
             ):
                 handshakes.saw({"event": event, "value": value})
-    assert seen == [("127.0.0.1", "with the keys of another service"), ("", "without keys")]
+    assert seen == [
+        ("127.0.0.1", "with the keys of another service was refused"),
+        ("", "ended during the handshake"),
+        ("", "without keys was refused"),
+    ]
 
 
 def test_s4_without_an_answer_of_the_authenticator_nobody_gets_in(folder: Path) -> None:
