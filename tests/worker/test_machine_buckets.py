@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from gradsum.worker.training.machine import buckets
 from gradsum.worker.training.machine.bucket_pushes import BucketPushes
 from gradsum.worker.training.machine.buckets import BucketRound, divide
 from gradsum.worker.training.machine.collectives import Collectives
+from gradsum.worker.training.machine.sum_in_flight import SumInFlight
 from gradsum.worker.training.machine.turns import Turns
 from gradsum.worker.training.parameters import Tracked
 from gradsum.worker.training.window import WindowEnd
@@ -195,3 +197,11 @@ def test_steps_have_the_order_of_their_places_not_of_their_events() -> None:
     assert taken == ["a", "b"]
     turns.add(c)
     assert taken == ["a", "b", "c"]
+
+
+def test_every_stream_that_reads_a_bucket_waits_for_its_all_gather():
+    bucket, gathered = SumInFlight(Mock(), "bucket", torch.ones(2), 2, None, True, 0, 0), Mock()
+    bucket.end(gathered)
+    for readers in (1, 2):
+        assert bucket.finish().tolist() == [1.0, 1.0]
+        assert gathered.wait.call_count == readers

@@ -135,8 +135,8 @@ class SumInFlight:
         """After ``wait``: the tensor that holds the sum."""
         if self._result is not None:
             self._result.wait()  # makes the caller's stream wait, if there is one
-            self._result = None
-            if self.target is not None:
+            if self.target is not None:  # else other streams may yet read parts of ``whole``
+                self._result = None
                 with torch.inference_mode():
                     self.target.copy_(self.whole[: self._length].view(self.target.shape))
         return self.whole[: self._length] if self.target is None else self.target
