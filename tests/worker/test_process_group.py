@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
@@ -221,6 +222,36 @@ def test_outputs_are_written_once_however_often_they_are_awaited():
     started.handle.finish()
     assert all(each.done() for each in futures) and work.wait() and work.is_completed()
     assert started.tensor.tolist() == [2.0]
+
+
+def test_a_barrier_completes_sums_whose_work_was_dropped(world):
+    sums = [open_sum(torch.ones(1)) for _ in range(3)]
+    sums[0].handle.finish()
+    sums[1].handle = Mock(done=lambda: False)
+    sums[2].handle.finish()
+    world._sums.begin = Mock(side_effect=sums)
+    for each in sums:
+        dist.all_reduce(each.tensor, async_op=True)
+    dist.barrier()
+    sums[1].handle.wait.assert_called_once()
+    assert [each.tensor.item() for each in sums] == [2.0] * 3
+
+
+def test_the_group_does_not_keep_the_tensor_of_a_completed_call(world):
+    tensor = torch.ones(2)
+    dist.all_reduce(tensor)
+    reference = weakref.ref(tensor)
+    del tensor
+    assert reference() is None
+
+
+def test_a_sum_in_the_callback_of_another_is_refused(world):
+    first = open_sum(torch.ones(1))
+    future = SumWork([first], TIMEOUT).get_future().then(lambda _: dist.all_reduce(first.tensor))
+    first.handle.finish()
+    with pytest.raises(RuntimeError, match="in a callback of another sum's future"):
+        future.wait()
+    dist.all_reduce(first.tensor)
 
 
 def test_the_output_of_a_completed_call_is_on_the_device(monkeypatch):

@@ -21,6 +21,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Self, TypeVar, cast
 
@@ -58,6 +59,14 @@ _SHOWN: Final = 48
 """Characters of the list of ranks to include in a group's name, which has limited length."""
 
 T = TypeVar("T")
+
+
+class _ThreadState(threading.local):
+    completing = False
+    """Whether this thread is completing a future, which runs the user's callbacks."""
+
+
+_thread: Final = _ThreadState()
 
 
 def require_fixed(session: Session, what: str) -> None:
@@ -113,6 +122,12 @@ class AllReduce:
 
         staging: pinned memory to use; by default that of the process.
         """
+        if _thread.completing:
+            raise UsageError(
+                "all_reduce() in a callback of another sum's future: it would block the thread "
+                "that receives sums, and ranks could start their calls in different orders",
+                hint="wait() for the first all-reduce, then start the second one",
+            )
         session = self._client.session
         session.check()
         if not self._policy.ranks:
@@ -165,19 +180,11 @@ def _short(ranks: tuple[int, ...]) -> str:
     return f"{text[:_SHOWN]}.. {hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}"
 
 
-def future_of(
-    handle: Handle, result: Callable[[], T], device: torch.device
-) -> torch.futures.Future[T]:
-    """Return a future that gets the value of ``result()`` when the round ends, or its error.
-    device: that of the result."""
-    return future_of_all([handle], result, [device])
-
-
 def future_of_all(
     handles: Sequence[Handle], result: Callable[[], T], devices: Sequence[torch.device]
 ) -> torch.futures.Future[T]:
-    """Like ``future_of``, for several rounds. It completes when all have ended, with the first
-    error if any. ``torch.futures.collect_all`` would lose the devices."""
+    """Return a future that gets the value of ``result()`` when all rounds have ended, or their
+    first error. devices: those of the result; ``torch.futures.collect_all`` would lose them."""
     accelerators: list[Any] = [each for each in dict.fromkeys(devices) if each.type != "cpu"]
     raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
     ended = itertools.count(1)
@@ -185,6 +192,7 @@ def future_of_all(
     def complete() -> None:
         if next(ended) < len(handles):
             return
+        previous, _thread.completing = _thread.completing, True
         try:
             for handle in handles:
                 handle.wait(0.0)
@@ -192,6 +200,8 @@ def future_of_all(
                 raw.set_result(result())
         except Exception as error:
             raw.set_exception(error)
+        finally:
+            _thread.completing = previous
 
     for handle in handles:
         handle.tell(complete)

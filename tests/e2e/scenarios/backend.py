@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 import torch.distributed.tensor as tensors
 from torch._C._distributed_c10d import FileStore
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -285,3 +287,41 @@ def a_subgroup_keeps_its_device(stage):
         with group(stage):
             device = torch.device("cuda", stage.rank)
             assert dist.new_group(device_id=device).bound_device_id == device
+
+
+@scenario()
+def the_powersgd_hook_gives_the_gradients_of_gloo(stage):
+    """It starts all-reduces in callbacks, which Gloo keeps in order only if each one blocks."""
+
+    def train():
+        model = seeded(lambda: torch.nn.Sequential(*(torch.nn.Linear(16, 16) for _ in range(3))), 0)
+        ddp = DistributedDataParallel(model, bucket_cap_mb=0.001)
+        ddp.register_comm_hook(
+            powersgd.PowerSGDState(None, start_powerSGD_iter=2), powersgd.powerSGD_hook
+        )
+        generator = torch.Generator().manual_seed(stage.rank)
+        for _ in range(4):
+            model.zero_grad()
+            ddp(torch.randn(4, 16, generator=generator)).square().sum().backward()
+        return torch.cat([p.grad.flatten() for p in model.parameters()])
+
+    def block(*args, start=dist.all_reduce, **kwargs):
+        work = start(*args, **kwargs)
+        work.get_future().wait()
+        return work
+
+    with group(stage, "gloo"), mock.patch.object(dist, "all_reduce", block):
+        expected = train()
+    with group(stage):
+        equal(train(), expected)
+
+
+@scenario()
+def a_barrier_completes_earlier_sums(stage):
+    with group(stage):
+        dense, strided = (torch.full((64, 64), stage.rank + 1.0) for _ in range(2))
+        for tensor in (dense, strided[:, ::2]):
+            dist.all_reduce(tensor, async_op=True)
+        dist.barrier()
+        equal(dense, torch.full((64, 64), 3.0))
+        equal(strided[:, ::2], dense[:, ::2])

@@ -11,7 +11,14 @@ C10D: Final = "torch.distributed.distributed_c10d"
 _DEPTH: Final = 12
 """Frames to search; decorators add a few between torch's function and the backend."""
 
-_WRAPPERS: Final = ("gradsum.worker.training.backend.", "torch._compile", "torch._dynamo.")
+_WRAPPERS: Final = (
+    "gradsum.worker.training.backend.",
+    "gradsum.worker.tensors.dynamo",
+    "torch._compile",
+    "torch._dynamo.",
+)
+_WRAPPERS_AND_C10D: Final = (*_WRAPPERS, C10D, "torch.distributed.c10d_logger")
+_POWERSGD: Final = "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook"
 
 
 def find_argument(function: str, name: str) -> Any:
@@ -26,12 +33,17 @@ def find_argument(function: str, name: str) -> Any:
     return None
 
 
-def calling_module() -> str:
+def calling_module(skipped: tuple[str, ...] = _WRAPPERS) -> str:
     """Return the name of the module that has called the backend, directly or through C++."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         name: str = frame.f_globals.get("__name__", "")
-        if not name.startswith(_WRAPPERS):
+        if not name.startswith(skipped):
             return name
         frame = frame.f_back
     return ""
+
+
+def is_called_by_powersgd() -> bool:
+    """Return whether one of torch's PowerSGD hooks has called the running collective."""
+    return _POWERSGD in sys.modules and calling_module(_WRAPPERS_AND_C10D) == _POWERSGD

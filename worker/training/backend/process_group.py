@@ -26,22 +26,23 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
-from torch._compile import _disable_dynamo
 from torch.distributed import ProcessGroup, ProcessGroupGloo, ReduceOp
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.allreduce import AllReduce, require_fixed
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.backend import devices
-from gradsum.worker.training.backend.callers import find_argument
+from gradsum.worker.training.backend.callers import find_argument, is_called_by_powersgd
 from gradsum.worker.training.backend.devices import BACKENDS, NAME
 from gradsum.worker.training.backend.gloo_calls import exchange_uneven, flatten_pair
-from gradsum.worker.training.backend.work import SumWork, adapt_work
+from gradsum.worker.training.backend.work import PendingSums, adapt_work
 from gradsum.worker.training.machine.allreduce import MachineAllReduce
 from gradsum.worker.training.machine.ranks import MachineRanks, find
 
 _ROUTES: Final = {
-    "_forward": """all_to_all_single alltoall_base barrier broadcast gather gather_into_tensor
+    "_forward_barrier": "barrier",
+    "_forward": """all_to_all_single alltoall_base broadcast gather gather_into_tensor
         gather_single reduce reduce_scatter reduce_scatter_single_coalesced
         reduce_scatter_tensor_coalesced scatter""",
     "_forward_flat": """_allgather_base _reduce_scatter_base all_gather_single
@@ -82,7 +83,7 @@ def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
         return getattr(self, route)(name, *args, **kwargs)
 
-    return _disable_dynamo(call)
+    return untraced(call)
 
 
 _Forwarding = type(
@@ -119,6 +120,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._store = store
         self._timeout = timeout
         self._sums = sums
+        self._pending = PendingSums()
         self._summed_devices = summed_devices
         self._coalescing = False
         self._batch_remaining = 0
@@ -151,7 +153,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     # -- all-reduce ----------------------------------------------------------------------------
 
-    @_disable_dynamo
+    @untraced
     def allreduce(self, *args: Any, **kwargs: Any) -> Any:
         """Sum or average in the service if possible. Takes all of torch's overloads."""
         given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
@@ -164,9 +166,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         )
         # Several tensors in one call are also added to each other.
         work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
-        return work or self._choose_group(listed, op).allreduce(*args, **kwargs)
+        work = work or self._choose_group(listed, op).allreduce(*args, **kwargs)
+        if is_called_by_powersgd():
+            # Its callbacks start all-reduces and wait for them. Those of a completed future run on
+            # this thread, as with NCCL, and so in the same order on all ranks.
+            work.get_future().wait()
+        return work
 
-    @_disable_dynamo
+    @untraced
     def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Any:
         """Like ``allreduce``, for each of several tensors."""
         if opts is None:
@@ -183,7 +190,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if timeout is None or timeout <= timedelta(0):
             timeout = self._timeout
-        return adapt_work(SumWork([sums.begin(t, average=average) for t in tensors], timeout))
+        started = [sums.begin(t, average=average) for t in tensors]
+        return adapt_work(self._pending.create_work(started, timeout))
 
     def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
         """NCCL has no sparse or bitwise all-reduce; Gloo has both, also for CUDA tensors."""
@@ -207,6 +215,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _forward(self, name: str, *args: Any, **kwargs: Any) -> Any:
         return getattr(self._plain, name)(*args, **kwargs)
+
+    def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Forward a barrier. As with Gloo and NCCL, it completes the group's earlier calls."""
+        self._pending.wait()
+        return self._forward(name, *args, **kwargs)
 
     def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
         if len(args) >= 2 and self._uses_gloo(args):

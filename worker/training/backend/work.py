@@ -42,11 +42,14 @@ class _PythonWork(dist.Work):
 class SumWork(_PythonWork):
     """An all-reduce in the service."""
 
-    def __init__(self, sums: list[Sum], timeout: timedelta) -> None:
+    def __init__(
+        self, sums: list[Sum], timeout: timedelta, on_finish: Callable[[], object] = lambda: None
+    ) -> None:
+        """on_finish: called when the outputs have been written."""
         super().__init__()
         self._sums = sums
         self._timeout = timeout
-        self._outputs = _Outputs(sums)
+        self._outputs = _Outputs(sums, on_finish)
         self._future: torch.futures.Future[Any] | None = None
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
@@ -76,10 +79,45 @@ class SumWork(_PythonWork):
         return self._future
 
 
+class PendingSums:
+    """The all-reduces of a group whose outputs are not written yet. Callers may drop their Work."""
+
+    def __init__(self) -> None:
+        self._works: dict[object, SumWork] = {}
+        self._lock = threading.Lock()
+
+    def create_work(self, sums: list[Sum], timeout: timedelta) -> SumWork:
+        """Return the Work of a new call, and release the oldest ones that have completed."""
+        while (oldest := self._get_oldest()) and oldest[1].is_completed():
+            self._remove(oldest[0])
+        key = object()
+        work = SumWork(sums, timeout, lambda: self._remove(key))
+        with self._lock:
+            self._works[key] = work
+        return work
+
+    def wait(self) -> None:
+        """Wait for all calls. Errors of calls that have already ended are not raised again."""
+        while oldest := self._get_oldest():
+            key, work = oldest
+            self._remove(key)
+            if not work.is_completed():
+                work.wait()
+
+    def _get_oldest(self) -> tuple[object, SumWork] | None:
+        with self._lock:
+            return next(iter(self._works.items()), None)
+
+    def _remove(self, key: object) -> None:
+        with self._lock:
+            self._works.pop(key, None)
+
+
 class _Outputs:
     """Writes the outputs of a call once, however many threads and streams wait for them."""
 
-    def __init__(self, sums: list[Sum]) -> None:
+    def __init__(self, sums: list[Sum], on_finish: Callable[[], object]) -> None:
+        self._on_finish = on_finish
         self._tensors = [each.tensor for each in sums]
         self._pending = sums
         self._copies: list[tuple[devices.Lanes, Ready, torch.Tensor]] = []
@@ -97,6 +135,7 @@ class _Outputs:
                     each.finish()
                     self._copies.append((lanes, lanes.mark(), each.tensor))
             self._pending = []
+        self._on_finish()
         for lanes, end, tensor in self._copies:
             lanes.lead(end, tensor)
         return self._tensors
