@@ -19,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LIMIT = 120.0
 FILES = (
-    "cli.py",
+    "cli/__init__.py",
     "py.typed",
     "server/__init__.py",
     "proto/transport/__init__.py",

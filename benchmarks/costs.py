@@ -17,7 +17,7 @@ from statistics import linear_regression
 from benchmarks.place import Failed
 from benchmarks.turns.spec import Spec
 from benchmarks.turns.timing import Timing, time_in_turns
-from gradsum.setting_values import size
+from gradsum.settings.values import size
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

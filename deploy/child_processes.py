@@ -30,7 +30,7 @@ from pathlib import Path
 import psutil
 
 from gradsum.deploy.output import Lines
-from gradsum.parent_death import end_with_parent
+from gradsum.system.parent_death import end_with_parent
 
 _PR_SET_CHILD_SUBREAPER = 36
 _TAIL = 50  # lines of a child's stderr to keep, in which to look for the cause of a failure

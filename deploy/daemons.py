@@ -9,7 +9,7 @@ from typing import Final
 
 from gradsum.deploy import rank_variables
 from gradsum.deploy.launch_options import Launch
-from gradsum.proto.transport.service_notify import VARIABLE
+from gradsum.system.service_notify import VARIABLE
 
 SILENT: Final = ("--http", "off")
 """The port that the setting ``http`` names is the coordinator's."""

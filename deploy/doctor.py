@@ -22,7 +22,7 @@ from gradsum.deploy.progress import Progress
 from gradsum.deploy.status import amount, ask, columns
 from gradsum.deploy.terminal_text import coloured, paint, printable
 from gradsum.errors import ConfigError, GradsumError, Unreachable
-from gradsum.proto import kernels, machine_limits
+from gradsum.proto import kernels
 from gradsum.proto.address import (
     is_loopback,
     is_unspecified,
@@ -31,12 +31,12 @@ from gradsum.proto.address import (
     require_fit,
 )
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import listing
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits, open_files
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 STYLE = {OK: "green", WARN: "yellow", FAIL: "red"}

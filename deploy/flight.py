@@ -17,7 +17,7 @@ from gradsum.deploy.progress import Progress
 from gradsum.deploy.stall_analysis import Missing, StallAnalysis, sentence
 from gradsum.deploy.status import columns
 from gradsum.deploy.terminal_text import lines_of, printable
-from gradsum.flight import Event
+from gradsum.tracing.flight import Event
 
 SHOWN: Final = 40
 """Number of events in the table, the latest ones; ``--json`` prints all."""

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from gradsum.deploy.clocks import bounds, offsets
 from gradsum.errors import ConfigError
-from gradsum.flight import FORMAT, Event, Head, Round, Seen, Waiting
 from gradsum.proto.codec import reader_of
+from gradsum.tracing.flight import FORMAT, Event, Head, Round, Seen, Waiting
 
 HINT: Final = (
     "processes write records when they stall or fail, or receive SIGUSR1; see the setting flight"

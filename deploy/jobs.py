@@ -9,7 +9,7 @@ from gradsum.deploy.terminal_text import lines_of
 from gradsum.proto.control import StopJob, Stopped
 from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.coordinator.jobs.service_status import summary
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 
 def show(settings: Settings, timeout: float, *, as_json: bool) -> int:

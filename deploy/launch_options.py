@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from gradsum.deploy import rank_variables
 from gradsum.errors import ConfigError
-from gradsum.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
+from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
 
 DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's folder must not shadow modules
 

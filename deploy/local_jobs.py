@@ -14,7 +14,7 @@ from typing import Final
 
 from gradsum.deploy.scratch_folder import in_use
 from gradsum.errors import ConfigError
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 PREFIX: Final = "gradsum-launch-"
 """Of the launcher's temporary folders."""

@@ -19,19 +19,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum import textfile
 from gradsum.deploy.plan_ahead import ahead
 from gradsum.deploy.plan_costs import MEASURED, count_cores, read_costs
 from gradsum.deploy.plan_report import Answer, Row, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
-from gradsum.parent_death import end_with_parent
-from gradsum.paths import typed
 from gradsum.scheduler.simulator.cluster import ADDS, Cluster
 from gradsum.scheduler.simulator.costs import Processors
 from gradsum.scheduler.simulator.fluid_model import all_reduce, fifo, optimum, service_cost
 from gradsum.scheduler.simulator.profiles import MODELS, Profile, parse, profile
 from gradsum.scheduler.simulator.run import simulate
+from gradsum.system import textfile
+from gradsum.system.parent_death import end_with_parent
+from gradsum.system.paths import typed
 
 GOODPUT: Final = 1448 / 1514
 """Share of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""

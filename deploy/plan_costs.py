@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from gradsum import textfile
 from gradsum.deploy.status import columns
 from gradsum.errors import ConfigError
 from gradsum.scheduler.simulator.costs import Cost, ProcessCosts, Processors
+from gradsum.system import textfile
 
 MEASURED: Final = Path(__file__).with_suffix(".json")
 """The built-in costs. ``python -m benchmarks costs --out FILE`` writes such a file."""

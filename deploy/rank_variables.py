@@ -12,8 +12,8 @@ import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from gradsum import launchers, runs
 from gradsum.errors import ConfigError
+from gradsum.settings import launchers, runs
 
 _RANKS = (
     "RANK",

@@ -23,8 +23,8 @@ from typing import Any, Final
 
 from gradsum.deploy import rank_variables
 from gradsum.errors import ConfigError, Unreachable
-from gradsum.parent_death import end_with_parent
 from gradsum.proto.transport import keys
+from gradsum.system.parent_death import end_with_parent
 
 START: Final = 60.0  # s for a daemon to listen
 GRACE: Final = 10.0  # s between SIGTERM and SIGKILL

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from gradsum.deploy.flight_records import FlightRecord
-from gradsum.flight import Seen, Waiting
 from gradsum.ranges import listing
+from gradsum.tracing.flight import Seen, Waiting
 
 ROUND: Final = 0.5
 """Seconds that a round may take normally. Shorter waits are not reported."""

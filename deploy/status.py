@@ -16,7 +16,7 @@ from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import listing, named
 from gradsum.scheduler.coordinator.jobs.terms import unknown
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 Reply = TypeVar("Reply")
 Row = Sequence[Any]

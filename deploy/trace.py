@@ -20,7 +20,7 @@ from gradsum.deploy.progress import Progress, counted
 from gradsum.deploy.status import columns
 from gradsum.deploy.terminal_text import lines_of, printable
 from gradsum.errors import ConfigError
-from gradsum.trace import FORMAT, document, microseconds, replace
+from gradsum.tracing.trace import FORMAT, document, microseconds, replace
 
 NAME: Final = re.compile(r"(?:worker|relay|server)-\d+-\d+\.json")
 ROLES: Final = ("worker", "relay", "server")

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from gradsum import textfile
 from gradsum.deploy.status import amount, ask_now, columns
 from gradsum.deploy.terminal_text import lines_of
 from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import textfile
 
 
 def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:

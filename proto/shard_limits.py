@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from gradsum.errors import ConfigError
-from gradsum.proto import machine_limits
 from gradsum.proto.plans import MAX_RELAY_SHARDS
-from gradsum.setting_values import port_numbers
+from gradsum.settings.values import port_numbers
+from gradsum.system import machine_limits
 
 
 def count_shards(requested: int | None, *, relay: bool) -> int:

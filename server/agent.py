@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from gradsum.parent_death import end_with_parent
 from gradsum.server.protocol.coordinator_protocol import SERVES
 from gradsum.server.protocol.link_share import LinkShare
+from gradsum.system.parent_death import end_with_parent
 
 _AGAIN: Final = 1.0  # s until a process that has failed is replaced
 _GRACE: Final = 5.0  # s for all processes to exit before they are killed

@@ -13,18 +13,17 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from gradsum import textfile
 from gradsum.errors import ConfigError
-from gradsum.parent_death import end_with_parent
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.shard_limits import count_shards, require_ports
-from gradsum.proto.transport import open_files
-from gradsum.proto.transport.allocator import keep_freed_memory
-from gradsum.proto.transport.service_notify import notify
 from gradsum.server.agent import Agent, Tell
 from gradsum.server.network.shard import Shard
 from gradsum.server.protocol.link_share import LinkShare
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import open_files, textfile
+from gradsum.system.allocator import keep_freed_memory
+from gradsum.system.parent_death import end_with_parent
+from gradsum.system.service_notify import notify
 
 _GRACE: Final = 5.0  # s for a child to exit before it is killed
 

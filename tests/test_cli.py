@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import cli
-from gradsum.arguments import parse
-from gradsum.cli import _exported
+from gradsum.cli import entry_point as cli
+from gradsum.cli.arguments import parse
+from gradsum.cli.entry_point import _exported
+from gradsum.cli.exit_codes import MEANINGS
 from gradsum.config import load
 from gradsum.errors import (
     ConfigError,
@@ -24,7 +25,6 @@ from gradsum.errors import (
     Unreachable,
     UsageError,
 )
-from gradsum.exit_codes import MEANINGS
 
 COMMANDS = (
     "coordinator",
@@ -317,7 +317,7 @@ def test_a_missing_script_is_refused_before_anything_heavy_is_imported(tmp_path:
     assert done.returncode == 2
     assert "gradsum: script 'no.py' does not exist" in done.stderr.splitlines()
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert "gradsum.cli" in imported
+    assert "gradsum.cli.entry_point" in imported
     assert not imported & {"torch", "numpy", "zmq", "uvloop"}
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from gradsum.config import load, suggestion
 from gradsum.errors import ConfigError
-from gradsum.settings_table import Settings, options
+from gradsum.settings.table import Settings, options
 
 MIB = 1 << 20
 

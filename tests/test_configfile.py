@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.arguments import _COMMANDS, parse
+from gradsum.cli.arguments import _COMMANDS, parse
 from gradsum.config import load
-from gradsum.configfile import _OF_COMMANDS
 from gradsum.errors import ConfigError
-from gradsum.settings_table import options
+from gradsum.settings.configfile import _OF_COMMANDS
+from gradsum.settings.table import options
 
 
 @pytest.fixture(autouse=True)

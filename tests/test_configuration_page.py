@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from gradsum import config
-from gradsum.arguments import _COMMANDS
+from gradsum.cli.arguments import _COMMANDS
+from gradsum.cli.exit_codes import MEANINGS
 from gradsum.deploy.top import view
-from gradsum.exit_codes import MEANINGS
-from gradsum.settings_table import MIB, Option, options
+from gradsum.settings.table import MIB, Option, options
 
 PAGE = (Path(__file__).parent.parent / "docs" / "configuration.md").read_text(encoding="utf-8")
 SETTINGS, _, COMMANDS = PAGE.partition("## Commands")

@@ -26,8 +26,8 @@ from typing import NamedTuple
 import pytest
 
 from gradsum import config
-from gradsum.arguments import _COMMANDS, parse
-from gradsum.settings_table import options
+from gradsum.cli.arguments import _COMMANDS, parse
+from gradsum.settings.table import options
 from tests import warm
 
 ROOT = Path(__file__).parent.parent

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.foreign_variables import _SETTINGS
-from gradsum.settings_table import options
+from gradsum.settings.foreign_variables import _SETTINGS
+from gradsum.settings.table import options
 
 
 @pytest.fixture(autouse=True)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import launchers
 from gradsum.config import load
 from gradsum.deploy.rank_variables import Layout, layout
 from gradsum.errors import ConfigError
+from gradsum.settings import launchers
 
 SAMPLES = {
     title: (said, dict(re.findall(r"(\w+)=(\S+)", lines)))

@@ -15,7 +15,7 @@ def packages_on_disk() -> set[str]:
     """Every folder with Python files below src/gradsum, through its links, as a package name."""
     found = {"gradsum"}
     for link in (ROOT / "src" / "gradsum").iterdir():
-        if link.is_symlink():
+        if link.is_dir():
             folders = {file.parent for file in link.resolve().rglob("*.py")}
             parts = {folder.relative_to(link.resolve()).parts for folder in folders}
             found |= {".".join(("gradsum", link.name, *rest)) for rest in parts}

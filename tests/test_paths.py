@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import paths
-from gradsum.arguments import parse
-from gradsum.cli import _exported
+from gradsum.cli.arguments import parse
+from gradsum.cli.entry_point import _exported
 from gradsum.config import load
+from gradsum.system import paths
 
 
 @pytest.fixture(autouse=True)

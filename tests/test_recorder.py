@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.flight import Round, Waiting
-from gradsum.recorder import EVENTS, KEPT, PATIENCE, PAUSE, FlightRecorder, default_folder
+from gradsum.tracing.flight import Round, Waiting
+from gradsum.tracing.recorder import EVENTS, KEPT, PATIENCE, PAUSE, FlightRecorder, default_folder
 
 ABOUT: dict[str, Any] = {"coordinator": "c", "job": "j", "epoch": 3, "members": ((0, 7), (1, 8))}
 
@@ -90,7 +90,7 @@ def test_it_says_where_other_threads_are(tmp_path: Path) -> None:
 def test_a_process_has_one_file_for_its_owner_only_and_speaks_of_it_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "gradsum.flight")
+    caplog.set_level("INFO", "gradsum.tracing.flight")
     recorder = FlightRecorder("server", str(tmp_path / "new" / "folder"))
     written(recorder)
     recorder.note("reset")

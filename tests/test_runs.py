@@ -5,7 +5,7 @@ import pytest
 from gradsum.config import load
 from gradsum.deploy.launch_options import Launch
 from gradsum.deploy.rank_variables import Layout, choose_run_id, clean, worker_variables
-from gradsum.runs import Run
+from gradsum.settings.runs import Run
 from gradsum.worker.session.run_id import resolve_run_id
 
 SRUN = "SLURM_JOB_ID=7 SLURM_STEP_ID={run} SLURM_PROCID={rank} SLURM_NTASKS=2"

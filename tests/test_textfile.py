@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from gradsum.config import load
 from gradsum.errors import ConfigError
 from gradsum.proto.transport.keys import Keys, generate
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump
 from gradsum.scheduler.tuning.tuner import Setting
-from gradsum.textfile import decode
+from gradsum.system.textfile import decode
 
 TEXT = "# für München\nlease = 11\njob = 'a'\n"
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradsum.errors import ConfigError
-from gradsum.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow, clock_name, rows
+from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow, clock_name, rows
 
 ARGS = SliceArgs(3, 1, 7, 0, 1024, -2, 5, 1)
 

@@ -19,7 +19,7 @@ from gradsum import config
 from gradsum.errors import UsageError
 from gradsum.integers import whole
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.calls import broadcast, join_call, pushpull
 from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.pushpull import PushPullHandle

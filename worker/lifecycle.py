@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from gradsum.errors import Evicted, UsageError
 from gradsum.integers import whole
-from gradsum.runs import Run
+from gradsum.settings.runs import Run
 from gradsum.worker import api
 from gradsum.worker.session.global_session import default
 

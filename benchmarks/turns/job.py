@@ -19,8 +19,8 @@ from benchmarks.links import Lab
 from benchmarks.place import Failed
 from benchmarks.turns.rank import run_rank
 from benchmarks.turns.spec import ROOT, Spec
-from gradsum.parent_death import end_with_parent
 from gradsum.proto.transport.keys import generate
+from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 180.0  # seconds for a start or a round
 

@@ -11,7 +11,7 @@ from typing import Any
 from gradsum.deploy.status import ask
 from gradsum.errors import UsageError
 from gradsum.proto.transport.keys import keys_of
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 
 class Question:

@@ -25,7 +25,7 @@ from gradsum.deploy.top.question import Question
 from gradsum.deploy.top.screen import Screen, size
 from gradsum.deploy.top.view import View
 from gradsum.errors import GradsumError, Unreachable
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 LATE: Final = 2.0
 """Seconds after which a missing answer is mentioned."""

@@ -19,10 +19,11 @@ from typing import Any, Final
 import numpy as np
 
 from gradsum.errors import ProtocolError
-from gradsum.proto import kernels, machine_limits
+from gradsum.proto import kernels
 from gradsum.proto.memory_reference import decode_place, encode_place
 from gradsum.proto.shm.mapping import Mappings
 from gradsum.proto.shm.segment import Arena, home
+from gradsum.system import machine_limits
 
 SHARE: Final = 2  # a process lays at most 1/SHARE of the memory that it may use
 

@@ -21,9 +21,9 @@ from typing import Final, TypeAlias
 
 import zmq
 
-from gradsum import textfile
 from gradsum.errors import ConfigError
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import textfile
 
 ROLES: Final = ("coordinator", "server", "worker", "admin")
 

@@ -26,8 +26,8 @@ import zmq.utils.garbage  # early, so that its atexit handler runs last: zero-co
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Address, is_loopback, require_fit
 from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE
-from gradsum.proto.machine_limits import cores
 from gradsum.proto.transport.keys import Keys
+from gradsum.system.machine_limits import cores
 
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator

@@ -15,18 +15,15 @@ from typing import Final
 
 import zmq
 
-from gradsum import textfile
 from gradsum.errors import ProtocolError
 from gradsum.log import RateLimited
 from gradsum.proto.address import is_loopback
 from gradsum.proto.control import CONTROL, Dump
+from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
-from gradsum.proto.transport.http_server import open_for
 from gradsum.proto.transport.keys import keys_of
-from gradsum.proto.transport.service_notify import StatusLine, notify
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, bind_router
-from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.coordinator import recorder
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import Phase
@@ -54,7 +51,10 @@ from gradsum.scheduler.members.events import (
 )
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.tuning.tune_file import TuneFile
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import textfile
+from gradsum.system.service_notify import StatusLine, notify
+from gradsum.tracing.recorder import FlightRecorder
 
 BATCH: Final = 256  # messages handled between two checks of clock and signals
 

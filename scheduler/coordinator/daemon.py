@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from gradsum.errors import ConfigError
-from gradsum.proto.transport import open_files
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.coordinator.core_io import CoreIO
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
@@ -33,7 +32,8 @@ from gradsum.scheduler.members.job_settings import Config, config_of
 from gradsum.scheduler.members.member import ROLES
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import open_files
 
 _LOG = logging.getLogger("gradsum.coordinator")
 

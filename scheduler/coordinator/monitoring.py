@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from gradsum.proto.http_request import PAGE, Answer
-from gradsum.proto.transport.http_server import HttpServer, Route
+from gradsum.proto.http.request import PAGE, Answer
+from gradsum.proto.http.server import HttpServer, Route
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_view import JobView
 from gradsum.scheduler.coordinator.jobs.service_view import ServiceView

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from gradsum.flight import Seen
 from gradsum.proto import control, plans
 from gradsum.scheduler.members.events import Action, Disconnected, Event, Log, Received, Send
+from gradsum.tracing.flight import Seen
 
 if TYPE_CHECKING:
-    from gradsum.recorder import FlightRecorder
+    from gradsum.tracing.recorder import FlightRecorder
 
 HEARD: Final = frozenset(
     {

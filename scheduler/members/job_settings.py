@@ -16,7 +16,7 @@ from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.scheduler.transfer.slice_size import START
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import Setting
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 BEATS: Final = 600  # heartbeats of all members in a second: they take less than a tenth of a core
 

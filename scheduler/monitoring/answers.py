@@ -9,7 +9,7 @@ from http import HTTPStatus
 from itertools import chain
 from typing import Any
 
-from gradsum.proto.http_request import JSON, Answer, say
+from gradsum.proto.http.request import JSON, Answer, say
 from gradsum.scheduler.monitoring.exposition import CONTENT_TYPE, Family, Sample, render
 from gradsum.scheduler.monitoring.metrics import families
 

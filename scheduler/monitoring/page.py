@@ -9,7 +9,7 @@ from functools import cache
 from http import HTTPStatus
 from pathlib import Path
 
-from gradsum.proto.http_request import Answer
+from gradsum.proto.http.request import Answer
 
 
 @cache

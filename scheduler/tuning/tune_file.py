@@ -10,8 +10,8 @@ import logging
 import os
 from pathlib import Path
 
-from gradsum import textfile
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
+from gradsum.system import textfile
 
 _LOG = logging.getLogger("gradsum.coordinator")
 

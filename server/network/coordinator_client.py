@@ -16,7 +16,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import NOW, Context, Socket
 from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 LINGER: Final = 500  # ms for the last messages to go out at exit
 

@@ -20,8 +20,8 @@ from gradsum.proto.transport.sockets import (
     bind_router,
     new_context,
 )
-from gradsum.setting_values import port_numbers
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.settings.values import port_numbers
 
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator

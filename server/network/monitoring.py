@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from gradsum.proto import machine_limits
 from gradsum.proto.control import Welcome
-from gradsum.proto.http_request import Answer
-from gradsum.proto.transport.http_server import Route, open_for
+from gradsum.proto.http.request import Answer
+from gradsum.proto.http.server import Route, open_for
 from gradsum.scheduler.monitoring import answers
 from gradsum.server.protocol.engine import Engine
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
 
 
 class Monitoring:

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final
 
-from gradsum.flight import Round
 from gradsum.proto import data
 from gradsum.proto.data import Frame
-from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.plan.levels import speaks_for
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt, Attached, Detached, Event, Records, Reset
+from gradsum.tracing.flight import Round
+from gradsum.tracing.recorder import FlightRecorder
 
 PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}  # names in the record
 

@@ -19,18 +19,16 @@ from functools import partial
 from typing import Any
 
 from gradsum.errors import ProtocolError
-from gradsum.proto import control, machine_limits
+from gradsum.proto import control
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.data import Frame
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport import open_files
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.service_notify import notify
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
@@ -48,8 +46,10 @@ from gradsum.server.protocol.link_share import LinkShare
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.servers_io import ServersIO
-from gradsum.settings_table import Settings
-from gradsum.trace import Trace
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits, open_files
+from gradsum.system.service_notify import notify
+from gradsum.tracing.trace import Trace
 
 log = logging.getLogger("gradsum.server")
 

@@ -20,7 +20,7 @@ from gradsum.proto.control import Welcome
 from gradsum.proto.data import Frame, Header
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Action, Adopt, Event, Reset
-from gradsum.trace import Flow, SliceArgs, Span, Trace, arrow
+from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, arrow
 
 
 class Stepper(Protocol):

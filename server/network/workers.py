@@ -22,11 +22,11 @@ from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_CONNECTIONS
 from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame, SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport import open_files
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Attached, Detached, Event, Records
+from gradsum.system import open_files
 
 log = logging.getLogger("gradsum.server")
 

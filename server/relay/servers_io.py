@@ -26,8 +26,8 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
-from gradsum.settings_table import Settings
-from gradsum.trace import Trace
+from gradsum.settings.table import Settings
+from gradsum.tracing.trace import Trace
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol.events import FetchPlan as FetchTable

@@ -14,13 +14,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from gradsum import configfile, foreign_variables, launchers, runs
-from gradsum.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.errors import ConfigError
 from gradsum.integers import index
-from gradsum.paths import START, absolute
-from gradsum.setting_values import PATHS, SECRET
-from gradsum.settings_table import Option, Settings, known_variables, options
+from gradsum.settings import configfile, foreign_variables, launchers, runs
+from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
+from gradsum.settings.table import Option, Settings, known_variables, options
+from gradsum.settings.values import PATHS, SECRET
+from gradsum.system.paths import START, absolute
 
 
 def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = None) -> Settings:

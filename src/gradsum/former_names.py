@@ -24,6 +24,7 @@ MOVED: Final = MappingProxyType(
         "gradsum.worker.readers": "gradsum.worker.training.parameter_usage",
         "gradsum.worker.sampler": "gradsum.worker.training.elastic_sampler",
         "gradsum.worker.state": "gradsum.worker.training.elastic_state",
+        "gradsum.settings_table": "gradsum.settings.table",
     }
 )
 

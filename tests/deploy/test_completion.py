@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import cli
-from gradsum.arguments import _COMMANDS
+from gradsum.cli import entry_point as cli
+from gradsum.cli.arguments import _COMMANDS
 
 TRY = """
 source "$1"; shift

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.cli import main
+from gradsum.cli.entry_point import main
 from gradsum.deploy.deployment_files import FOLDERS
 
 ROOT = Path(__file__).parent.parent.parent

@@ -13,8 +13,9 @@ import pytest
 from gradsum.config import load
 from gradsum.deploy import doctor
 from gradsum.deploy.doctor import FAIL, OK, WARN, Finding, Look
-from gradsum.proto import kernels, machine_limits
-from gradsum.settings_table import Settings
+from gradsum.proto import kernels
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
 
 
 def look(settings: Settings | None = None) -> Look:

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from gradsum import cli
-from gradsum.flight import Event, Round, Seen, Waiting
-from gradsum.recorder import FlightRecorder
+from gradsum.cli import entry_point as cli
+from gradsum.tracing.flight import Event, Round, Seen, Waiting
+from gradsum.tracing.recorder import FlightRecorder
 
 MEMBERS = ((0, 11), (1, 12), (2, 13))
 NOW = 1000.0  # when all write, by the common clock

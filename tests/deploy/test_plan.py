@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from gradsum.deploy.plan import GOODPUT, answer, spread
 from gradsum.deploy.plan_costs import read_costs
 from gradsum.scheduler.simulator.cluster import Cluster

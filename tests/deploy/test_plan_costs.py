@@ -8,7 +8,7 @@ from benchmarks.costs import fit_costs
 from benchmarks.turns.job import Round
 from benchmarks.turns.spec import Spec
 from benchmarks.turns.timing import Timing
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from gradsum.scheduler.simulator.cluster import Cluster
 from gradsum.scheduler.simulator.costs import Cost, ProcessCosts, Processors
 from gradsum.scheduler.simulator.profiles import Layer, Profile

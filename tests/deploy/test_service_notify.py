@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.proto.transport.service_notify import VARIABLE, notify
+from gradsum.system.service_notify import VARIABLE, notify
 from tests.deploy.processes import Processes
 from tests.notify_socket import NotifySocket
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.proto.transport.keys import generate
-from gradsum.settings_table import options
+from gradsum.settings.table import options
 from tests import service_unit
 from tests.deploy.processes import Processes
 from tests.held_port import held_port

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from tests.deploy.processes import Processes, interruptible
 
 LIMIT = 60.0

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from gradsum import cli
-from gradsum.trace import Flow, SliceArgs, Span, Trace, arrow
+from gradsum.cli import entry_point as cli
+from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, arrow
 
 Event = dict[str, Any]
 DELAY = 0.002  # the least delay on any way

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from gradsum.deploy import tune
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump
 from gradsum.scheduler.tuning.tuner import Setting

@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from gradsum import config
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from tests import warm
 from tests.warm import commands
 

@@ -26,7 +26,7 @@ import numpy.typing as npt
 from gradsum import config, log
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.session.session import Session
 

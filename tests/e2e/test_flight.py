@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from tests.e2e.daemons import QUICK, START, Daemons, Process, running, until
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from gradsum.proto.plans import Replan
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, generate
 from gradsum.proto.transport.pipes import Pipe
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from tests.e2e.daemons import QUICK, START, Daemons, running
 from tests.e2e.plain_worker import expected, members, mine, outcomes
 

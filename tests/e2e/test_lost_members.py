@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 HOLD = """
 import ctypes, pathlib, sys, threading, time
-from gradsum.cli import main
+from gradsum.cli.entry_point import main
 def hold(file, seconds):
     while not pathlib.Path(file).exists():
         time.sleep(0.01)

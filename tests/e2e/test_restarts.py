@@ -37,7 +37,7 @@ KILLS = 30
 NEW = spec("new", 4)
 SUCCESSOR = """
 import pathlib, sys, time
-from gradsum.cli import main
+from gradsum.cli.entry_point import main
 from gradsum.scheduler.coordinator import daemon
 while not pathlib.Path(sys.argv[1]).exists():
     time.sleep(0.005)

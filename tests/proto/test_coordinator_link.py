@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import zmq
 
-from gradsum import cli
+from gradsum.cli import entry_point as cli
 from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.transport import sockets

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.proto.http_request import encode, objection, parse, say
+from gradsum.proto.http.request import encode, objection, parse, say
 
 TOKEN = "0123456789abcdef"
 

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.proto.http_request import Answer, say
-from gradsum.proto.transport import http_server
-from gradsum.proto.transport.http_server import HttpServer
+from gradsum.proto.http import server as http_server
+from gradsum.proto.http.request import Answer, say
+from gradsum.proto.http.server import HttpServer
 
 GET = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 

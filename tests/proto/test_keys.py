@@ -21,7 +21,7 @@ from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.handshakes import Handshakes
 from gradsum.proto.transport.keys import ROLES, Keys, generate, keys_of
 from gradsum.proto.transport.sockets import bind_router, connect_dealer, new_context
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 LIMIT = 5_000  # ms
 NOTHING = 400  # ms in which an admitted peer would long have been heard

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from gradsum.proto import machine_limits
+from gradsum.system import machine_limits
 
 GIB = 1 << 30
 

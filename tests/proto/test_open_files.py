@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from gradsum.proto.transport import open_files
+from gradsum.system import open_files
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ import json
 from pathlib import Path
 
 from gradsum.proto.control import Dump, Gather, Heartbeat, StatusQuery
-from gradsum.recorder import FlightRecorder
 from gradsum.scheduler.coordinator import recorder
 from gradsum.scheduler.coordinator.record_requests import EVERY
 from gradsum.scheduler.members.events import Action, Event
+from gradsum.tracing.recorder import FlightRecorder
 
 from .cast import Cast
 

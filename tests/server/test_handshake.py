@@ -20,7 +20,7 @@ from gradsum.proto import data, peer, sealing
 from gradsum.proto.dtypes import CODES
 from gradsum.proto.plans import PlanMessage, ServerInfo
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport import open_files, port_guard
+from gradsum.proto.transport import port_guard
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer, Pipe
@@ -32,6 +32,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.server.network.shard import Shard
 from gradsum.server.protocol import backlog
 from gradsum.server.protocol.events import Adopt, Extend
+from gradsum.system import open_files
 from gradsum.worker.network.connection import Connection
 from gradsum.worker.protocol.events import Disconnected, Records
 

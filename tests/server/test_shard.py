@@ -14,12 +14,13 @@ import pytest
 import zmq
 
 from gradsum.config import load
-from gradsum.proto import data, machine_limits, peer
+from gradsum.proto import data, peer
 from gradsum.proto.channel import Channel
 from gradsum.proto.control import CONTROL, Welcome
 from gradsum.server.network.shard import Shard
 from gradsum.server.protocol.engine import Action, Engine, Event
 from gradsum.server.protocol.events import Attached
+from gradsum.system import machine_limits
 
 ATTACH = peer.Attach("job", 0, 1, b"token", 1, 1, 1, False, False, "", b"")
 PUSH = data.Header(data.PUSH, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1, b"")

@@ -9,7 +9,7 @@ from gradsum.proto import data, peer
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.server.network.timeline import Timeline
 from gradsum.server.protocol import events as serving
-from gradsum.trace import SliceArgs, Span, Trace
+from gradsum.tracing.trace import SliceArgs, Span, Trace
 from tests.sim.build import OneServer, array, plan, spec
 
 

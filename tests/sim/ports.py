@@ -8,7 +8,7 @@ from functools import partial
 from gradsum.proto.control import Welcome
 from gradsum.server.network.workers import Workers
 from gradsum.server.protocol import events as serving
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.protocol import events as working
 from tests.sim.sockets import Dialer, Memory, Router

@@ -20,7 +20,7 @@ from gradsum.proto.dtypes import HALVES, size_of
 from gradsum.scheduler.plan.policy import BROADCAST
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink

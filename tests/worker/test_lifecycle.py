@@ -10,8 +10,8 @@ import pytest
 
 import gradsum
 from gradsum.errors import Evicted, UsageError
-from gradsum.runs import Run
-from gradsum.settings_table import Settings
+from gradsum.settings.runs import Run
+from gradsum.settings.table import Settings
 from gradsum.worker.lifecycle import resume
 from gradsum.worker.session.global_session import GlobalSession, default
 

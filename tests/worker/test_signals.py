@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.trace import Span, Trace, WaitArgs
+from gradsum.tracing.trace import Span, Trace, WaitArgs
 from gradsum.worker.session.signals import leave_on_sigterm, write_on_sigterm
 
 

@@ -10,7 +10,7 @@ import pytest
 from gradsum.errors import StallTimeout
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.trace import Span, Trace
+from gradsum.tracing.trace import Span, Trace
 from gradsum.worker.network.timeline import Timeline, WatchedHandle
 from gradsum.worker.protocol.handle import Handle, Waited
 from gradsum.worker.protocol.rounds import Op

@@ -22,9 +22,9 @@ from gradsum.proto.data import Frame
 from gradsum.proto.plans import ServerInfo
 from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
-from gradsum.proto.transport.allocator import raise_dynamic_thresholds
 from gradsum.proto.transport.pipes import Dialer, Pipe
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system.allocator import raise_dynamic_thresholds
 from gradsum.worker.protocol.events import Connected, Disconnected, Records
 
 RETRY: Final = 0.02  # s until the next generation; doubles with each one that fails early

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import zmq
 
-from gradsum.proto import machine_limits
 from gradsum.proto.address import Address
 from gradsum.proto.control import CONTROL
 from gradsum.proto.plans import Fence, FenceAck
@@ -25,7 +24,8 @@ from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import NOW, Context
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.watchdog import Watchdog

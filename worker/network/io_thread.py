@@ -28,7 +28,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import new_context
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.network.coordinator_client import CoordinatorClient
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder

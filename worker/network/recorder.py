@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Any, Final
 
-from gradsum.flight import Waiting
 from gradsum.proto import data, peer
 from gradsum.proto.data import Frame
-from gradsum.recorder import FlightRecorder
+from gradsum.tracing.flight import Waiting
+from gradsum.tracing.recorder import FlightRecorder
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import (
     Action,

@@ -18,7 +18,7 @@ from gradsum.scheduler.members.waits import WAITS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_connections import ServerConnections

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from gradsum.proto.data import Frame
 from gradsum.scheduler.transfer.credit import FRAME_COST
-from gradsum.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow
+from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Connected, Records
 from gradsum.worker.protocol.handle import NOWHERE, Handle, Waited

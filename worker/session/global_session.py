@@ -16,7 +16,7 @@ from typing import Final
 
 from gradsum import log
 from gradsum.errors import Refused, UsageError
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.join_errors import (
     require_place,

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError, Refused, UsageError
 from gradsum.scheduler.members.admission import IN_ALL, OWN_RANK
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 
 class _Words(NamedTuple):

@@ -21,8 +21,8 @@ from gradsum.scheduler.plan.policy import BROADCAST, STATE
 from gradsum.scheduler.plan.running_values import require_possible
 from gradsum.scheduler.plan.slicing import Member
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
-from gradsum.settings_table import Settings
-from gradsum.trace import Trace
+from gradsum.settings.table import Settings
+from gradsum.tracing.trace import Trace
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 from gradsum.worker.tensors.interfaces import Era, Handle, PackedHandle
 

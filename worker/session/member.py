@@ -19,8 +19,8 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
-from gradsum.settings_table import Settings
-from gradsum.trace import Trace
+from gradsum.settings.table import Settings
+from gradsum.tracing.trace import Trace
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline

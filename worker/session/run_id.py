@@ -11,7 +11,7 @@ import uuid
 from datetime import timedelta
 
 from gradsum.errors import Unreachable
-from gradsum.runs import Run, make_id
+from gradsum.settings.runs import Run, make_id
 
 
 def resolve_run_id(run: Run, machine: str, timeout: float) -> str:

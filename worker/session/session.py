@@ -18,7 +18,7 @@ from gradsum.proto.limits import MAX_GATHER
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 from gradsum.worker.network.timeline import handle_of
 from gradsum.worker.protocol.events import Join
 from gradsum.worker.protocol.handle import Handle

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-from gradsum.trace import Trace
+from gradsum.tracing.trace import Trace
 from gradsum.worker.session.session import Session
 
 

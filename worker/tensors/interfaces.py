@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.slicing import Layout, Member
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.settings_table import Settings
-from gradsum.trace import Trace
+from gradsum.settings.table import Settings
+from gradsum.tracing.trace import Trace
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from gradsum.proto.control import Hello, Refusal
-from gradsum.runs import DEFAULT_JOB, make_id
 from gradsum.scheduler.coordinator.jobs.slot import Slot
 from gradsum.scheduler.members.admission import comes_back
 from gradsum.scheduler.members.member import WORKER
+from gradsum.settings.runs import DEFAULT_JOB, make_id
 
 NEEDS_NAME: Final = Refusal(
     "this job has no name, and the service cannot tell its workers from those of other jobs",

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.trace import Span, StepArgs
+from gradsum.tracing.trace import Span, StepArgs
 from gradsum.worker.training.fsdp_hook import is_fsdp_module
 from gradsum.worker.training.local_sgd.clock import Staleness
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup

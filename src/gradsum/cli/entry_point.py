@@ -17,18 +17,18 @@ from pathlib import Path
 from types import MappingProxyType
 
 from gradsum import __version__, log
-from gradsum.arguments import DEFAULT_PORT, every_parser, parse
+from gradsum.cli.arguments import DEFAULT_PORT, every_parser, parse
+from gradsum.cli.exit_codes import INTERRUPTED, MEANINGS, code_of
+from gradsum.cli.standard_streams import complain, lost_output
 from gradsum.config import CONFIG_VARIABLE, load
 from gradsum.errors import ConfigError, GradsumError
-from gradsum.exit_codes import INTERRUPTED, MEANINGS, code_of
-from gradsum.paths import typed
 from gradsum.proto.address import Address, is_unspecified, parse_address
 from gradsum.proto.transport.ports import numeric
-from gradsum.recorder import default_folder
-from gradsum.setting_values import PATHS
-from gradsum.settings_table import Settings, options
-from gradsum.standard_streams import complain, lost_output
-from gradsum.trace import require_writable
+from gradsum.settings.table import Settings, options
+from gradsum.settings.values import PATHS
+from gradsum.system.paths import typed
+from gradsum.tracing.recorder import default_folder
+from gradsum.tracing.trace import require_writable
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -266,7 +266,7 @@ def _keygen(args: argparse.Namespace) -> int:
 
 def _describe(args: argparse.Namespace) -> int:
     """``completion`` and ``man``, which are made from the options of all commands."""
-    from gradsum.deploy import command_tree, completion, man_page
+    from gradsum.cli import command_tree, completion, man_page
 
     commands, version = command_tree.tree(every_parser()), __version__
     if args.command == "man":

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from gradsum import launchers
+from gradsum.settings import launchers
 
 DEFAULT_JOB: Final = "default"
 RUN_VARIABLE: Final = "GRADSUM_LAUNCHER_RUN"

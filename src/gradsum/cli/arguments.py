@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from gradsum import __version__
-from gradsum.argument_groups import (
+from gradsum.cli.argument_groups import (
     DAEMON,
     DATA_PLANE,
     MONITORING,
@@ -26,7 +26,7 @@ from gradsum.argument_groups import (
     add_share,
     checked,
 )
-from gradsum.inquiry_arguments import (
+from gradsum.cli.inquiry_arguments import (
     add_doctor,
     add_job_status,
     add_status,
@@ -34,8 +34,8 @@ from gradsum.inquiry_arguments import (
     add_top,
     add_tune,
 )
-from gradsum.paths import typed
-from gradsum.setting_values import automatic, count, seconds
+from gradsum.settings.values import automatic, count, seconds
+from gradsum.system.paths import typed
 
 DEFAULT_PORT = 7700
 _ELSEWHERE = ("bench", "plan")

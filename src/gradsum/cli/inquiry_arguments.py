@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from gradsum.argument_groups import TUNING, WORKER, add_job, add_json, add_settings, checked
-from gradsum.paths import typed
-from gradsum.setting_values import seconds
+from gradsum.cli.argument_groups import TUNING, WORKER, add_job, add_json, add_settings, checked
+from gradsum.settings.values import seconds
+from gradsum.system.paths import typed
 
 SHORTEST_INTERVAL: Final = 0.1
 """Seconds between two questions to a coordinator, which has other work."""

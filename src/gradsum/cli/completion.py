@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
-from gradsum.deploy.command_tree import FOLDER, PATH, Argument, Command
+from gradsum.cli.command_tree import FOLDER, PATH, Argument, Command
 
 BASH = r"""# Completion of gradsum for bash: source <(gradsum completion bash)
 _gradsum() {

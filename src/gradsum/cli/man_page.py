@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from gradsum.deploy.command_tree import Argument, Command
+from gradsum.cli.command_tree import Argument, Command
 
 INTRODUCTION: Final = """\
 gradsum sums the gradients of data-parallel PyTorch training on CPU servers. Training processes \

@@ -21,9 +21,9 @@ from typing import Final
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.log import RateLimited
 from gradsum.proto.address import Address, is_loopback, parse_address
-from gradsum.proto.http_request import Answer, encode, objection, parse, say
+from gradsum.proto.http.request import Answer, encode, objection, parse, say
 from gradsum.proto.transport.sockets import resolve
-from gradsum.settings_table import Settings
+from gradsum.settings.table import Settings
 
 OPEN: Final = 16  # connections at the same time
 RATE: Final = 20.0  # connections in a second, on average

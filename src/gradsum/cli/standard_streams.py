@@ -11,8 +11,8 @@ import os
 import select
 import sys
 
+from gradsum.cli.exit_codes import NOBODY_READS
 from gradsum.deploy.terminal_text import LINE_END, coloured, paint, printable
-from gradsum.exit_codes import NOBODY_READS
 
 
 def complain(what: object) -> None:

@@ -27,8 +27,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.flight import FORMAT, Event, Head
-from gradsum.trace import clock_name, require_writable
+from gradsum.tracing.flight import FORMAT, Event, Head
+from gradsum.tracing.trace import clock_name, require_writable
 
 EVENTS: Final = 4096  # events kept per process
 

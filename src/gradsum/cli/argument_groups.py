@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Sequence
 
-from gradsum.setting_values import Kind, count
-from gradsum.settings_table import options
+from gradsum.settings.table import options
+from gradsum.settings.values import Kind, count
 
 LOGGING = ("log_level", "log_format")
 LIVENESS = ("heartbeat", "suspect", "lease")

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
-from gradsum import foreign_variables
-from gradsum.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.errors import ConfigError
-from gradsum.runs import DEFAULT_JOB, Run
-from gradsum.setting_values import (
+from gradsum.settings import foreign_variables
+from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
+from gradsum.settings.runs import DEFAULT_JOB, Run
+from gradsum.settings.values import (
     ADDRESSES,
     FILE,
     FLAG,

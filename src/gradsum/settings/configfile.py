@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum import textfile
 from gradsum.errors import ConfigError
-from gradsum.paths import absolute
+from gradsum.system import textfile
+from gradsum.system.paths import absolute
 
 CONFIG_FILE: Final = "gradsum.toml"
 CONFIG_VARIABLE: Final = "GRADSUM_CONFIG"

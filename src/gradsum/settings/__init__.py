@@ -1,0 +1,1 @@
+"""The table of settings, and their sources: files, launchers and variables."""

@@ -1,0 +1,1 @@
+"""The operating system: paths, text files, resource limits and process control."""
