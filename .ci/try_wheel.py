@@ -25,7 +25,7 @@ FILES = (
     "proto/transport/__init__.py",
     "examples/digits.npz",
     "scheduler/monitoring/page.html",
-    "deploy/slurm/gradsum.sbatch",
+    "deploy/files/slurm/gradsum.sbatch",
 )
 JOB = """
 import torch, gradsum

@@ -42,7 +42,7 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Final
 
-from gradsum.scheduler.simulator.profiles import MODELS
+from gradsum.scheduler.estimator.profiles import MODELS
 
 COMPUTE: Final = 0.1
 """Seconds of a step's computation where ranks train alone."""

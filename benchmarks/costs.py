@@ -1,7 +1,7 @@
 """``python -m benchmarks costs``: the processor time of workers and servers per frame and byte.
 
 Jobs with different slice sizes, with and without keys, take turns over loopback TCP. A line through
-their times gives the costs that ``gradsum plan`` charges. ``--out deploy/plan_costs.json`` replaces
+their times gives the costs that ``gradsum plan`` charges. ``--out deploy/plan/costs.json`` replaces
 the built-in ones.
 """
 

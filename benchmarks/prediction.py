@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.turns.spec import Spec
-from gradsum.deploy.plan import GOODPUT, LATENCY_US
-from gradsum.deploy.plan_costs import read_costs
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.profiles import Layer, Profile
-from gradsum.scheduler.simulator.run import simulate
+from gradsum.deploy.plan.costs import read_costs
+from gradsum.deploy.plan.run import GOODPUT, LATENCY_US
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.profiles import Layer, Profile
+from gradsum.scheduler.estimator.run import simulate
 
 
 def predict_round(spec: Spec, costs: Path) -> float:

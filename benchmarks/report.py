@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.cases import COMPUTE, EVERY, Case
-from gradsum.deploy.plan_ahead import ahead
+from gradsum.deploy.plan.ahead import ahead
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.fluid_model import optimum
+from gradsum.scheduler.estimator.profiles import Profile, parse, profile
+from gradsum.scheduler.estimator.run import simulate
 from gradsum.scheduler.plan.placement import shares
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.fluid_model import optimum
-from gradsum.scheduler.simulator.profiles import Profile, parse, profile
-from gradsum.scheduler.simulator.run import simulate
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 
 SHOWN = (

@@ -29,7 +29,7 @@ from benchmarks.prediction import predict_round
 from benchmarks.short_rows import ROWS, Row
 from benchmarks.turns.spec import ROOT, Spec
 from benchmarks.turns.timing import Timing, time_in_turns
-from gradsum.deploy.plan_costs import MEASURED
+from gradsum.deploy.plan.costs import MEASURED
 
 WITHIN: Final = 120  # seconds for another program
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from benchmarks.turns.spec import Spec
-from gradsum.deploy.plan import GOODPUT
+from gradsum.deploy.plan.run import GOODPUT
 
 KIB: Final = 1 << 10
 MB: Final = 1_000_000

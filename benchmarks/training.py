@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.rank import arguments, publish
-from gradsum.scheduler.simulator.profiles import Layer, Profile, profile
+from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
 from gradsum.torch import attach
 from gradsum.worker import api, wrappers
 from gradsum.worker.session.global_session import default

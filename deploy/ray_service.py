@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy import rank_variables
+from gradsum.deploy.launch import rank_variables
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.transport import keys
 from gradsum.system.parent_death import end_with_parent

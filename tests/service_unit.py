@@ -1,4 +1,4 @@
-"""What systemd would run for a unit of deploy/systemd/, on this machine's loopback interface."""
+"""What systemd would run for a unit of deploy/files/systemd/, on this machine's loopback interface."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 import sys
 from pathlib import Path
 
-FOLDER = Path(__file__).parent.parent / "deploy" / "systemd"
+FOLDER = Path(__file__).parent.parent / "deploy" / "files" / "systemd"
 PROGRAM = "/opt/gradsum/bin/gradsum"
 
 

@@ -19,8 +19,8 @@ from benchmarks import floor, small_models, training
 from benchmarks.turns.spec import Spec
 from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
 from gradsum.deploy.bench.payload import Payload, shapes
-from gradsum.deploy.status import ask_now
-from gradsum.scheduler.simulator.profiles import profile
+from gradsum.deploy.commands.status import ask_now
+from gradsum.scheduler.estimator.profiles import profile
 from gradsum.worker import api, wrappers
 from gradsum.worker.session.global_session import default
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 from gradsum.deploy.bench.numbers import MAX_RANKS
 from gradsum.deploy.bench.probe import probe
 from gradsum.deploy.bench.report import Job, report, table
+from gradsum.deploy.launch.scratch_folder import scratch
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.scratch_folder import scratch
 from gradsum.errors import UsageError
 
 _GRACE: Final = 20.0  # seconds the launcher has to end its processes

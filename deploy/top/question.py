@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.errors import UsageError
 from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.table import Settings

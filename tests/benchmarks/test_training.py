@@ -13,10 +13,10 @@ from benchmarks.cases import CASES
 from benchmarks.place import worker_words
 from benchmarks.report import FRAME, LATENCY, figures, line
 from benchmarks.training import Pace, Timed
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.fluid_model import optimum
-from gradsum.scheduler.simulator.profiles import Layer, parse, profile
-from gradsum.scheduler.simulator.run import simulate
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.fluid_model import optimum
+from gradsum.scheduler.estimator.profiles import Layer, parse, profile
+from gradsum.scheduler.estimator.run import simulate
 from tests.deploy.processes import Processes
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -10,10 +10,10 @@ import signal
 import sys
 from pathlib import Path
 
-from gradsum.deploy.launch import run
-from gradsum.deploy.launch_options import Launch
-from gradsum.deploy.output import Console
-from gradsum.deploy.rank_variables import Layout
+from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.rank_variables import Layout
+from gradsum.deploy.launch.run import run
 
 STUB = Path(__file__).with_name("stub_daemon.py")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsum.deploy.command import resolve
+from gradsum.deploy.launch.command import resolve
 from gradsum.errors import ConfigError
 
 PYTHON = [sys.executable]

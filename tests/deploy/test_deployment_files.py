@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli.entry_point import main
-from gradsum.deploy.deployment_files import FOLDERS
+from gradsum.deploy.files.run import FOLDERS
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -19,7 +19,7 @@ def test_a_folder_is_copied_once(
     monkeypatch.chdir(tmp_path)
     assert main(["files", "slurm"]) == 0
     assert capsys.readouterr().out == "slurm/gradsum.sbatch\n"
-    original = (ROOT / "deploy/slurm/gradsum.sbatch").read_text()
+    original = (ROOT / "deploy/files/slurm/gradsum.sbatch").read_text()
     assert (tmp_path / "slurm/gradsum.sbatch").read_text() == original
     assert main(["files", "slurm"]) == 2
     assert f"{tmp_path / 'slurm'} exists" in capsys.readouterr().err
@@ -31,8 +31,11 @@ def test_a_folder_is_copied_once(
 
 def test_the_wheel_has_every_file() -> None:
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    packed = {f for p in tools["package-data"]["gradsum.deploy"] for f in (ROOT / "deploy").glob(p)}
-    folders = [folder for folder in (ROOT / "deploy").iterdir() if folder.name in FOLDERS]
+    packed = {
+        f
+        for p in tools["package-data"]["gradsum.deploy.files"]
+        for f in (ROOT / "deploy/files").glob(p)
+    }
+    folders = [folder for folder in (ROOT / "deploy/files").iterdir() if folder.name in FOLDERS]
     assert len(folders) == len(FOLDERS)
-    packed.remove(ROOT / "deploy" / "plan_costs.json")
     assert packed == {file for folder in folders for file in folder.rglob("*") if file.is_file()}

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy import doctor
-from gradsum.deploy.doctor import FAIL, OK, WARN, Finding, Look
+from gradsum.deploy.commands import doctor
+from gradsum.deploy.commands.doctor import FAIL, OK, WARN, Finding, Look
 from gradsum.proto import kernels
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits

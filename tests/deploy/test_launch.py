@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.child_processes import Child
+from gradsum.deploy.launch.child_processes import Child
 from tests.deploy.processes import LIMIT, Processes, interruptible
 
 DRIVER = Path(__file__).with_name("stub_launch.py")

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.local_jobs import ADDRESS, PREFIX, with_coordinator
-from gradsum.deploy.scratch_folder import scratch
+from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX, with_coordinator
+from gradsum.deploy.launch.scratch_folder import scratch
 from gradsum.errors import ConfigError
 
 

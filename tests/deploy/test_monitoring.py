@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from gradsum.deploy import status
+from gradsum.deploy.commands import status
 from gradsum.errors import ConfigError
 from gradsum.server.daemon import monitoring_address
 from tests.deploy.processes import Processes

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.output import MAX_LINE, Console, Lines
+from gradsum.deploy.launch.output import MAX_LINE, Console, Lines
 
 
 class Screen(io.BytesIO):

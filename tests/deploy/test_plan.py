@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from gradsum.cli import entry_point as cli
-from gradsum.deploy.plan import GOODPUT, answer, spread
-from gradsum.deploy.plan_costs import read_costs
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.costs import Processors
-from gradsum.scheduler.simulator.fluid_model import all_reduce, optimum
-from gradsum.scheduler.simulator.profiles import profile
-from gradsum.scheduler.simulator.run import simulate
+from gradsum.deploy.plan.costs import read_costs
+from gradsum.deploy.plan.run import GOODPUT, answer, spread
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.costs import Processors
+from gradsum.scheduler.estimator.fluid_model import all_reduce, optimum
+from gradsum.scheduler.estimator.profiles import profile
+from gradsum.scheduler.estimator.run import simulate
 from tests.deploy.processes import Processes
 
 WORDS = ["plan", "--model", "resnet50", "--workers", "4", "--gbps", "10"]

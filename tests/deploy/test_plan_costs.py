@@ -9,10 +9,10 @@ from benchmarks.turns.job import Round
 from benchmarks.turns.spec import Spec
 from benchmarks.turns.timing import Timing
 from gradsum.cli import entry_point as cli
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.costs import Cost, ProcessCosts, Processors
-from gradsum.scheduler.simulator.profiles import Layer, Profile
-from gradsum.scheduler.simulator.run import simulate
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.costs import Cost, ProcessCosts, Processors
+from gradsum.scheduler.estimator.profiles import Layer, Profile
+from gradsum.scheduler.estimator.run import simulate
 
 FREE, PROTOCOL, IO = ProcessCosts(), ProcessCosts(Cost(0, 1e-9)), ProcessCosts(io=Cost(0, 1e-9))
 WORDS = ["plan", "--model", "resnet50", "--workers", "2", "--servers", "2", "--gbps", "25"]

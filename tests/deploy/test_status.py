@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy import jobs, status
+from gradsum.deploy.commands import jobs, status
 from gradsum.errors import ConfigError, Unreachable
 
 COMMON = {"host": "a", "pid": 7, "state": "here", "age": 0.25, "epoch": 1, "connected": True}

@@ -17,7 +17,7 @@ from tests.e2e.daemons import START, Daemons, until
 pytestmark = pytest.mark.deploy
 
 ROOT = Path(__file__).parent.parent.parent
-FILES = ROOT / "deploy" / "container"
+FILES = ROOT / "deploy" / "files" / "container"
 TOOLS = ROOT / ".venv-deploy"
 SUMS = """
 import torch, gradsum

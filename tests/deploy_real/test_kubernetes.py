@@ -19,7 +19,7 @@ from tests.held_port import held_port
 pytestmark = pytest.mark.deploy
 
 ROOT = Path(__file__).parent.parent.parent
-FILES = ROOT / "deploy" / "kubernetes"
+FILES = ROOT / "deploy" / "files" / "kubernetes"
 BIN = ROOT / ".venv-deploy" / "bin"
 SCHEMA = Path(__file__).with_name("kubeflow_schema.py")
 JOBS = ("jobset.yaml", "trainjob-runtime.yaml", "trainjob.yaml")

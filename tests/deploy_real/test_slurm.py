@@ -14,7 +14,7 @@ from tests.deploy_real.slurm_cluster import SlurmCluster
 
 pytestmark = pytest.mark.deploy
 
-SCRIPT = Path(__file__).parent.parent.parent / "deploy" / "slurm" / "gradsum.sbatch"
+SCRIPT = Path(__file__).parent.parent.parent / "deploy" / "files" / "slurm" / "gradsum.sbatch"
 DIGITS = ("python", "-m", "gradsum.examples.digits", "--compare")
 PROGRAM = """#!/bin/sh
 [ "$1 $SLURMD_NODENAME" = "$BROKEN" ] && echo "gradsum: broken on this node" && exit 1

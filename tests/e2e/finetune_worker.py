@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import gradsum
 import gradsum.torch
 from gradsum import config
-from gradsum.deploy.status import ask_now
+from gradsum.deploy.commands.status import ask_now
 
 MODEL = "distilbert/distilgpt2"
 TEXT = Path(__file__).parents[2] / "LICENSE"

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 import gradsum
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.worker.session.global_session import default
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import zmq
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.errors import UsageError
 from gradsum.proto.address import parse_address
 from gradsum.proto.transport.keys import generate

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.errors import Evicted, PeerLost, Refused, StallTimeout
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport.keys import generate

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.errors import PeerLost, Unreachable
 from gradsum.proto.transport import sockets
 from gradsum.proto.transport.ports import free_port

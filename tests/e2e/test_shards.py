@@ -9,7 +9,7 @@ import numpy as np
 import psutil
 import pytest
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from tests.e2e.daemons import START, until
 from tests.e2e.plain_worker import members, outcomes
 from tests.e2e.test_relays import GO_ON, add_relay, require_sums, serving

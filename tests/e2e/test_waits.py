@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradsum.deploy.status import ask
+from gradsum.deploy.commands.status import ask
 from gradsum.deploy.top.follower import Follower
 from gradsum.deploy.top.view import View
 from tests.e2e.daemons import running, until

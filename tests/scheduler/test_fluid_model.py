@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.simulator.fluid_model import (
+from gradsum.scheduler.estimator.fluid_model import (
     POLICIES,
     all_reduce,
     fifo,
@@ -13,7 +13,7 @@ from gradsum.scheduler.simulator.fluid_model import (
     ring_cost,
     service_cost,
 )
-from gradsum.scheduler.simulator.profiles import MODELS, Layer, Profile, profile
+from gradsum.scheduler.estimator.profiles import MODELS, Layer, Profile, profile
 
 RATE = 1e9
 

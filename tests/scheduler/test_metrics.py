@@ -21,7 +21,7 @@ from gradsum.scheduler.monitoring.exposition import Family, Sample, render
 from .cast import Cast, hello
 from .house import House
 
-DASHBOARD = Path(__file__).parents[2] / "deploy" / "grafana" / "dashboard.json"
+DASHBOARD = Path(__file__).parents[2] / "deploy" / "files" / "grafana" / "dashboard.json"
 WORKER = {
     "pushed": 5000,
     "pulled": 4000,

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.scheduler.simulator.profiles import MODELS, parse, profile
+from gradsum.scheduler.estimator.profiles import MODELS, parse, profile
 
 
 @pytest.mark.parametrize(

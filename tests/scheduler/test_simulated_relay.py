@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.simulator.cluster import ADDS, Cluster
-from gradsum.scheduler.simulator.fluid_model import optimum, service_cost
-from gradsum.scheduler.simulator.profiles import Profile, profile
-from gradsum.scheduler.simulator.run import simulate
+from gradsum.scheduler.estimator.cluster import ADDS, Cluster
+from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
+from gradsum.scheduler.estimator.profiles import Profile, profile
+from gradsum.scheduler.estimator.run import simulate
 from gradsum.scheduler.transfer.credit import FRAME_COST
 
 RATE = 25e6

@@ -7,18 +7,18 @@ import random
 import pytest
 
 from gradsum.errors import ConfigError
+from gradsum.scheduler.estimator import cluster as clusters
+from gradsum.scheduler.estimator.clock import Clock, Event, Stuck
+from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.costs import Cost
+from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
+from gradsum.scheduler.estimator.frame_work import Hands
+from gradsum.scheduler.estimator.job import Piece, describe
+from gradsum.scheduler.estimator.network import Machine, Network
+from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
+from gradsum.scheduler.estimator.run import simulate
+from gradsum.scheduler.estimator.shard import Shard
 from gradsum.scheduler.plan.placement import shares
-from gradsum.scheduler.simulator import cluster as clusters
-from gradsum.scheduler.simulator.clock import Clock, Event, Stuck
-from gradsum.scheduler.simulator.cluster import Cluster
-from gradsum.scheduler.simulator.costs import Cost
-from gradsum.scheduler.simulator.fluid_model import optimum, service_cost
-from gradsum.scheduler.simulator.frame_work import Hands
-from gradsum.scheduler.simulator.job import Piece, describe
-from gradsum.scheduler.simulator.network import Machine, Network
-from gradsum.scheduler.simulator.profiles import Layer, Profile, profile
-from gradsum.scheduler.simulator.run import simulate
-from gradsum.scheduler.simulator.shard import Shard
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 

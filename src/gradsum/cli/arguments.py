@@ -229,7 +229,7 @@ def _bench_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _plan_options(parser: argparse.ArgumentParser) -> None:
-    from gradsum.deploy.plan import add_arguments
+    from gradsum.deploy.plan.run import add_arguments
 
     add_arguments(parser)
 

@@ -123,10 +123,10 @@ def _server(args: argparse.Namespace) -> int:
 
 
 def _launch(args: argparse.Namespace) -> int:
-    from gradsum.deploy.command import resolve
-    from gradsum.deploy.launch import run
-    from gradsum.deploy.launch_options import Launch, require_fitting
-    from gradsum.deploy.rank_variables import choose_run_id, layout, without_ranks
+    from gradsum.deploy.launch.command import resolve
+    from gradsum.deploy.launch.options import Launch, require_fitting
+    from gradsum.deploy.launch.rank_variables import choose_run_id, layout, without_ranks
+    from gradsum.deploy.launch.run import run
 
     require_fitting(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)
@@ -182,28 +182,28 @@ def _exported(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
 
 def _asking(args: argparse.Namespace) -> Settings:
     """The settings of a command that asks a coordinator."""
-    from gradsum.deploy.local_jobs import with_coordinator
+    from gradsum.deploy.commands.local_jobs import with_coordinator
 
     return with_coordinator(_load(args))
 
 
 def _status(args: argparse.Namespace) -> int:
     settings = _asking(args)
-    from gradsum.deploy.status import run
+    from gradsum.deploy.commands.status import run
 
     return run(settings, args.timeout, as_json=args.json, job=args.job or "")
 
 
 def _jobs(args: argparse.Namespace) -> int:
     settings = _asking(args)
-    from gradsum.deploy.jobs import show
+    from gradsum.deploy.commands.jobs import show
 
     return show(settings, args.timeout, as_json=args.json)
 
 
 def _stop(args: argparse.Namespace) -> int:
     settings = _asking(args)
-    from gradsum.deploy.jobs import stop
+    from gradsum.deploy.commands.jobs import stop
 
     return stop(settings, args.job, args.timeout, as_json=args.json)
 
@@ -218,7 +218,7 @@ def _top(args: argparse.Namespace) -> int:
 
 
 def _tune(args: argparse.Namespace) -> int:
-    from gradsum.deploy.tune import run, show
+    from gradsum.deploy.commands.tune import run, show
 
     if args.file is not None:
         return show(args.file, as_json=args.json)
@@ -228,11 +228,11 @@ def _tune(args: argparse.Namespace) -> int:
 
 def _doctor(args: argparse.Namespace) -> int:
     if args.flight is not None:
-        from gradsum.deploy.flight import run as look
+        from gradsum.deploy.commands.flight import run as look
 
         folder = args.flight or _load(args, flight=None).flight or default_folder()
         return look(typed(folder), as_json=args.json)
-    from gradsum.deploy.doctor import run
+    from gradsum.deploy.commands.doctor import run
 
     return run(_load(args), args.timeout, as_json=args.json)
 
@@ -244,13 +244,13 @@ def _bench(args: argparse.Namespace) -> int:
 
 
 def _plan(args: argparse.Namespace) -> int:
-    from gradsum.deploy.plan import run
+    from gradsum.deploy.plan.run import run
 
     return run(args)
 
 
 def _trace(args: argparse.Namespace) -> int:
-    from gradsum.deploy.trace import merge
+    from gradsum.deploy.commands.trace import merge
 
     return merge(args.folder, args.out, as_json=args.json)
 
@@ -277,7 +277,7 @@ def _describe(args: argparse.Namespace) -> int:
 
 
 def _files(args: argparse.Namespace) -> int:
-    from gradsum.deploy.deployment_files import run
+    from gradsum.deploy.files.run import run
 
     return run(args.name)
 

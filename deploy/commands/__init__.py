@@ -1,0 +1,1 @@
+"""The commands that inspect a service: status, jobs, tune, doctor and trace."""

@@ -1,0 +1,284 @@
+"""``gradsum doctor``: checks this machine, the settings, and the connections to a running service.
+
+Each check is a small function that yields findings. It reports problems instead of raising, changes
+nothing, and uses a timeout for all network access. The exit code is 1 if any finding is a failure.
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+import os
+import resource
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import zmq
+
+from gradsum.deploy.commands.status import amount, ask, columns
+from gradsum.deploy.progress import Progress
+from gradsum.deploy.terminal_text import coloured, paint, printable
+from gradsum.errors import ConfigError, GradsumError, Unreachable
+from gradsum.proto import kernels
+from gradsum.proto.address import (
+    is_loopback,
+    is_unspecified,
+    parse_address,
+    parse_addresses,
+    require_fit,
+)
+from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.keys import ROLES, keys_of
+from gradsum.proto.transport.ports import free_port, reachable
+from gradsum.proto.transport.sockets import resolve
+from gradsum.ranges import listing
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits, open_files
+
+OK, WARN, FAIL = "ok", "warn", "fail"
+STYLE = {OK: "green", WARN: "yellow", FAIL: "red"}
+_MIB = 1 << 20
+_WANTED_FILES = 1024  # open files; a daemon needs two for each worker
+_WANTED_MEMORY = 512 * _MIB  # bytes; a server holds one copy of the tensors that it sums
+_WANTED_SHM = 64 * _MIB  # bytes in /dev/shm, through which torch's DataLoader passes batches
+
+
+class Finding(NamedTuple):
+    """The result of a check. level: ok, warn or fail. hint: how to solve the problem."""
+
+    name: str
+    level: str
+    text: str
+    hint: str = ""
+
+
+class Look(NamedTuple):
+    """The input of the checks. timeout: seconds for each network access."""
+
+    settings: Settings
+    timeout: float
+
+
+def run(settings: Settings, timeout: float, *, as_json: bool) -> int:
+    """Run all checks, and print the findings and the settings. Returns 1 if a finding is a
+    failure."""
+    found = examine(Look(settings, timeout))
+    rows = [(name, _shown(value), origin, doc) for name, value, origin, doc in settings.table()]
+    if as_json:
+        keys = ("name", "value", "origin", "doc")
+        table = [dict(zip(keys, row, strict=True)) for row in settings.table()]
+        print(json.dumps({"checks": [f._asdict() for f in found], "settings": table}, indent=2))
+    else:
+        colour = coloured(sys.stdout)
+        for finding in found:
+            level = paint(f"{finding.level:4}", STYLE[finding.level], colour=colour)
+            print(f"{level}  {printable(finding.name)}: {printable(finding.text)}")
+            if finding.hint and finding.level != OK:
+                print(f"      hint: {printable(finding.hint)}")
+        print()
+        print("\n".join(columns(("setting", "value", "from", "meaning"), rows)))
+    return int(any(finding.level == FAIL for finding in found))
+
+
+def examine(look: Look) -> list[Finding]:
+    """All findings, in the order of the checks."""
+    found: list[Finding] = []
+    with Progress("checking") as progress:
+        for check in CHECKS:
+            progress.text = f"checking {check.__name__.strip('_').replace('_', ' ')}"
+            found += check(look)
+    return found
+
+
+def _shown(value: Any) -> str:
+    return "-" if value is None else str(value)
+
+
+def _python(look: Look) -> Iterator[Finding]:
+    version = ".".join(map(str, sys.version_info[:3]))
+    good = sys.version_info >= (3, 11)
+    text, hint = f"{version} ({sys.executable})", "use Python 3.11 or newer"
+    yield Finding("python", OK if good else FAIL, text, hint)
+
+
+def _packages(look: Look) -> Iterator[Finding]:
+    """The installed versions, read without importing the packages."""
+    for name in ("gradsum", "torch", "pyzmq", "numpy", "msgpack", "uvloop", "psutil"):
+        try:
+            yield Finding(name, OK, importlib.metadata.version(name))
+        except importlib.metadata.PackageNotFoundError:
+            # Servers run without torch, and asyncio replaces uvloop.
+            level = WARN if name in ("torch", "uvloop") else FAIL
+            yield Finding(name, level, "not installed", f"pip install {name}")
+    yield Finding("libzmq", OK, zmq.zmq_version())
+
+
+def _kernels(look: Look) -> Iterator[Finding]:
+    if kernels.native is not None:
+        yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
+        return
+    text = f"numpy, which sums 16-bit floats several times slower: {kernels.unavailable}"
+    hint = "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"
+    yield Finding("kernels", WARN, text, hint if "not built" in text else "")
+
+
+def _cores(look: Look) -> Iterator[Finding]:
+    yield Finding("cores", OK, f"{machine_limits.cores():g} usable of {os.cpu_count() or 1}")
+
+
+def _memory(look: Look) -> Iterator[Finding]:
+    memory = machine_limits.memory()
+    level = OK if memory.available >= _WANTED_MEMORY else WARN
+    text = f"{amount(memory.available)} available of {amount(memory.total)}"
+    yield Finding("memory", level, text, "a server holds one copy of the tensors it sums")
+
+
+def _files(look: Look) -> Iterator[Finding]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    level = OK if soft >= _WANTED_FILES or soft == resource.RLIM_INFINITY else WARN
+    most = (open_files.allowed() - open_files.OTHERS) // 2
+    text = f"ulimit -n {soft} (hard {hard}, enough for {most} workers)"
+    yield Finding("open files", level, text, f"ulimit -n {_WANTED_FILES} or more")
+    if lack := open_files.lacking(look.settings.world_size or 1):
+        yield Finding("open files", FAIL, lack)
+
+
+def _shared_memory(look: Look) -> Iterator[Finding]:
+    """Memory for payloads between processes on this host, and /dev/shm for torch's DataLoader."""
+    memory = SharedMemory(wanted=True)
+    shared = bool(memory.offer()[0])
+    memory.close()
+    text = "available" if shared else "not available: processes on this host use TCP"
+    yield Finding("shared memory", OK if shared else WARN, text, "allow memfd_create and /proc")
+    try:
+        found = os.statvfs("/dev/shm")
+    except OSError as error:
+        text, hint = f"/dev/shm: {error.strerror}", "mount a tmpfs there"
+        yield Finding("shared memory", WARN, text, hint)
+        return
+    free = found.f_bavail * found.f_frsize
+    level = OK if free >= _WANTED_SHM else WARN
+    yield Finding(
+        "shared memory", level, f"{amount(free)} free in /dev/shm", "containers: --shm-size 1g"
+    )
+
+
+def _listening(look: Look) -> Iterator[Finding]:
+    settings, literal = look.settings, ""
+    for host in dict.fromkeys(("127.0.0.1", settings.bind)):
+        try:
+            literal = resolve(host)
+            if not is_unspecified(literal):
+                free_port(literal)
+                yield Finding("listen", OK, f"can listen on {host}")
+        except (OSError, Unreachable) as error:
+            hint = "set --bind to an address of this machine"
+            why = error.message if isinstance(error, Unreachable) else error.strerror
+            yield Finding("listen", FAIL, f"cannot listen on {host}: {why}", hint)
+    try:
+        require_fit(settings.bind, literal, safe=settings.insecure or settings.keys is not None)
+    except ConfigError as error:
+        yield Finding("listen", WARN, f"daemons: {error.message}", error.hint or "")
+
+
+def _variables(look: Look) -> Iterator[Finding]:
+    for doubt in look.settings.doubts():
+        text, _, instead = doubt.partition("; ")
+        yield Finding("variables", WARN, text, instead or "see the settings below")
+
+
+def _keys(look: Look) -> Iterator[Finding]:
+    """The roles for which this machine has keys, and whether the keys are valid."""
+    if look.settings.keys is None:
+        return
+    folder = Path(look.settings.keys)
+    roles = [role for role in ROLES if (folder / f"{role}.secret").exists()]
+    if not roles:
+        hint = "gradsum keygen makes a folder; copy what this machine needs"
+        yield Finding("keys", FAIL, f"no secret key in {folder}", hint)
+    for role in roles:
+        try:
+            keys = keys_of(look.settings, role)
+            allowed = 0 if keys is None else len(keys.everybody())
+            yield Finding("keys", OK, f"{role}: valid, {allowed} public keys are allowed")
+        except GradsumError as error:
+            yield Finding("keys", FAIL, error.message, error.hint or "")
+
+
+def _service(look: Look) -> Iterator[Finding]:
+    """The coordinator answers, and each server can be reached from here and from the
+    coordinator."""
+    address = look.settings.coordinator
+    if address is None:
+        yield Finding("coordinator", OK, "not set, so no connection was tested")
+        return
+    start = time.monotonic()
+    try:
+        status = ask(address, look.timeout, keys_of(look.settings, "admin"))
+    except GradsumError as error:
+        yield Finding("coordinator", FAIL, error.message, error.hint or "")
+        return
+    took = (time.monotonic() - start) * 1000
+    job = f"job {status['job']}" if status["job"] else "no job"
+    yield Finding("coordinator", OK, f"{address} answers in {took:.0f} ms ({job})")
+    if status["missing"]:
+        yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
+    for server in status["servers"]:
+        yield _server(server, address, look)
+    for relay in status.get("relays", ()):
+        yield _relay(relay, look)
+
+
+def _relay(relay: dict[str, Any], look: Look) -> Finding:
+    """Only the workers of its own machine connect to a relay."""
+    name, ranks = f"relay {relay['index']}", listing(relay["ranks"])
+    heard = f"heard by the coordinator {relay['age']:.1f} s ago"
+    if not relay["connected"] or relay["age"] > look.settings.suspect:
+        hint = f"its workers wait: start gradsum server --relay on host {relay['host']}"
+        return Finding(name, FAIL, f"last {heard}", hint)
+    what = f"sums for rank {ranks}" if ranks else "has no workers at present"
+    return Finding(name, OK, f"{what} on host {relay['host']}; {heard}")
+
+
+def _server(server: dict[str, Any], coordinator: str, look: Look) -> Finding:
+    name = f"server {server['index']}"
+    where = parse_address(server["address"], name)
+    heard = f"heard by the coordinator {server['age']:.1f} s ago"
+    if not server["connected"] or server["age"] > look.settings.suspect:
+        return Finding(name, FAIL, f"last {heard}", f"check the server on host {server['host']}")
+    near = all(is_loopback(_literal(each.host)) for each in parse_addresses(coordinator))
+    if is_loopback(where.host) and not near:
+        hint = f"start it with --bind or --advertise on {server['host']}"
+        text = f"advertises the loopback address {where}, which other hosts cannot reach"
+        return Finding(name, FAIL, text, hint)
+    why = reachable(where.host, where.port, look.timeout)
+    if why is not None:
+        hint = "check firewalls, and that server's --advertise"
+        return Finding(name, FAIL, f"cannot be reached at {where}: {why}; {heard}", hint)
+    return Finding(name, OK, f"reached at {where}; {heard}")
+
+
+def _literal(host: str) -> str:
+    try:
+        return resolve(host)
+    except Unreachable:
+        return host
+
+
+Check = Callable[[Look], Iterator[Finding]]
+CHECKS: tuple[Check, ...] = (
+    _python,
+    _packages,
+    _kernels,
+    _cores,
+    _memory,
+    _files,
+    _shared_memory,
+    _listening,
+    _variables,
+    _keys,
+    _service,
+)

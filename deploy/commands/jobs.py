@@ -1,0 +1,33 @@
+"""``gradsum jobs`` lists the jobs of a service, ``gradsum stop`` ends one."""
+
+from __future__ import annotations
+
+import json
+
+from gradsum.deploy.commands.status import answer, ask, table_of
+from gradsum.deploy.terminal_text import lines_of
+from gradsum.proto.control import StopJob, Stopped
+from gradsum.proto.transport.keys import keys_of
+from gradsum.scheduler.coordinator.jobs.service_status import summary
+from gradsum.settings.table import Settings
+
+
+def show(settings: Settings, timeout: float, *, as_json: bool) -> int:
+    """Print a line for each job and return 0."""
+    status = ask(settings.coordinator or "", timeout, keys_of(settings, "admin"))
+    jobs = status.get("jobs")
+    if jobs is None:  # a coordinator of one job
+        jobs = [summary(status)] if status["job"] else []
+    if as_json:
+        print(json.dumps({"jobs": jobs, "most_jobs": status.get("most_jobs", 1)}, indent=2))
+    else:
+        print(lines_of(table_of(jobs)) if jobs else "no job is running")
+    return 0
+
+
+def stop(settings: Settings, job: str, timeout: float, *, as_json: bool) -> int:
+    """End a job and return 0. Raises UsageError if it does not run."""
+    keys = keys_of(settings, "admin")
+    answer(settings.coordinator or "", StopJob(1, job), Stopped, timeout, keys)
+    print(json.dumps({"stopped": job}) if as_json else f"job {job!r} is stopped")
+    return 0

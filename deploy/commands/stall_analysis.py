@@ -1,0 +1,201 @@
+"""Finds the ranks that the processes of a stalled job wait for, from flight records. No I/O.
+
+Rules:
+
+- Servers know exactly which ranks a round lacks; for the ranks of a machine with a relay, that
+  relay does. Their records are used first, then what they had reported to the workers.
+- If a rank that a round lacks is itself waiting for this round, it has submitted the tensor. Then
+  the tensor was lost on the way to the server, or it shares a buffer with another tensor that this
+  rank has not pushed.
+- Waits shorter than a normal round are ignored, unless the job has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from gradsum.deploy.commands.flight_records import FlightRecord
+from gradsum.ranges import listing
+from gradsum.tracing.flight import Seen, Waiting
+
+ROUND: Final = 0.5
+"""Seconds that a round may take normally. Shorter waits are not reported."""
+
+OLD: Final = 10.0
+"""Seconds by which a record may be older than the latest one before its age is mentioned."""
+
+PUSHED: Final = "has not pushed"
+SENT: Final = "has submitted, but the servers have not received,"
+COME: Final = "has not reached"
+
+
+class Missing(NamedTuple):
+    """A tensor or meeting point that others wait for. rank: the one that is missing; None if it is
+    unknown. more: number of other tensors with the same cause. waiting: the ranks that wait.
+    seconds: the longest wait. last: what is known about the rank's last actions."""
+
+    rank: int | None
+    process: str
+    what: str
+    tensor: str
+    version: int | None
+    more: int
+    waiting: tuple[int, ...]
+    seconds: float
+    last: str
+
+
+class Wait(NamedTuple):
+    """Rank ``who`` waits for ``rank``."""
+
+    who: int
+    since: float
+    rank: int | None
+    what: str
+    tensor: str
+    version: int | None
+
+
+class StallAnalysis:
+    """records: those of one job, on one clock. failure: why the job has failed, if it has."""
+
+    def __init__(self, records: Sequence[FlightRecord]) -> None:
+        self._workers = {r.head.number: r for r in records if r.head.role == "worker"}
+        self._known = {(record.head.role, record.head.number) for record in records}
+        self._seen: dict[tuple[str, int | None], Seen] = {
+            (one.role, one.number): one for record in records for one in record.head.seen
+        }
+        self._awaited = [wait for record in records for wait in record.head.awaited]
+        self.failure = next((r.head.failure for r in records if r.head.failure), "")
+        self._end = max((record.head.at for record in records), default=0.0)
+        self._ops = {
+            rank: {(op.tensor, op.version): op for op in record.head.waiting}
+            for rank, record in self._workers.items()
+        }
+        relayed = {rank for record in records for rank in record.head.speaks_for}
+        self._lacking: dict[tuple[int, int], set[int]] = {}
+        for record in records:
+            others = set() if record.head.role == "relay" else relayed
+            for round_ in record.head.rounds:
+                name = (round_.unit, round_.version)
+                self._lacking.setdefault(name, set()).update(set(round_.missing) - others)
+
+    def missing(self) -> list[Missing]:
+        """The missing ranks, the one with the longest wait first."""
+        groups: dict[tuple[int | None, str], list[Wait]] = {}
+        for wait in (*self._tensors(), *self._meetings()):
+            groups.setdefault((wait.rank, wait.what), []).append(wait)
+        return sorted(map(self._summed, groups.values()), key=lambda found: -found.seconds)
+
+    def _tensors(self) -> Iterator[Wait]:
+        least = 0.0 if self.failure else ROUND
+        for who, record in self._workers.items():
+            for op in record.head.waiting:
+                if who is not None and record.head.at - op.since >= least:
+                    for rank, what, tensor in self._blamed(who, op):
+                        yield Wait(who, op.since, rank, what, tensor, op.version)
+
+    def _blamed(self, who: int, op: Waiting) -> Iterator[tuple[int | None, str, str]]:
+        if op.lacks:
+            yield who, PUSHED, op.lacks[0]
+            return
+        if "held" in op.slices:  # it waits for its earlier version, which is listed too, or a fence
+            return
+        ranks = self._lacking.get((op.unit, op.version), op.missing or ())
+        for rank in ranks:
+            own = self._ops.get(rank, {}).get((op.tensor, op.version))
+            if own is None:
+                yield rank, PUSHED, op.tensor
+            elif own.lacks:
+                yield rank, PUSHED, own.lacks[0]
+            else:
+                yield rank, SENT, op.tensor
+        if not ranks:
+            yield None, PUSHED, op.tensor
+
+    def _meetings(self) -> Iterator[Wait]:
+        """Waits at barriers, gathers and fences. A rank that waits there makes no other calls, so
+        its idle time is the length of the wait."""
+        members = [m for m in self._seen.values() if (m.role, m.state) == ("worker", "here")]
+        for name, awaited in self._awaited:
+            here = {m.number: m.idle for m in members if m.number not in awaited}
+            if min(here.values(), default=0.0) >= ROUND:
+                for rank in awaited:
+                    for who, seconds in here.items():
+                        yield Wait(who, self._end - seconds, rank, COME, name, None)
+
+    def _summed(self, waits: list[Wait]) -> Missing:
+        first = min(waits, key=lambda wait: wait.since)
+        names = {(wait.tensor, wait.version) for wait in waits}
+        waiting = tuple(sorted({wait.who for wait in waits} - {first.rank}))
+        return Missing(
+            first.rank,
+            self._process(first.rank),
+            first.what,
+            first.tensor,
+            first.version,
+            len(names) - 1,
+            waiting,
+            self._end - first.since,
+            self._last(first.rank),
+        )
+
+    def silent(self) -> list[str]:
+        """Other members that have written no record."""
+        named = {found.rank for found in self.missing()}
+        return [
+            f"{m.role} {m.number} ({m.host}:pid {m.pid}) has written no record; the coordinator "
+            f"last heard from it {m.age:.1f} s earlier"
+            for name, m in self._seen.items()
+            if name not in self._known and (m.role != "worker" or m.number not in named)
+        ]
+
+    def _process(self, rank: int | None) -> str:
+        if rank is None:
+            return ""
+        record, member = self._workers.get(rank), self._seen.get(("worker", rank))
+        known = record.head if record is not None else member
+        return f"rank {rank}" + (f" ({known.host}:pid {known.pid})" if known is not None else "")
+
+    def _last(self, rank: int | None) -> str:
+        """What is known about a rank's last actions."""
+        record, member = self._workers.get(rank), self._seen.get(("worker", rank))
+        if rank is None:
+            return "no server has reported which rank is missing"
+        if record is None:
+            text = "it has written no record"
+            if member is None:
+                return text
+            return f"{text}; the coordinator last heard from it {member.age:.1f} s earlier"
+        head = record.head
+        late = self._end - head.at
+        said = [f"it wrote its record {late:.0f} s before the others"] if late > OLD else []
+        if record.events:
+            event = record.events[-1]
+            about = " ".join(filter(None, (event.kind, event.tensor or event.text)))
+            about += "" if event.version is None else f" version {event.version}"
+            said.append(f"its last event, {about}, was {self._end - event.at:.1f} s earlier")
+        place = _place(head.threads.get("MainThread", ()))
+        said.append(f"its script last called gradsum {late + head.idle:.1f} s earlier{place}")
+        return "; ".join(said)
+
+
+def _place(frames: Sequence[str]) -> str:
+    """The innermost line of the script's own code."""
+    own = [f for f in frames if "/site-packages/" not in f and "/lib/python3" not in f] or frames
+    where, _, function = (own[-1] if own else "").rpartition(" ")
+    return f" and is in {function} ({where})" if where else ""
+
+
+def sentence(found: Missing) -> str:
+    """The finding as a sentence."""
+    version = "" if found.version is None else f" version {found.version}"
+    name = found.tensor if found.what == COME else repr(found.tensor)
+    what = f"{name}{version}" + (f" (and {found.more} more)" if found.more else "")
+    ranks = f"rank{'s' if len(found.waiting) > 1 else ''} {listing(found.waiting)}"
+    have = "have" if len(found.waiting) > 1 else "has"
+    waited = f"{ranks} {have} waited {found.seconds:.1f} s" if found.waiting else "no rank waits"
+    if found.rank is None:
+        return f"{waited} for {what}"
+    return f"{found.process} {found.what} {what}; {waited}"

@@ -1,0 +1,94 @@
+"""``gradsum tune``: shows the progress of automatic tuning, or the contents of a ``tune_file``.
+
+It changes nothing. If the coordinator does not tune, that is an error, with exit code 2.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from gradsum.deploy.commands.status import amount, ask_now, columns
+from gradsum.deploy.terminal_text import lines_of
+from gradsum.errors import ConfigError, UsageError
+from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
+from gradsum.settings.table import Settings
+from gradsum.system import textfile
+
+
+def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:
+    """Print the coordinator's tuning state and return 0. Raises Unreachable, or UsageError if the
+    coordinator does not tune. job: one of several."""
+    status = ask_now(settings, timeout, job)
+    if not status.get("tunes"):
+        raise UsageError(
+            "tuning is off",
+            hint="start the coordinator, or launch --standalone, with --tune or GRADSUM_TUNE=1",
+        )
+    picture = status.get("tune") or {"state": "no job", "current": None, "best": None, "points": []}
+    print(json.dumps(picture, indent=2) if as_json else lines_of(describe(picture)))
+    return 0
+
+
+def show(path: Path, *, as_json: bool) -> int:
+    """Print the contents of a ``tune_file`` and return 0. Raises ConfigError for a file that cannot
+    be used."""
+    try:
+        records = parse(textfile.read(path))
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}", hint="see --file") from None
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}", hint="is it a tune_file of this release?") from None
+    print(dump(records).rstrip() if as_json else lines_of(_kept(records)))
+    return 0
+
+
+def describe(picture: Mapping[str, Any]) -> Iterator[str]:
+    """The tuning state as lines of text, the fastest setting first."""
+    yield f"state    {picture['state']}"
+    for name in ("current", "best"):
+        if picture[name]:
+            yield f"{name:<8} {_text(picture[name])}"
+    points = sorted(picture["points"], key=lambda point: point["seconds"])
+    if points:
+        yield ""
+        yield from columns(
+            ("slice", "window", "pack", "step ms", "steps", "predicted ms", "deviation"),
+            [
+                (
+                    amount(p["slice_bytes"]),
+                    p["window"],
+                    amount(p["pack_bytes"]),
+                    f"{p['seconds'] * 1e3:.2f}",
+                    p["steps"],
+                    f"{p['predicted'] * 1e3:.2f}",
+                    f"{p['deviation'] * 1e3:.2f}",
+                )
+                for p in points
+            ],
+        )
+
+
+def _text(setting: Mapping[str, int]) -> str:
+    size, pack = amount(setting["slice_bytes"]), amount(setting["pack_bytes"])
+    return f"slices of {size}, {setting['window']} in flight, {pack} packed"
+
+
+def _kept(records: Mapping[str, TuneRecord]) -> Iterator[str]:
+    yield from columns(
+        ("job", "slice", "window", "pack", "step ms", "state", "tried"),
+        [
+            (
+                key,
+                amount(r.setting.slice_bytes),
+                r.setting.window,
+                amount(r.setting.pack_bytes),
+                f"{r.seconds * 1e3:.2f}",
+                r.state,
+                r.points,
+            )
+            for key, r in records.items()
+        ],
+    )

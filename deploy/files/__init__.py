@@ -1,0 +1,1 @@
+"""``gradsum files``: templates for containers, Kubernetes, Slurm, systemd and Grafana."""

@@ -1,0 +1,26 @@
+# Images of gradsum, built in its source folder:
+#   docker build -f deploy/files/container/Dockerfile -t registry.example/gradsum-server .
+# That is the small one, for the coordinator and the servers: they do not need torch. With
+# `--target worker` it also has a torch for CPUs, to try jobs with.
+
+# The full image has a compiler for the C kernels.
+FROM docker.io/library/python:3.13 AS build
+WORKDIR /source
+COPY . .
+RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
+
+FROM docker.io/library/python:3.13-slim AS base
+COPY --from=build /source/constraints.txt /wheels/
+COPY --from=build /wheels /wheels
+RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \
+ && pip install --no-cache-dir --no-deps /wheels/*.whl
+
+FROM base AS worker
+RUN pip install --no-cache-dir -c /wheels/constraints.txt \
+    --index-url https://download.pytorch.org/whl/cpu torch
+USER 1000:1000
+ENTRYPOINT ["gradsum"]
+
+FROM base AS server
+USER 1000:1000
+ENTRYPOINT ["gradsum"]

@@ -1,0 +1,26 @@
+# Trains the digits example with two servers, each process in a container of its own:
+#   docker compose -f deploy/files/container/compose.yaml up --build --abort-on-container-exit
+# Only containers of this file reach its network, so there are no keys.
+name: gradsum
+
+x-server: &server
+  build: &build {context: ../../.., dockerfile: deploy/files/container/Dockerfile, target: server}
+  environment: &environment {GRADSUM_COORDINATOR: "coordinator:7700", GRADSUM_INSECURE: "1"}
+
+services:
+  coordinator:
+    <<: *server
+    command: [coordinator, --bind, "coordinator:7700", --workers, "2", --servers, "2"]
+
+  server1:
+    <<: *server
+    command: [server, --bind, server1]
+
+  server2:
+    <<: *server
+    command: [server, --bind, server2]
+
+  worker:
+    build: {<<: *build, target: worker}
+    environment: {GRADSUM_COORDINATOR: "coordinator:7700"}
+    command: [launch, --nproc-per-node, "2", --, python, -m, gradsum.examples.digits, --compare]

@@ -1,0 +1,1 @@
+"""``gradsum launch``: starts and supervises the processes of one machine."""

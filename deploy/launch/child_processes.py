@@ -1,0 +1,252 @@
+"""The launcher's child processes: starting, signalling and reaping them, so that none is left over.
+
+Rules:
+
+- The launcher is the subreaper of all its descendants. A process that loses its parent becomes a
+  child of the launcher.
+- A direct child is killed when the launcher dies, for any reason. The kernel ties this
+  (PR_SET_PDEATHSIG) to the thread that forks, so the launcher forks in its only thread.
+- A signal is sent to the first process of each process tree, which may need its own children to end
+  cleanly. The trees are determined again each time, since a process that has lost its parent is now
+  the first of its own tree.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import ctypes
+import errno
+import fcntl
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import psutil
+
+from gradsum.deploy.launch.output import Lines
+from gradsum.system.parent_death import end_with_parent
+
+_PR_SET_CHILD_SUBREAPER = 36
+_TAIL = 50  # lines of a child's stderr to keep, in which to look for the cause of a failure
+_SHELLS = frozenset(
+    ("ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "mksh", "sh", "tcsh", "zsh")
+)
+_CODES = {"ConfigError": 2, "Unreachable": 3, "PeerLost": 4, "Evicted": 4}  # as gradsum's commands
+_LOST = re.compile(r"\bPeerLost: ")  # also inside the text of a RuntimeError raised by torch
+_ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
+
+
+@dataclass(slots=True)
+class Child:
+    """A started process. label: the prefix of its output. name: for use in messages."""
+
+    label: str
+    name: str
+    daemon: bool
+    process: subprocess.Popen[bytes]
+    command: tuple[str, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+    listens: bool = False
+    """Whether it has the launcher's standard input."""
+    terminal: bool = False
+    """Whether that is a terminal, on which prompts must appear at once."""
+    lines: dict[int, Lines] = field(default_factory=lambda: {1: Lines(), 2: Lines()})
+    tail: collections.deque[str] = field(default_factory=lambda: collections.deque(maxlen=_TAIL))
+    """The last lines of its stderr."""
+
+    @property
+    def running(self) -> bool:
+        return self.process.returncode is None
+
+    @property
+    def code(self) -> int:
+        """Exit code as a shell gives it: 128 + n for signal n."""
+        code = self.process.returncode or 0
+        return 128 - code if code < 0 else code
+
+    @property
+    def cause(self) -> str:
+        """The last line on stderr that looks like an error; "" if none does.
+
+        Python prints the text of ``sys.exit("text")`` alone, with exit code 1.
+        """
+        said = [line for line in self.tail if line.strip() and not line[0].isspace()]
+        errors = [match[1] or match[2] for line in said if (match := _ERROR.match(line))]
+        alone = said if self.code == 1 and not self.daemon else []
+        return (errors or alone or [""])[-1]
+
+    @property
+    def victim(self) -> bool:
+        """Whether it has failed only because another process has."""
+        if self.daemon:  # 1: the job has failed, 4: a peer was lost
+            return self.code == 4 or (self.code == 1 and not self.crashed)
+        return self.code == 4 or any(map(_LOST.search, self.tail))
+
+    @property
+    def crashed(self) -> bool:
+        """Whether an exception has ended it, for which Python exits with 1, too."""
+        return any(line.startswith("Traceback (most recent call last)") for line in self.tail)
+
+    @property
+    def verdict(self) -> int:
+        """The launcher's exit code if this process is the cause of a failure: its own code. Python
+        exits with 1 for any exception; for gradsum's errors it is the code that its commands use.
+        """
+        kind = "PeerLost" if self.victim else self.cause.partition(":")[0].rpartition(".")[2]
+        return _CODES.get(kind, 1) if self.code == 1 and not self.daemon else self.code or 1
+
+    @property
+    def left(self) -> bool:
+        """Whether it was asked to leave, and the job continues without it."""
+        return self.code == 0 and any("leaving the job as asked" in line for line in self.tail)
+
+    def story(self) -> str:
+        """How it has failed, in one sentence."""
+        code = self.process.returncode or 0
+        if code < 0:
+            hint = " (out of memory?)" if code == -signal.SIGKILL else ""
+            how = f"was killed by {signal.Signals(-code).name}{hint}, exit code {self.code}"
+        else:
+            how = f"failed with exit code {self.code}"
+        who = f"{self.name} (pid {self.process.pid})" if self.daemon else self.name
+        return f"{who} {how}" + (f": {self.cause}" if self.cause else "")
+
+
+def become_reaper() -> None:
+    """From now on descendants that lose their parent become children of this process."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def spawn(
+    command: Sequence[str],
+    env: Mapping[str, str],
+    *,
+    label: str,
+    name: str,
+    daemon: bool,
+    listens: bool = False,
+) -> Child:
+    """Start a process in a session of its own, with its output in pipes. Raises OSError.
+
+    listens: it gets the launcher's standard input, if that can be read.
+    """
+    listens = listens and _readable()
+    process = subprocess.Popen(
+        list(command),
+        env=dict(env),
+        stdin=None if listens else subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=partial(end_with_parent, os.getpid()),
+    )
+    terminal = listens and os.isatty(0)
+    return Child(label, name, daemon, process, tuple(command), env, listens, terminal)
+
+
+def _readable() -> bool:
+    """Whether the launcher can read its standard input. As a background job of a shell it must not:
+    the terminal belongs to the process in the foreground."""
+    try:
+        written_only = fcntl.fcntl(0, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY  # under nohup
+        return not written_only and (not os.isatty(0) or os.tcgetpgrp(0) == os.getpgrp())
+    except OSError as error:
+        return error.errno == errno.ENOTTY  # a terminal that controls no session: not shared
+
+
+def reap(children: Iterable[Child]) -> list[Child]:
+    """Reap every child process that has ended, and return those of ``children`` among them."""
+    known = {child.process.pid: child for child in children if child.running}
+    ended = []
+    with contextlib.suppress(ChildProcessError):
+        while found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            child = known.get(found.si_pid)
+            if child is None:
+                os.waitpid(found.si_pid, os.WNOHANG)  # a descendant that had lost its parent
+            else:
+                child.process.wait()
+                ended.append(child)
+    return ended
+
+
+def descendants(spared: Iterable[Child] = ()) -> list[psutil.Process]:
+    """All live descendants of this process, except the ``spared`` children and theirs."""
+    safe = set()
+    for child in spared:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            root = psutil.Process(child.process.pid)
+            safe |= {root, *root.children(recursive=True)}
+    own = psutil.Process().children(recursive=True)
+    return [process for process in own if process not in safe and _lives(process)]
+
+
+def _lives(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
+
+
+def heads(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
+    """The first process of each process tree. If it is a shell, also the processes that it runs,
+    since shells do not pass signals on."""
+    among = {process.pid: process for process in processes}
+
+    def leads(process: psutil.Process) -> bool:
+        parent = among.get(process.ppid())
+        return parent is None or (_is_shell(parent) and leads(parent))
+
+    found = []
+    for process in among.values():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if leads(process):
+                found.append(process)
+    return found
+
+
+def _is_shell(process: psutil.Process) -> bool:
+    try:
+        return os.path.basename(process.exe()) in _SHELLS
+    except psutil.AccessDenied:
+        return False
+
+
+def listeners(processes: Iterable[psutil.Process], number: int) -> list[psutil.Process]:
+    """The first process on each branch that has a handler for a signal. Wrappers above it would be
+    killed by the signal, and its children, such as data loaders, have only inherited the handler.
+    """
+    among = {process.pid: process for process in processes}
+    handling = {pid for pid in among if _handles(pid, number)}
+
+    def first(process: psutil.Process) -> bool:
+        parent = among.get(process.ppid())
+        return parent is None or (parent.pid not in handling and first(parent))
+
+    found = []
+    for pid in handling:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if first(among[pid]):
+                found.append(among[pid])
+    return found
+
+
+def _handles(pid: int, number: int) -> bool:
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except OSError:  # it has ended
+        return False
+    caught = re.search(r"^SigCgt:\s*(\w+)", status, re.MULTILINE)
+    return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
+
+
+def send(processes: Iterable[psutil.Process], number: signal.Signals) -> None:
+    """Send a signal to processes; those that have ended are ignored."""
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            process.send_signal(number)

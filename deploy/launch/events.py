@@ -1,0 +1,153 @@
+"""The launcher's event loop: output of its children, their exits, and signals to the launcher.
+
+One loop in one thread waits for all of these at once, and never blocks on a single child. A line
+without an end may be a prompt: it is shown when the child that has the terminal prints nothing
+more.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+from typing import IO
+
+from gradsum.deploy.launch.child_processes import Child, descendants, listeners, reap, send
+from gradsum.deploy.launch.output import Console, unnamed
+
+ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that end the job
+ASKING = (signal.SIGUSR1, signal.SIGUSR2)  # passed on to workers; Slurm sends them before it ends
+TICK = 0.2  # seconds to wait for events; a prompt appears after this time
+
+
+class Watch:
+    """Watches the launcher's children and signals.
+
+    signals: those received that end the job, in their order. verbose: show the output of daemons.
+    ending: the launcher is ending the daemons, so their messages are not shown any more.
+    """
+
+    def __init__(self, console: Console, *, verbose: bool) -> None:
+        self.children: list[Child] = []
+        self.signals: list[int] = []
+        self._asked: list[signal.Signals] = []
+        self.ending = False
+        self._console = console
+        self._verbose = verbose
+        self._selector = selectors.DefaultSelector()
+
+    def add(self, child: Child) -> None:
+        """Watch a process that was started."""
+        self.children.append(child)
+        for number, pipe in ((1, child.process.stdout), (2, child.process.stderr)):
+            if pipe is not None:
+                os.set_blocking(pipe.fileno(), False)
+                self._selector.register(pipe, selectors.EVENT_READ, (child, number, pipe))
+
+    def running(self, *, daemons: bool) -> list[Child]:
+        """The daemons or the workers that are still running."""
+        return [child for child in self.children if child.running and child.daemon is daemons]
+
+    def tick(self, limit: float = TICK) -> list[Child]:
+        """Wait up to ``limit`` seconds for events and handle them. Returns the children that have
+        ended."""
+        spoke = set()
+        for key, _ in self._selector.select(limit):
+            if key.data is None:
+                with suppress(BlockingIOError):
+                    os.read(key.fd, 4096)
+            else:
+                self._read(*key.data)
+                spoke.add(key.data[0].process.pid)
+        while self._asked:
+            self._pass_on(self._asked.pop(0))
+        for child in self.children:
+            if child.terminal and child.running and child.process.pid not in spoke:
+                self._prompt(child)
+        ended = reap(self.children)
+        for child in ended:
+            self.finish(child)
+        return ended
+
+    def _pass_on(self, number: signal.Signals) -> None:
+        """Pass a signal on to the workers. It asks for something, for example a checkpoint."""
+        hearing = listeners(descendants(spared=self.running(daemons=True)), number)
+        if not hearing:
+            self._console.note(f"{number.name} has no effect: no worker handles it")
+        send(hearing, number)
+
+    def _read(self, child: Child, number: int, pipe: IO[bytes]) -> bool:
+        """Show what a pipe contains. False if it is empty or at its end."""
+        try:
+            data = os.read(pipe.fileno(), 1 << 16)
+        except BlockingIOError:
+            return False
+        lines = child.lines[number]
+        for line in lines.feed(data) if data else lines.close():
+            self._show(child, number, line)
+        if child.label == "w0" or child.terminal:
+            self._console.bar(number, child.label, lines.bar)
+        if not data:
+            self._selector.unregister(pipe)
+            pipe.close()
+        return bool(data)
+
+    def _prompt(self, child: Child) -> None:
+        for number, lines in child.lines.items():
+            if lines.bar is None and lines.unfinished:
+                self._console.prompt(number, child.label, lines.unfinished)
+
+    def finish(self, child: Child) -> None:
+        """Show the rest of an ended child's output. The pipes may stay open, since its own children
+        have inherited them."""
+        for key in list(self._selector.get_map().values()):
+            if key.data and key.data[0] is child:
+                while self._read(*key.data):
+                    pass
+
+    def _show(self, child: Child, number: int, line: bytes) -> None:
+        line = unnamed(line, child.label)
+        if number == 2:
+            child.tail.append(line.decode(errors="replace"))
+        if not child.daemon:
+            self._console.line(number, child.label, line)
+        elif self._verbose or (number == 2 and not self.ending):
+            self._console.line(2, child.label, line)
+
+    def close(self) -> None:
+        """Call it after the last child has ended."""
+        for child in self.children:
+            self.finish(child)
+        self._selector.close()
+
+    @contextmanager
+    def hearing(self) -> Iterator[None]:
+        """Inside the block signals wake the loop and are recorded. Afterwards the previous handlers
+        are restored."""
+        told = dict.fromkeys(ENDING, self._note) | dict.fromkeys(ASKING, self._ask)
+        reader, writer = os.pipe()
+        os.set_blocking(reader, False)
+        os.set_blocking(writer, False)
+        self._selector.register(reader, selectors.EVENT_READ, None)
+        former_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        # Signals that are ignored stay ignored, such as SIGHUP under nohup.
+        heard = [number for number in told if signal.getsignal(number) != signal.SIG_IGN]
+        former = {number: signal.signal(number, told[number]) for number in heard}
+        former[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        try:
+            yield
+        finally:
+            for number, handler in former.items():
+                signal.signal(number, handler)
+            signal.set_wakeup_fd(former_fd)
+            os.close(reader)
+            os.close(writer)
+
+    def _note(self, number: int, frame: FrameType | None) -> None:
+        self.signals.append(number)
+
+    def _ask(self, number: int, frame: FrameType | None) -> None:
+        self._asked.append(signal.Signals(number))

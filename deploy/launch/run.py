@@ -1,0 +1,309 @@
+"""``gradsum launch``: runs a job's workers on this host, with --standalone also its daemons.
+
+Rules for failures:
+
+- If the job can continue without a failed child, it does. The child is restarted, unless that has
+  happened ``max_restarts`` times already. Any other failure ends the job, with the child's exit
+  code.
+- Some children fail only because another one has. The launcher waits SETTLE seconds for the real
+  cause, and reports that.
+
+Rules for the end of a job:
+
+- Workers are ended before daemons, so that they do not report a lost daemon.
+- A worker is ended before its own children: a clean exit may need them, for example to load data.
+- After ``grace`` seconds all remaining processes are killed, also those that a script has left in
+  the background.
+
+The first worker gets the launcher's standard input.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import psutil
+
+from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX
+from gradsum.deploy.launch import daemons, rank_variables
+from gradsum.deploy.launch.child_processes import (
+    Child,
+    become_reaper,
+    descendants,
+    heads,
+    send,
+    spawn,
+)
+from gradsum.deploy.launch.events import Watch
+from gradsum.deploy.launch.options import Launch
+from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.scratch_folder import scratch
+from gradsum.errors import ConfigError
+from gradsum.proto.shard_limits import count_shards, require_ports
+from gradsum.proto.transport.ports import free_port
+
+SETTLE = 3.0  # seconds to wait for the process that has caused the failure of others
+RELAY = "relay"  # label of the relay's lines; shards add their number
+RELAYS = 20  # restarts of a relay; if it fails more often, the cause will last
+LAST_LIMIT = 5.0  # seconds to wait for killed processes to disappear
+
+
+def run(launch: Launch) -> int:
+    """Run the job to its end. Returns 0, the exit code of the child that has caused the failure, or
+    128 + N after signal N."""
+    if not launch.servers and not launch.coordinator and launch.layout.world > 1:
+        raise ConfigError(
+            f"{launch.layout.world} workers need a coordinator",
+            hint="--standalone starts one here, --coordinator HOST:PORT joins a running one",
+        )
+    if launch.servers:
+        _require_sizes(launch.layout.workers, launch.min_workers, launch.max_workers)
+    if launch.relay_shards != 1 and not launch.relayed:
+        raise ConfigError(
+            f"--relay-shards cannot be combined with --local {launch.local}, which has no relay",
+            hint="leave out one of the two",
+        )
+    shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
+    require_ports(launch.port_range, launch.servers + shards)
+    become_reaper()
+    console = Console(sys.stdout.buffer, sys.stderr.buffer)
+    with scratch(PREFIX) as folder:
+        return _Job(launch, console, folder, shards).run()
+
+
+def _require_sizes(workers: int, least: int, most: int) -> None:
+    """Check sizes that the coordinator would refuse as well, to name the launcher's options in the
+    error."""
+    if least > workers:
+        hint = f"from 1 to --nproc-per-node, {workers}"
+        raise ConfigError(f"--min-workers {least} of {workers} workers", hint=hint)
+    if most and not least:
+        hint = "add --min-workers, which lets workers join and leave"
+        raise ConfigError(f"--max-workers {most} without --min-workers", hint=hint)
+    if most and most < workers:
+        hint = f"at least --nproc-per-node, {workers}"
+        raise ConfigError(f"--max-workers {most} for {workers} workers", hint=hint)
+
+
+class _Job:
+    def __init__(self, launch: Launch, console: Console, folder: Path, shards: int) -> None:
+        self._shards = shards  # of the relay
+        self._launch = launch
+        self._console = console
+        self._folder = folder
+        self._watch = Watch(console, verbose=launch.verbose)
+        self._failed: list[Child] = []  # in the order in which the failures were noticed
+        self._restarts = 0
+        self._relays = 0  # restarts of the relay, which are not counted as the others
+        self._done = False  # a worker has finished its work
+        self._answered = 0  # signals that were answered by a note; any further one kills the job
+
+    def run(self) -> int:
+        with self._watch.hearing():
+            try:
+                if self._start():
+                    self._wait(lambda: not self._watch.running(daemons=False))
+                code = self._blame()
+            finally:
+                self._end()
+        return code
+
+    # start
+
+    def _start(self) -> bool:
+        """Start all processes. False if one has failed or a signal has arrived meanwhile."""
+        address = self._launch.coordinator
+        if self._launch.servers:
+            address = self._start_daemons()
+            if address is None:
+                return False
+        base = rank_variables.clean(self._launch.env) | self._common(address)
+        if address is not None and self._launch.relayed:
+            base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
+            env = daemons.environment(self._launch)
+            env["GRADSUM_LAUNCHER"] = base["GRADSUM_LAUNCHER"]  # where several launch, it may wait
+            for shard in range(self._shards):
+                label, name = RELAY, "the relay of this machine"
+                if self._shards > 1:
+                    label, name = f"{label}{shard}", f"shard {shard} of {name}"
+                command = daemons.relay(self._launch, address, shard, self._shards)
+                self._spawn(command, env, label, name, daemon=True)
+        for local in range(self._launch.layout.workers):
+            rank = self._launch.layout.rank(local)
+            env = base | rank_variables.worker_variables(self._launch.layout, local)
+            label, name = f"w{rank}", f"rank {rank}"
+            if self._launch.join:
+                env = rank_variables.without_place(env)
+                label, name = f"new{local}", f"new worker {local}"
+            self._spawn(self._launch.command, env, label, name, listens=local == 0)
+        return True
+
+    def _common(self, address: str | None) -> dict[str, str]:
+        """Variables for all workers, in addition to the inherited ones."""
+        launch, port = self._launch, self._launch.master_port
+        if port is None and launch.layout.launchers == 1:
+            port = free_port()
+        common = rank_variables.master_address(launch.layout, launch.env, launch.master_addr, port)
+        # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
+        common["TORCHELASTIC_RUN_ID"] = launch.job
+        common |= launch.job_variables
+        common["GRADSUM_LAUNCHER"] = uuid.uuid4().hex
+        if address:
+            common["GRADSUM_COORDINATOR"] = address
+        if "PYTHONUNBUFFERED" not in launch.env:
+            common["PYTHONUNBUFFERED"] = "1"  # so that lines appear as soon as they are printed
+        if launch.layout.workers > 1 and "OMP_NUM_THREADS" not in launch.env:
+            common["OMP_NUM_THREADS"] = "1"  # as torchrun does; else each worker uses all cores
+        return common
+
+    def _start_daemons(self) -> str | None:
+        """Start the coordinator and then the servers. Returns the coordinator's address, or None if
+        it is not ready in time."""
+        launch, file = self._launch, self._folder / ADDRESS
+        env = daemons.environment(launch)
+        command = daemons.coordinator(launch, file)
+        self._spawn(command, env, "coordinator", "the coordinator", daemon=True)
+        if not self._wait(file.exists, launch.start_timeout):
+            if not self._failed and not self._watch.signals:
+                self._console.note(f"the coordinator is not ready after {launch.start_timeout:g} s")
+                self._failed.append(self._watch.children[0])
+            return None
+        address = file.read_text().strip()
+        for index in range(launch.servers):
+            command = daemons.server(launch, address)
+            self._spawn(command, env, f"s{index}", f"server {index}", daemon=True)
+        return address
+
+    def _spawn(
+        self,
+        command: tuple[str, ...],
+        env: Mapping[str, str],
+        label: str,
+        name: str,
+        *,
+        daemon: bool = False,
+        listens: bool = False,
+    ) -> None:
+        try:
+            child = spawn(command, env, label=label, name=name, daemon=daemon, listens=listens)
+        except OSError as error:
+            raise ConfigError(
+                f"cannot start {command[0]}: {error.strerror}", hint="is it an executable file?"
+            ) from None
+        self._watch.add(child)
+
+    # while it runs
+
+    def _wait(self, condition: Callable[[], object], limit: float = float("inf")) -> bool:
+        """Wait up to ``limit`` seconds for a condition. False if the time is up, a child has failed
+        or a signal has arrived."""
+        deadline = time.monotonic() + limit
+        while not (self._failed or self._watch.signals):
+            if condition():
+                return True
+            if time.monotonic() >= deadline:
+                return False
+            self._tick()
+        return False
+
+    def _tick(self) -> None:
+        """Handle the next events: restart children that have failed, or note the failure."""
+        for child in self._watch.tick():
+            if child.code and self._dispensable(child):
+                again = self._restart(child)
+                how = "starting it again" if again else "the job continues without it"
+                self._console.note(f"{child.story()}; {how}")
+            elif child.code:
+                self._failed.append(child)
+            elif not child.daemon and not child.left:
+                self._done = True
+
+    def _dispensable(self, child: Child) -> bool:
+        """Whether the job can continue without a failed child.
+
+        - A server: if another one is running or can be started.
+        - A worker of an elastic job: if others run on this host, or it can be restarted. Otherwise
+          this command has failed, even if workers on other hosts continue: its own task is not
+          done.
+        - Never a child that has failed because the job has.
+        """
+        if self._watch.signals or child.victim or child.label == "coordinator":
+            return False
+        if child.label.startswith(RELAY):  # its workers wait for the next one
+            return self._relays < RELAYS * self._shards
+        if child.daemon:
+            running = self._watch.running(daemons=True)
+            others = any(not c.label.startswith(("coordinator", RELAY)) for c in running)
+            return others or self._restarts < self._launch.max_restarts
+        others = bool(self._watch.running(daemons=False))
+        return self._launch.min_workers > 0 and (others or self._restartable)
+
+    @property
+    def _restartable(self) -> bool:
+        """Whether a child may be restarted. After a worker has finished, the job is about to
+        end."""
+        return self._restarts < self._launch.max_restarts and not self._done
+
+    def _restart(self, child: Child) -> bool:
+        """Start a replacement for a failed child if possible."""
+        if child.label.startswith(RELAY):
+            self._relays += 1
+        elif not self._restartable:
+            return False
+        else:
+            self._restarts += 1
+        env = {**child.env, "GRADSUM_RESTART_COUNT": str(self._restarts)}
+        self._spawn(
+            child.command, env, child.label, child.name, daemon=child.daemon, listens=child.listens
+        )
+        return True
+
+    # the end
+
+    def _blame(self) -> int:
+        """Report why the job has failed or was interrupted. Returns the exit code, 0 for
+        success."""
+        deadline, signals = time.monotonic() + SETTLE, self._watch.signals
+        while (
+            not signals
+            and self._failed
+            and all(child.victim for child in self._failed)
+            and any(child.running for child in self._watch.children)
+            and time.monotonic() < deadline
+        ):
+            self._tick()
+        if signals:
+            name = signal.Signals(signals[0]).name
+            self._answered = len(signals)  # set before the note, so that no later signal is missed
+            self._console.note(f"{name}: ending the job (repeat the signal to kill it)")
+            return 128 + signals[0]
+        if not self._failed:
+            return 0
+        guilty = min(self._failed, key=lambda child: (child.victim, child.label != "coordinator"))
+        self._console.note(guilty.story())
+        return guilty.verdict
+
+    def _end(self) -> None:
+        """End all remaining processes, workers first, and wait until none is left."""
+        start, watch = time.monotonic(), self._watch
+        watch.ending = True
+        told: set[psutil.Process] = set()
+        while (left := descendants()) or any(child.running for child in watch.children):
+            late = time.monotonic() - start - self._launch.grace
+            if late > LAST_LIMIT:
+                pids = ", ".join(str(process.pid) for process in left)
+                self._console.note(f"could not end these processes: {pids}")
+                break
+            if late > 0 or len(watch.signals) > self._answered:
+                send(left, signal.SIGKILL)
+            else:
+                turn = set(heads(descendants(spared=watch.running(daemons=True)) or left))
+                send(turn - told, signal.SIGTERM)
+                told |= turn
+            watch.tick(0.05)
+        watch.close()

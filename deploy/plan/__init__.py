@@ -1,0 +1,1 @@
+"""``gradsum plan``: estimates the step time for a number of servers."""

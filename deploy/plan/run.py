@@ -1,0 +1,380 @@
+"""``gradsum plan``: estimates the training step for different numbers of CPU servers.
+
+Steps with gradsum are simulated (scheduler/estimator), with the real queue, flow control and
+slicing. They are compared with lower bounds (scheduler/estimator/fluid_model.py), which no
+implementation can beat, so the comparison is conservative. The output names its assumptions.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import multiprocessing
+import os
+import signal
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from gradsum.deploy.plan.ahead import ahead
+from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
+from gradsum.deploy.plan.report import Answer, Row, describe
+from gradsum.deploy.progress import counted
+from gradsum.errors import ConfigError, UsageError
+from gradsum.scheduler.estimator.cluster import ADDS, Cluster
+from gradsum.scheduler.estimator.costs import Processors
+from gradsum.scheduler.estimator.fluid_model import all_reduce, fifo, optimum, service_cost
+from gradsum.scheduler.estimator.profiles import MODELS, Profile, parse, profile
+from gradsum.scheduler.estimator.run import simulate
+from gradsum.system import textfile
+from gradsum.system.parent_death import end_with_parent
+from gradsum.system.paths import typed
+
+GOODPUT: Final = 1448 / 1514
+"""Share of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
+
+NEAR: Final = 1.02
+"""The recommended number of servers (the knee) is the smallest one whose step takes at most this
+factor times the best step."""
+
+MOST: Final = 10_000
+"""Most workers or servers to plan for."""
+
+MOST_PER_MACHINE: Final = 64
+"""Most workers on one machine to plan for."""
+
+FEW: Final = 4
+"""Rows up to which one process computes them all: starting others would take longer."""
+
+DEFAULT_ROWS: Final = 65
+"""Most rows without --servers. Each takes a fraction of a second, so 10,000 would take an hour."""
+
+LATENCY_US: Final = 100.0
+"""Microseconds from one machine to another, as in a data centre."""
+
+FRAME_US: Final = 150.0
+"""Microseconds that sending or receiving one slice occupies a thread without measured costs."""
+
+
+class _StoreFrame(argparse.Action):
+    """Stores ``--frame-us`` and notes that it overrides the measured costs."""
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: Any = None) -> None:
+        namespace.frame_us, namespace.frame_given = values, True
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """The options of ``gradsum plan``."""
+    what = parser.add_mutually_exclusive_group(required=True)
+    what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
+    what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
+    parser.add_argument(
+        "--workers", type=_number, required=True, metavar="N", help="number of worker machines"
+    )
+    parser.add_argument(
+        "--workers-per-machine",
+        type=partial(_number, most=MOST_PER_MACHINE),
+        default=1,
+        metavar="W",
+        help="workers on each of them, such as one for each GPU (default %(default)s)",
+    )
+    parser.add_argument(
+        "--gbps",
+        type=_positive,
+        required=True,
+        metavar="G",
+        help="rate of each machine's link in Gbit/s",
+    )
+    parser.add_argument(
+        "--servers",
+        type=_range,
+        metavar="K",
+        help="numbers of CPU servers, such "
+        f"as 4 or 0..64 or 0,8,16 (default 0..N in at most {DEFAULT_ROWS} "
+        "steps)",
+    )
+    parser.add_argument(
+        "--step-ms",
+        type=_positive,
+        metavar="MS",
+        help="computation of one step "
+        "in ms (default: as long as communication takes with one server per "
+        "worker)",
+    )
+    parser.add_argument(
+        "--latency-us",
+        type=_positive,
+        default=LATENCY_US,
+        metavar="US",
+        help="latency between two machines (default %(default)g)",
+    )
+    parser.add_argument(
+        "--frame-us",
+        type=_positive,
+        default=FRAME_US,
+        metavar="US",
+        action=_StoreFrame,
+        help="time that one slice occupies a thread (default: as measured, or %(default)g with "
+        "--costs none)",
+    )
+    parser.set_defaults(frame_given=False)
+    parser.add_argument(
+        "--costs",
+        type=lambda text: text if text == "none" else typed(text),
+        metavar="FILE",
+        help="processor costs measured on your machines, or none to charge only --frame-us "
+        "(default: built-in measurements)",
+    )
+    parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
+    parser.add_argument(
+        "--cores",
+        type=_positive,
+        metavar="C",
+        help="cores for gradsum on each machine (default: one for each thread)",
+    )
+    parser.add_argument(
+        "--shards",
+        type=_number,
+        default=1,
+        metavar="S",
+        help="processes of each server and relay (default %(default)s)",
+    )
+    parser.add_argument(
+        "--io-threads",
+        type=_number,
+        default=1,
+        metavar="T",
+        help="I/O threads of each process (default %(default)s)",
+    )
+    parser.add_argument(
+        "--plot", type=typed, metavar="FILE", help="write a plot to FILE (needs matplotlib)"
+    )
+    parser.add_argument("--json", action="store_true", help="print all values as JSON")
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """The values that all rows share, in seconds and bytes per second. shape: the model's layers
+    with their computation. all_reduce: seconds of a step over a perfect ring."""
+
+    shape: Profile
+    workers: int
+    rate: float
+    latency: float
+    processors: Processors
+    all_reduce: float
+    per_machine: int
+
+    def row(self, servers: int) -> Row:
+        """Compute the row for one number of servers."""
+        shape, workers, rate = self.shape, self.workers, self.rate
+        seconds = self._step(servers, relays=True)
+        flat = self._step(servers, relays=False) if self.per_machine > 1 else seconds
+        return Row(
+            servers,
+            seconds,
+            optimum(shape, workers, servers, rate),
+            fifo(shape, workers, servers, rate),
+            self.all_reduce / seconds,
+            shape.nbytes * service_cost(workers, servers, rate) / seconds,
+            flat,
+        )
+
+    def _step(self, servers: int, *, relays: bool) -> float:
+        return simulate(self.shape, self.cluster(servers, relays=relays)).seconds
+
+    def cluster(self, servers: int, *, relays: bool = True) -> Cluster:
+        """The machines with so many servers."""
+        return Cluster.equal(
+            self.workers,
+            servers,
+            self.rate,
+            latency=self.latency,
+            processors=self.processors,
+            per_machine=self.per_machine,
+            relays=relays,
+        )
+
+
+def answer(
+    shape: Profile,
+    workers: int,
+    gbps: float,
+    servers: tuple[int, ...],
+    step: float | None,
+    latency: float = LATENCY_US / 1e6,
+    costs: Mapping[bool, Processors] | None = None,
+    per_machine: int = 1,
+    *,
+    encrypted: bool = False,
+) -> Answer:
+    """Compute all rows. step: seconds of computation; None assumes as long as communication takes
+    with one server per worker. costs: by whether data is encrypted; None uses the built-in ones."""
+    costs = costs or {each: read_costs(encrypted=each) for each in (False, True)}
+    processors = costs[encrypted]
+    rate = gbps * 1e9 / 8 * GOODPUT
+    compute = step
+    if compute is None:
+        compute = shape.nbytes * service_cost(workers, workers, rate)
+    paced = shape.paced(compute)
+    ring = all_reduce(paced, workers, 0, rate)
+    # A ring enters and leaves each machine once, whatever the number of its workers.
+    flat_ring = all_reduce(paced, workers * per_machine if workers > 1 else 1, 0, rate)
+    question = Question(paced, workers, rate, latency, processors, ring, per_machine)
+    rows = list(counted(_rows(question, servers), len(servers), "simulated"))
+    best = min(row.seconds for row in rows)
+    knee = min(row.servers for row in rows if row.seconds <= NEAR * best)
+    size = question.cluster(knee).slice_bytes(shape.nbytes)
+    return Answer(
+        shape.name,
+        shape.nbytes,
+        workers,
+        rate,
+        latency,
+        processors.frame,
+        compute,
+        step is None,
+        ring,
+        knee,
+        tuple(rows),
+        per_machine,
+        flat_ring,
+        ADDS,
+        ahead(paced, question.cluster(knee)),
+        encrypted,
+        processors,
+        size,
+        count_cores(costs, rate, size),
+    )
+
+
+def spread(workers: int) -> tuple[int, ...]:
+    """Up to DEFAULT_ROWS numbers of servers, evenly from none to one per worker."""
+    rows = min(workers, DEFAULT_ROWS - 1)
+    return tuple(round(workers * row / rows) for row in range(rows + 1))
+
+
+def _rows(question: Question, servers: tuple[int, ...]) -> Iterator[Row]:
+    if len(servers) <= FEW:
+        yield from map(question.row, servers)
+        return
+    count = min(os.cpu_count() or 1, len(servers))
+    context = multiprocessing.get_context("fork")  # others have a process in between
+    with ProcessPoolExecutor(count, context, end_with_parent, (os.getpid(),)) as pool:
+        try:
+            # A pool that is interrupted while it starts would finish all rows. Its processes keep
+            # this mask, so the signal of a terminal is for this one alone.
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            try:
+                rows = [pool.submit(question.row, each) for each in servers]
+            finally:
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+            for row in rows:  # not pool.map: it cancels rows, on which a killed pool's thread fails
+                yield row.result()
+        except BaseException:  # such as Ctrl-C: the pool would finish all rows first
+            for child in multiprocessing.active_children():
+                child.kill()
+            raise
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print the table and return 0. Raises ConfigError for a file that cannot be read or
+    written."""
+    figure = _figure() if args.plot else None  # before minutes of work
+    shape = profile(args.model) if args.model else _read(args.profile)
+    servers = args.servers or spread(args.workers)
+    step = None if args.step_ms is None else args.step_ms / 1e3
+    found = answer(
+        shape,
+        args.workers,
+        args.gbps,
+        servers,
+        step,
+        args.latency_us / 1e6,
+        {each: _choose_processors(args, encrypted=each) for each in (False, True)},
+        args.workers_per_machine,
+        encrypted=args.encrypted,
+    )
+    if args.plot:
+        _plot(figure, found, args.plot)
+    print(json.dumps(asdict(found), indent=2) if args.json else "\n".join(describe(found)))
+    return 0
+
+
+def _choose_processors(args: argparse.Namespace, *, encrypted: bool) -> Processors:
+    frame = args.frame_us / 1e6
+    if args.costs == "none":
+        found = Processors.per_frame(frame)
+    else:
+        found = read_costs(args.costs or MEASURED, encrypted=encrypted)
+    roles = [found.worker, found.server]
+    if args.frame_given:
+        roles = [replace(role, protocol=replace(role.protocol, frame=frame)) for role in roles]
+    return Processors(roles[0], roles[1], args.shards, args.io_threads, args.cores)
+
+
+def _read(path: Path) -> Profile:
+    try:
+        text = textfile.read(path)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"cannot read {path}: {error}", hint="see --profile") from None
+    return parse(text, path.name)
+
+
+def _figure() -> Any:
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        raise UsageError(
+            "--plot needs matplotlib, which is not installed", hint="pip install 'gradsum[plot]'"
+        ) from None
+    return Figure()
+
+
+def _plot(figure: Any, found: Answer, path: Path) -> None:
+    axes = figure.subplots()
+    servers = [row.servers for row in found.rows]
+    axes.plot(servers, [row.seconds * 1e3 for row in found.rows], marker=".", label="gradsum")
+    axes.plot(servers, [row.best_seconds * 1e3 for row in found.rows], label="best possible")
+    axes.plot(servers, [row.fifo_seconds * 1e3 for row in found.rows], label="without scheduling")
+    axes.axhline(found.all_reduce * 1e3, linestyle="--", color="gray", label="all-reduce")
+    axes.set(xlabel="CPU servers", ylabel="ms per step", ylim=(0, None), title=found.model)
+    axes.legend()
+    try:
+        figure.savefig(path)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"cannot write {path}: {error}", hint="such as plan.png") from None
+
+
+def _number(text: str, most: int = MOST) -> int:
+    if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= most:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
+    return int(text)
+
+
+def _positive(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = 0.0
+    if not 0 < value < float("inf"):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number above 0")
+    return value
+
+
+def _range(text: str) -> tuple[int, ...]:
+    """``4``, ``0..64`` or ``0,8,16``."""
+    found: set[int] = set()
+    for part in text.split(","):
+        low, dots, high = part.partition("..")
+        ends = (low, high if dots else low)
+        if not all(end.isascii() and end.isdigit() and int(end) <= MOST for end in ends):
+            expected = "numbers or ranges, such as 4, 0..64 or 0,8,16"
+            raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}")
+        found.update(range(int(ends[0]), int(ends[1]) + 1))
+    if not found:
+        raise argparse.ArgumentTypeError(f"{text!r} is an empty range")
+    return tuple(sorted(found))

@@ -1,0 +1,119 @@
+"""Clusters: the machines of a simulated job, and how a large cluster is reduced to a small one.
+
+Up to EXACT workers every machine is simulated. In larger clusters one machine stands for a group of
+equal ones: a frame of c times the slice, from a group of c workers to a group of c servers, takes
+as long as c slices from each worker to c servers in turn, and loads every link the same.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from gradsum.errors import ConfigError
+from gradsum.scheduler.estimator.costs import Processors
+from gradsum.scheduler.plan.placement import shares
+from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, ideal_slices
+
+EXACT: Final = 16  # workers up to which every machine is simulated
+
+ADDS: Final = 5e9
+"""Bytes/s of float32 numbers that one core adds to a sum: numpy on a Xeon with 2 GHz, with slices
+that are not in its cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """``count`` equal machines with links of ``rate`` bytes/s and ``part`` of all bytes each."""
+
+    rate: float
+    count: float
+    part: float
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Rates of the links of workers and of CPU servers, in bytes/s. Every worker's machine also
+    runs a server, with the share that the placement gives it. latency: seconds between two
+    machines; frame: seconds that a member's thread works on each frame that it sends or receives.
+    per_machine: workers on each worker's machine. relays: they are summed there first, else each
+    pushes to the servers. processors: costs per frame and byte, which replace ``frame``.
+    """
+
+    workers: tuple[float, ...]
+    servers: tuple[float, ...] = ()
+    latency: float = 0.0
+    frame: float = 0.0
+    per_machine: int = 1
+    relays: bool = True
+    processors: Processors | None = None
+
+    @classmethod
+    def equal(
+        cls,
+        workers: int,
+        servers: int,
+        rate: float,
+        *,
+        latency: float = 0.0,
+        frame: float = 0.0,
+        per_machine: int = 1,
+        relays: bool = True,
+        processors: Processors | None = None,
+    ) -> Cluster:
+        """A cluster with equal links."""
+        return cls(
+            (rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays, processors
+        )
+
+    @property
+    def cpu(self) -> Processors:
+        """The processors to simulate."""
+        return self.processors or Processors.per_frame(self.frame)
+
+    @property
+    def alone(self) -> bool:
+        """Whether the workers share one machine, whose server sums everything without a relay."""
+        return self.per_machine > 1 and len(self.workers) + len(self.servers) == 1
+
+    @property
+    def relayed(self) -> bool:
+        """Whether the workers of each machine push to a relay."""
+        return self.relays and self.per_machine > 1 and not self.alone
+
+    def slice_bytes(self, nbytes: int) -> int:
+        """The slice size that fits the links, the threads, and the copies of a slice that reach
+        its server. nbytes: of all gradients."""
+        if self.alone:
+            return LOCAL
+        copies = 1 if self.relayed else self.per_machine
+        rate, senders = min(self.workers), len(self.workers) * copies
+        size = ideal_slices(rate, senders, self.cpu.frame, nbytes)
+        load = self._estimate_load(rate, size)
+        return ideal_slices(rate / max(load, 1), senders, self.cpu.frame, nbytes, busy=load >= BUSY)
+
+    def _estimate_load(self, rate: float, size: int) -> float:
+        """Return the cores that full links need, divided by those that there are."""
+        cpu = self.cpu
+        needs = [role.total.cores(rate, size) for role in (cpu.worker, cpu.server)]
+        needed = sum(needs) * len(self.workers) if cpu.shared else max(needs)
+        return needed / (cpu.cores or math.inf)
+
+    @property
+    def scale(self) -> float:
+        """Number of workers that one simulated machine stands for."""
+        return max(len(self.workers) / EXACT, 1.0)
+
+    def groups(self) -> tuple[list[Group], list[Group]]:
+        """Workers' machines and CPU servers; ConfigError for a large cluster with unequal links."""
+        own, extra = shares(self.workers, self.servers)
+        if self.scale > 1 and len({*self.workers, *self.servers}) > 1:
+            raise ConfigError(f"more than {EXACT} workers need equal links", hint="leave some out")
+        return self._grouped(self.workers, own), self._grouped(self.servers, extra)
+
+    def _grouped(self, rates: tuple[float, ...], parts: tuple[float, ...]) -> list[Group]:
+        if self.scale == 1 or not rates:
+            return [Group(rate, 1, part) for rate, part in zip(rates, parts, strict=True)]
+        groups = math.ceil(len(rates) / self.scale)
+        return [Group(rates[0], len(rates) / groups, parts[0])] * groups

@@ -1,0 +1,142 @@
+"""Fluid model: step times without overhead, with bytes as a fluid on one link per worker.
+
+``gradsum plan`` and the benchmarks compare steps with it. Identical workers with equal links do the
+same at the same time, so one of them stands for all. Its link carries a tensor of m bytes in
+m * cost seconds, where cost is a closed formula of workers and servers. Sums leave as their bytes
+arrive. In ``optimum`` the link always carries the most urgent bytes that exist: no scheduler that
+needs sums in forward order can be faster.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final
+
+from gradsum.scheduler.estimator.profiles import Profile
+
+BUCKET: Final = 25 << 20  # bytes of a bucket of DistributedDataParallel
+FIRST_BUCKET: Final = 1 << 20  # bytes of its first bucket
+WARMUP: Final = 4  # simulated steps until the state is steady
+TIMED: Final = 4  # steps after that, whose mean is the result
+
+
+def service_cost(workers: int, servers: int, rate: float) -> float:
+    """Seconds per byte for n workers, k CPU servers and links of ``rate`` bytes/s (BytePS, 3)."""
+    n, k = workers, min(servers, workers)
+    if n == 1:
+        return 1 / rate if servers else 0.0
+    return 2 * n * (n - 1) / (n * n + k * n - 2 * k) / rate
+
+
+def ring_cost(workers: int, rate: float) -> float:
+    """Seconds per byte of a ring all-reduce."""
+    return 2 * (workers - 1) / workers / rate
+
+
+@dataclass(frozen=True, slots=True)
+class Sent:
+    """Bytes of one layer or bucket, which can be sent from ``ready`` on."""
+
+    ready: float
+    layers: tuple[int, ...]
+    nbytes: int
+
+
+def iteration(
+    profile: Profile, cost: float, *, urgent: bool, barrier: bool, buckets: bool = False
+) -> float:
+    """Seconds of a step in steady state.
+
+    urgent: the link carries the most urgent bytes first, with instant preemption; else the oldest.
+    barrier: the next forward pass waits for all sums; else each layer waits for its own. buckets:
+    bytes are sent in DistributedDataParallel's buckets.
+    """
+    count = len(profile.layers)
+    arrived = [0.0] * count
+    begins, now, free = [], 0.0, 0.0
+    for _ in range(WARMUP + TIMED + 1):
+        if barrier:
+            now = max(now, *arrived)
+        begins.append(now)
+        for index, layer in enumerate(profile.layers):
+            now = max(now, arrived[index]) + layer.forward
+        ready = [0.0] * count
+        for index in reversed(range(count)):
+            now += profile.layers[index].backward
+            ready[index] = now
+        sent = _buckets(profile, ready) if buckets else _tensors(profile, ready)
+        arrived, free = _carry(sent, cost, free, count, urgent)
+    return (begins[-1] - begins[WARMUP]) / TIMED
+
+
+def _tensors(profile: Profile, ready: list[float]) -> list[Sent]:
+    return [Sent(ready[i], (i,), layer.nbytes) for i, layer in enumerate(profile.layers)]
+
+
+def _buckets(profile: Profile, ready: list[float]) -> list[Sent]:
+    found: list[Sent] = []
+    layers: list[int] = []
+    for index in reversed(range(len(profile.layers))):
+        layers.append(index)
+        held = sum(profile.layers[i].nbytes for i in layers)
+        if held >= (BUCKET if found else FIRST_BUCKET) or not index:
+            found.append(Sent(ready[index], tuple(layers), held))
+            layers = []
+    return found
+
+
+def _carry(
+    sent: list[Sent], cost: float, free: float, count: int, urgent: bool
+) -> tuple[list[float], float]:
+    """When each layer's sum has arrived, and when the link is free again.
+
+    All bytes of a step have left before the next step's are ready, since its forward pass needs
+    them.
+    """
+    waiting = sorted(sent, key=lambda each: each.ready)
+    arrived = [0.0] * count
+    queue: list[tuple[float, int, float]] = []
+    now, place = free, 0
+    while place < len(waiting) or queue:
+        if not queue:
+            now = max(now, waiting[place].ready)
+        while place < len(waiting) and waiting[place].ready <= now:
+            each = waiting[place]
+            key = float(min(each.layers)) if urgent else each.ready
+            heapq.heappush(queue, (key, place, each.nbytes * cost))
+            place += 1
+        key, which, left = heapq.heappop(queue)
+        until = waiting[place].ready if urgent and place < len(waiting) else float("inf")
+        if now + left > until:
+            heapq.heappush(queue, (key, which, left - (until - now)))
+            now = until
+            continue
+        now += left
+        for layer in waiting[which].layers:
+            arrived[layer] = now
+    return arrived, now
+
+
+def optimum(profile: Profile, workers: int, servers: int, rate: float) -> float:
+    """Seconds of a step with instant preemption and no overhead."""
+    return iteration(profile, service_cost(workers, servers, rate), urgent=True, barrier=False)
+
+
+def fifo(profile: Profile, workers: int, servers: int, rate: float) -> float:
+    """Seconds of a step through the same servers, oldest bytes first, with a barrier."""
+    return iteration(profile, service_cost(workers, servers, rate), urgent=False, barrier=True)
+
+
+def all_reduce(profile: Profile, workers: int, servers: int, rate: float) -> float:
+    """Seconds of a step of DistributedDataParallel over a perfect ring; ``servers`` are unused."""
+    cost = ring_cost(workers, rate)
+    return iteration(profile, cost, urgent=False, barrier=True, buckets=True)
+
+
+Model = Callable[[Profile, int, int, float], float]
+POLICIES: Final[Mapping[str, Model]] = MappingProxyType(
+    {"optimum": optimum, "fifo": fifo, "all-reduce": all_reduce}
+)

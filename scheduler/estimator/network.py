@@ -1,0 +1,75 @@
+"""Network model: a full-duplex link for each machine, and a switch that is never congested.
+
+A frame occupies the sender's outgoing link for its bytes divided by the rate, and the receiver's
+incoming link for as long, from the arrival of its first byte on (packets do not wait for each
+other). Each direction carries frames in order of arrival. Frames within a machine take no time.
+
+One machine may stand for several equal ones that do the same at the same time (see cluster.py); the
+bytes are then those of one of them.
+"""
+
+from __future__ import annotations
+
+from gradsum.scheduler.estimator.clock import Clock, Event
+
+
+class Way:
+    """One direction of a link."""
+
+    __slots__ = ("carried", "free", "rate")
+
+    def __init__(self, rate: float) -> None:
+        self.rate = rate
+        self.free = 0.0
+        self.carried = 0.0  # bytes in total
+
+    def reserve(self, now: float, nbytes: float) -> tuple[float, float]:
+        """Occupy the link for a frame; returns when the frame begins and ends."""
+        begin = max(now, self.free)
+        self.free = begin + nbytes / self.rate
+        self.carried += nbytes
+        return begin, self.free
+
+
+class Machine:
+    """A link of ``rate`` bytes/s each way; ``count``: machines that this one stands for."""
+
+    __slots__ = ("count", "down", "up")
+
+    def __init__(self, rate: float, count: float = 1) -> None:
+        self.count = count
+        self.up = Way(rate)
+        self.down = Way(rate)
+
+
+class Network:
+    """Delivers frames between machines."""
+
+    __slots__ = ("_clock", "_latency")
+
+    def __init__(self, clock: Clock, latency: float) -> None:
+        """latency: seconds between two machines, in addition to the time for the bytes."""
+        self._clock = clock
+        self._latency = latency
+
+    def send(
+        self, source: Machine, target: Machine, out: float, into: float, deliver: Event
+    ) -> None:
+        """Send a frame of ``out`` bytes on the sender's link and ``into`` on the receiver's."""
+        if source is target:
+            elsewhere = 1 - 1 / source.count  # one machine of the group is the receiver itself
+            out, into = out * elsewhere, into * elsewhere
+        if not out:
+            self._clock.at(self._clock.now, deliver)
+            return
+        begin, end = source.up.reserve(self._clock.now, out)
+
+        def enter() -> None:
+            _, last = target.down.reserve(self._clock.now, into)
+            self._clock.at(max(last, end + self._latency), deliver)
+
+        self._clock.at(begin + self._latency, enter)
+
+    def tell(self, deliver: Event) -> None:
+        """Send a control message: only latency counts."""
+        self._clock.at(self._clock.now + self._latency, deliver)

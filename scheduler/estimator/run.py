@@ -1,0 +1,134 @@
+"""Simulation of a job: the time of a model's step on a cluster, by the code that sends its bytes.
+
+Queue, credit, slicing, placement and bandwidth measurement are the product's own. Machines, links
+and computation are a model (network.py, replica.py, shard.py). Without latency and work per frame,
+the difference to the fluid model is the cost of slicing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from gradsum.scheduler.estimator.client import Client
+from gradsum.scheduler.estimator.clock import Clock
+from gradsum.scheduler.estimator.cluster import ADDS, Cluster
+from gradsum.scheduler.estimator.costs import Cost
+from gradsum.scheduler.estimator.frame_work import Cores, Hands, Prompt
+from gradsum.scheduler.estimator.job import Job, describe
+from gradsum.scheduler.estimator.network import Machine, Network
+from gradsum.scheduler.estimator.profiles import Profile
+from gradsum.scheduler.estimator.relay import Relay
+from gradsum.scheduler.estimator.replica import Replica
+from gradsum.scheduler.estimator.shard import Shard
+from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
+
+WARMUP: Final = 2  # steps until the state is steady
+TIMED: Final = 3  # steps after that, which are measured
+PACK: Final = 1 << 20  # bytes of a buffer of packed tensors
+
+
+@dataclass(frozen=True, slots=True)
+class Simulated:
+    """seconds: time of a step on the slowest worker; waited: the part in which it computed nothing;
+    carried: bytes out of and into each machine per step, workers' machines first; slice_bytes: the
+    slice size that was used.
+    """
+
+    seconds: float
+    waited: float
+    carried: tuple[tuple[float, float], ...]
+    slice_bytes: int
+
+
+def simulate(
+    profile: Profile,
+    cluster: Cluster,
+    schedule: Schedule = OURS,
+    *,
+    barrier: bool = False,
+    slice_bytes: int | None = None,
+    pack_bytes: int = PACK,
+    warmup: int = WARMUP,
+    steps: int = TIMED,
+) -> Simulated:
+    """A step in steady state. slice_bytes None: that of the preset, or what fits the links."""
+    size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
+    workers, extras = cluster.groups()
+    job = describe(
+        profile,
+        schedule,
+        barrier=barrier,
+        slice_bytes=int(size * cluster.scale),
+        pack_bytes=pack_bytes,
+        frame_bytes=size,
+        weights=tuple(group.part * group.count for group in (*workers, *extras)),
+    )
+    clock = Clock()
+    machines = [Machine(group.rate, group.count) for group in (*workers, *extras)]
+    replicas = _members(job, clock, cluster, machines, len(workers))
+    for replica in replicas:
+        replica.begin()
+    clock.run(lambda: all(len(replica.begins) > warmup for replica in replicas))
+    before = [(machine.up.carried, machine.down.carried) for machine in machines]
+    waited = [replica.waited for replica in replicas]
+    clock.run(lambda: all(len(replica.begins) > warmup + steps for replica in replicas))
+    spans = [each.begins[warmup + steps] - each.begins[warmup] for each in replicas]
+    return Simulated(
+        max(spans) / steps,
+        max(r.waited - past for r, past in zip(replicas, waited, strict=True)) / steps,
+        tuple(
+            ((machine.up.carried - up) / steps, (machine.down.carried - down) / steps)
+            for machine, (up, down) in zip(machines, before, strict=True)
+        ),
+        size,
+    )
+
+
+def _create_server_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+    """Model the shards of a server as one thread that is as fast as all of them."""
+    cpu, thread = cluster.cpu, Prompt if cluster.per_machine > 1 else Hands
+    costs, shards = cpu.server, cpu.shards
+    pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
+    own = Cost(costs.protocol.frame / shards, costs.protocol.byte / shards)
+    return thread(clock, own, ADDS * shards, pools)
+
+
+def _create_worker_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+    """Model one worker of a machine, and charge the machine's cores for all of them."""
+    costs, count = cluster.cpu.worker, cluster.per_machine
+    together = Cost(count * costs.total.frame, count * costs.total.byte)
+    pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)
+    return Hands(clock, costs.protocol, pools=pools)
+
+
+def _members(
+    job: Job, clock: Clock, cluster: Cluster, machines: list[Machine], workers: int
+) -> list[Replica]:
+    network = Network(clock, cluster.latency)
+    cpu = cluster.cpu
+    cores = [Cores(cpu.cores or inf) for _ in machines]
+    if cpu.shared:
+        cores = [Cores((cpu.cores or inf) / cluster.scale)] * len(machines)
+    servers = [_create_server_thread(clock, cluster, each) for each in cores]
+    replicas: list[Replica] = []
+    clients: list[Client] = []
+    for rank, machine in enumerate(machines[:workers]):
+        hands, count = _create_worker_thread(clock, cluster, cores[rank]), cluster.per_machine
+        if cluster.relayed:
+            inside = Network(clock, 0.0), Machine(inf)
+            replica = Replica(0, clock, *inside, job, hands, count)
+            relay = Relay(rank, clock, network, machine, job, servers[rank], replica.client)
+            clients.append(relay.upstream)
+        else:
+            replica = Replica(rank, clock, network, machine, job, hands, count)
+            clients.append(replica.client)
+        replicas.append(replica)
+    shards = [
+        Shard(number, clock, network, machine, job, servers[number], clients)
+        for number, machine in enumerate(machines)
+    ]
+    for client in clients:
+        client.connect(shards)
+    return replicas
