@@ -1,4 +1,4 @@
-"""What systemd would run for a unit of deploy/files/systemd/, on this machine's loopback interface."""
+"""What systemd would run for a unit of deploy/files/systemd/, on the loopback interface."""
 
 from __future__ import annotations
 

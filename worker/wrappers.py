@@ -12,10 +12,10 @@ from gradsum.integers import whole
 from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.training.byteps_ddp import Parallel
-from gradsum.worker.training.elastic_state import State as _State
+from gradsum.worker.training.ddp.byteps_ddp import Parallel
+from gradsum.worker.training.elastic.state import State as _State
 from gradsum.worker.training.local_sgd.frontends import LocalSteps, wrap_stale
-from gradsum.worker.training.optimizer import Distributed, wrap
+from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 
 
 def DistributedOptimizer(

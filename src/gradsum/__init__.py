@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from gradsum.worker.lifecycle import run as run
     from gradsum.worker.lifecycle import suspend as suspend
     from gradsum.worker.tensors.compression import Compression as Compression
-    from gradsum.worker.training.elastic_sampler import ElasticSampler as ElasticSampler
+    from gradsum.worker.training.elastic.sampler import ElasticSampler as ElasticSampler
     from gradsum.worker.wrappers import CrossBarrier as CrossBarrier
     from gradsum.worker.wrappers import DiLoCo as DiLoCo
     from gradsum.worker.wrappers import DistributedDataParallel as DistributedDataParallel
@@ -70,7 +70,7 @@ _HOMES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_WRAPPERS, "gradsum.worker.wrappers"),
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
     "Compression": "gradsum.worker.tensors.compression",
-    "ElasticSampler": "gradsum.worker.training.elastic_sampler",
+    "ElasticSampler": "gradsum.worker.training.elastic.sampler",
     "GradsumError": "gradsum.errors",
     "Policy": "gradsum.scheduler.plan.policy",
 }

@@ -19,12 +19,19 @@ MOVED: Final = MappingProxyType(
         "gradsum.deploy.bench_worker": "gradsum.deploy.bench.worker",
         "gradsum.scheduler.policy": "gradsum.scheduler.plan.policy",
         "gradsum.worker.compression": "gradsum.worker.tensors.compression",
-        "gradsum.worker.optimizer": "gradsum.worker.training.optimizer",
-        "gradsum.worker.parallel": "gradsum.worker.training.byteps_ddp",
-        "gradsum.worker.readers": "gradsum.worker.training.parameter_usage",
-        "gradsum.worker.sampler": "gradsum.worker.training.elastic_sampler",
-        "gradsum.worker.state": "gradsum.worker.training.elastic_state",
+        "gradsum.worker.optimizer": "gradsum.worker.training.optimizer.distributed",
+        "gradsum.worker.parallel": "gradsum.worker.training.ddp.byteps_ddp",
+        "gradsum.worker.readers": "gradsum.worker.training.optimizer.parameter_usage",
+        "gradsum.worker.sampler": "gradsum.worker.training.elastic.sampler",
+        "gradsum.worker.state": "gradsum.worker.training.elastic.state",
         "gradsum.settings_table": "gradsum.settings.table",
+        "gradsum.worker.training.byteps_ddp": "gradsum.worker.training.ddp.byteps_ddp",
+        "gradsum.worker.training.ddp_hook": "gradsum.worker.training.ddp.ddp_hook",
+        "gradsum.worker.training.elastic_sampler": "gradsum.worker.training.elastic.sampler",
+        "gradsum.worker.training.elastic_state": "gradsum.worker.training.elastic.state",
+        "gradsum.worker.training.parameter_usage": (
+            "gradsum.worker.training.optimizer.parameter_usage"
+        ),
     }
 )
 

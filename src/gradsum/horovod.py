@@ -38,7 +38,7 @@ from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.serialization import decode, encode
 from gradsum.worker.tensors.wire_bytes import dtype_name, require_writable, wire_bytes
-from gradsum.worker.training.optimizer import Distributed, wrap
+from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 
 
 class ReduceOp(enum.Enum):

@@ -23,8 +23,8 @@ from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
-from gradsum.worker.training import ddp_hook, fsdp_hook
 from gradsum.worker.training.backend import process_group
+from gradsum.worker.training.ddp import ddp_hook, fsdp_hook
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 Model = TypeVar("Model", bound=Module)

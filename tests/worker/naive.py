@@ -22,9 +22,9 @@ from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
+from gradsum.worker.interfaces import Era
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
-from gradsum.worker.tensors.interfaces import Era
 
 LIMIT = 100.0
 PIECE = 64

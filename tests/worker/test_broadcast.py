@@ -14,7 +14,7 @@ from torch import nn
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.naive import NaiveCluster
 
 both = pytest.mark.parametrize("late", [False, True], ids=["soon", "late"])

@@ -8,7 +8,7 @@ from torch import nn
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.models import (
     assert_equal,
     backward,

@@ -15,8 +15,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.training.byteps_ddp import Parallel
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.ddp.byteps_ddp import Parallel
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.samples.whole import make
 from tests.worker.models import assert_close, assert_equal, data, net, weights
 from tests.worker.naive import NaiveCluster

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.optimizer import Distributed, wrap
+from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 from tests.worker.models import assert_close, assert_equal, both, data, net, seeded, single
 from tests.worker.naive import NaiveCluster, settled
 

@@ -17,8 +17,8 @@ import pytest
 import torch
 
 from gradsum.scheduler.plan.policy import Policy
+from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.tensors import lanes
-from gradsum.worker.tensors.interfaces import IO_THREAD
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.staging import exchange
 from gradsum.worker.tensors.wire_bytes import spec_of

@@ -17,7 +17,7 @@ import gradsum
 from gradsum.worker.calls import allgather, broadcast, pushpull
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.training.elastic_sampler import ElasticSampler
+from gradsum.worker.training.elastic.sampler import ElasticSampler
 from tests.worker.models import assert_equal, data, net, train_with, weights
 from tests.worker.naive import NaiveCluster
 

@@ -16,10 +16,10 @@ import gradsum
 from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.interfaces import Era
 from gradsum.worker.session.local_session import LocalSession
-from gradsum.worker.tensors.interfaces import Era
-from gradsum.worker.training.elastic_sampler import ElasticSampler
-from gradsum.worker.training.elastic_state import State
+from gradsum.worker.training.elastic.sampler import ElasticSampler
+from gradsum.worker.training.elastic.state import State
 
 AHEAD = 3  # batches that a loader has drawn before they are trained
 

@@ -9,7 +9,7 @@ import pytest
 from gradsum.errors import PeerLost, UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.elastic_state import State
+from gradsum.worker.training.elastic.state import State
 
 from .naive import NaiveCluster
 

@@ -12,7 +12,7 @@ from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
-from gradsum.worker.training import fsdp_hook
+from gradsum.worker.training.ddp import fsdp_hook
 
 
 def test_a_torch_without_fsdp2_is_enough_for_other_models(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from gradsum.errors import NonFinite
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.models import (
     assert_close,
     assert_equal,

@@ -13,7 +13,7 @@ from torch import nn
 from gradsum.errors import MismatchError
 from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 

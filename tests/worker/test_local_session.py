@@ -15,9 +15,9 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.pushpull import start
+from gradsum.worker.interfaces import Session
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import wire_bytes
 from tests.worker.lanes import everywhere

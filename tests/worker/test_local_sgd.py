@@ -13,7 +13,7 @@ from gradsum.worker.calls import join_call
 from gradsum.worker.calls.client import Client
 from gradsum.worker.training.local_sgd.frontends import LocalSteps, Stale, wrap_stale
 from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.models import assert_close, assert_equal, data, net, weights
 from tests.worker.naive import NaiveCluster
 

@@ -12,7 +12,7 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.training.byteps_ddp import Parallel
+from gradsum.worker.training.ddp.byteps_ddp import Parallel
 from tests.worker.loops import (
     LOOPS,
     RANKS,

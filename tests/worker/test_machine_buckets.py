@@ -18,14 +18,14 @@ from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.wire_bytes import spec_of
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.machine import buckets
-from gradsum.worker.training.machine.bucket_pushes import BucketPushes
-from gradsum.worker.training.machine.buckets import BucketRound, divide
-from gradsum.worker.training.machine.collectives import Collectives
-from gradsum.worker.training.machine.sum_in_flight import SumInFlight
-from gradsum.worker.training.machine.turns import Turns
-from gradsum.worker.training.parameters import Tracked
-from gradsum.worker.training.window import WindowEnd
+from gradsum.worker.training.hierarchical import buckets
+from gradsum.worker.training.hierarchical.bucket_pushes import BucketPushes
+from gradsum.worker.training.hierarchical.buckets import BucketRound, divide
+from gradsum.worker.training.hierarchical.collectives import Collectives
+from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
+from gradsum.worker.training.hierarchical.turns import Turns
+from gradsum.worker.training.optimizer.parameters import Tracked
+from gradsum.worker.training.optimizer.window import WindowEnd
 from tests.worker.lanes import Lane, everywhere
 from tests.worker.models import backward, sgd
 

@@ -9,9 +9,9 @@ from gradsum.config import load
 from gradsum.errors import PeerLost, StallTimeout
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
-from gradsum.worker.training.machine.collectives import Collectives
-from gradsum.worker.training.machine.ranks import MachineRanks
-from gradsum.worker.training.machine.two_level_sums import TwoLevelSums
+from gradsum.worker.training.hierarchical.collectives import Collectives
+from gradsum.worker.training.hierarchical.ranks import MachineRanks
+from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums
 
 
 @pytest.fixture

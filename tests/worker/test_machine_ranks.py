@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.training.machine.ranks import Home, MachineRanks, arrange, find
+from gradsum.worker.training.hierarchical.ranks import Home, MachineRanks, arrange, find
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 CPU = torch.device("cpu")

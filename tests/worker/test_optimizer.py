@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import StepLR
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.optimizer import Distributed, wrap
+from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 from tests.worker.models import (
     assert_close,
     assert_equal,

@@ -10,7 +10,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.wire_bytes import spec_of
-from gradsum.worker.training.machine.two_level_sums import begin_sum
+from gradsum.worker.training.hierarchical.two_level_sums import begin_sum
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 

@@ -9,7 +9,7 @@ from torch.profiler import ProfilerActivity, profile
 from gradsum.config import load
 from gradsum.worker.session import global_session
 from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.optimizer.distributed import wrap
 
 
 @marked("gradsum::test")

@@ -16,7 +16,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.packed import Part
 from gradsum.worker.tensors.wire_bytes import spec_of
-from gradsum.worker.training.small_gradients import Small, SmallGradients
+from gradsum.worker.training.optimizer.small_gradients import Small, SmallGradients
 from tests.worker.lanes import Lane, LateLanes, everywhere
 from tests.worker.models import assert_equal, data, seeded, train_with, weights
 

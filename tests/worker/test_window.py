@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.worker.training.window import Window
+from gradsum.worker.training.optimizer.window import Window
 
 
 def opened(size: int, needs: dict[int, int] | None = None, passes: int = 1) -> Window:

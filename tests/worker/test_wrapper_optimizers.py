@@ -9,9 +9,9 @@ from torch.amp import GradScaler
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.tensors.saved_state import SavedState
-from gradsum.worker.training.checkpoint import load_parts, save_parts
-from gradsum.worker.training.elastic_state import State
-from gradsum.worker.training.optimizer import wrap
+from gradsum.worker.training.elastic.checkpoint import load_parts, save_parts
+from gradsum.worker.training.elastic.state import State
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.naive import NaiveCluster
 from tests.worker.test_step_tracker import Chain, Listener, fresh
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.tensors.interfaces import Handle
+from gradsum.worker.interfaces import Handle
 
 
 class _Use(NamedTuple):

@@ -35,7 +35,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.calls.pushpull import MOST_URGENT
-from gradsum.worker.tensors.interfaces import Handle, Session
+from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.staging import own_lane

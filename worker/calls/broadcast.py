@@ -27,9 +27,9 @@ from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.pushpull import MOST_URGENT
 from gradsum.worker.calls.same_names import Entry, entries, require_same, require_same_once
+from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
-from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.parameter_names import is_pair, plain_name
 from gradsum.worker.tensors.saved_state import with_residuals, without_local
 from gradsum.worker.tensors.serialization import decode, encode

@@ -24,7 +24,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.repeated_sum import RepeatedSum
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 
 
 class Client:

@@ -9,9 +9,9 @@ from typing import TypeAlias
 import torch
 
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.interfaces import Handle, Result, Session
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.coder import coder_of
-from gradsum.worker.tensors.interfaces import Handle, Result, Session
 from gradsum.worker.tensors.places import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import exchange

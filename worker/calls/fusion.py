@@ -22,7 +22,7 @@ from gradsum.proto.dtypes import numbers_of
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.entry import Entry, Sum
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.wire_bytes import SUMMED
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ import weakref
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
-from gradsum.worker.tensors.interfaces import Handle
+from gradsum.worker.interfaces import Handle
 
 
 class Pool:

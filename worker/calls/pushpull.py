@@ -24,8 +24,8 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.fusion import FusedRound, Fusion
 from gradsum.worker.calls.repeated_sum import RepeatedSum, is_repeatable
+from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.wire_bytes import Watch, require_dense, require_writable, spec_of
 

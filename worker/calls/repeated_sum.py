@@ -15,9 +15,9 @@ from gradsum.errors import ProtocolError
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.array_sink import ARRAY_DTYPES, ArraySink
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.wire_bytes import changed_error
 
 

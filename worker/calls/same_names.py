@@ -22,7 +22,7 @@ from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout
 from gradsum.proto.codec import pack
 from gradsum.ranges import listing
 from gradsum.worker.calls.client import Client
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
 MOMENT: Final = 5.0

@@ -29,6 +29,7 @@ from gradsum.proto.transport.pipes import Dialer
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings.table import Settings
+from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.network.coordinator_client import CoordinatorClient
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
@@ -39,7 +40,6 @@ from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import Ticket
 from gradsum.worker.protocol.rounds import Op
-from gradsum.worker.tensors.interfaces import IO_THREAD
 
 STAGED: Final = 1
 """Milliseconds between checks of copies from devices, which cannot wake this thread."""

@@ -13,10 +13,10 @@ from typing import Any
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.plans import PlanMessage
+from gradsum.worker.interfaces import Era
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
 from gradsum.worker.protocol.handle import Handle, Ticket, Waited
-from gradsum.worker.tensors.interfaces import Era
 
 
 class JobState:

@@ -18,6 +18,7 @@ from gradsum import log
 from gradsum.errors import Refused, UsageError
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
+from gradsum.worker.interfaces import Session
 from gradsum.worker.session.join_errors import (
     require_place,
     require_program,
@@ -25,7 +26,6 @@ from gradsum.worker.session.join_errors import (
     uninitialised,
 )
 from gradsum.worker.session.record_signal import RecordSignal
-from gradsum.worker.tensors.interfaces import Session
 
 
 class GlobalSession:

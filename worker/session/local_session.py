@@ -23,8 +23,8 @@ from gradsum.scheduler.plan.slicing import Member
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
+from gradsum.worker.interfaces import Era, Handle, PackedHandle
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
-from gradsum.worker.tensors.interfaces import Era, Handle, PackedHandle
 
 
 class _Done:

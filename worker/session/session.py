@@ -19,6 +19,7 @@ from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.settings.table import Settings
+from gradsum.worker.interfaces import Era
 from gradsum.worker.network.timeline import handle_of
 from gradsum.worker.protocol.events import Join
 from gradsum.worker.protocol.handle import Handle
@@ -27,7 +28,6 @@ from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.member import Member
 from gradsum.worker.session.push_speed import PushSpeed
 from gradsum.worker.session.spec_checks import require_valid
-from gradsum.worker.tensors.interfaces import Era
 
 log = logging.getLogger("gradsum.worker")
 

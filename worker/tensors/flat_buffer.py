@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.array_sink import ARRAY_DTYPES, ArraySink
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.places import ALIGNED, Pinned, Staging
 from gradsum.worker.tensors.sinks import TensorSink

@@ -21,8 +21,8 @@ from typing import Any, Final, Protocol
 
 import torch
 
+from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.protocol.rounds import Ready
-from gradsum.worker.tensors.interfaces import IO_THREAD
 
 CODING_THREAD: Final = "gradsum-coding"
 """The name of the thread that launches the kernels of codings."""

@@ -21,9 +21,9 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.proto.codings.names import parse
 from gradsum.worker.calls.client import Client
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.coder import Coder, CoderState, make_seed
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.saved_state import COMPRESSION, SavedState
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker, parameters_of
 

@@ -37,8 +37,8 @@ from gradsum.worker.training.backend.callers import find_argument, is_called_by_
 from gradsum.worker.training.backend.devices import BACKENDS, NAME
 from gradsum.worker.training.backend.gloo_calls import exchange_uneven, flatten_pair
 from gradsum.worker.training.backend.work import PendingSums, adapt_work
-from gradsum.worker.training.machine.allreduce import MachineAllReduce
-from gradsum.worker.training.machine.ranks import MachineRanks, find
+from gradsum.worker.training.hierarchical.allreduce import MachineAllReduce
+from gradsum.worker.training.hierarchical.ranks import MachineRanks, find
 
 _ROUTES: Final = {
     "_forward_barrier": "barrier",

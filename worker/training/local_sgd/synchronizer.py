@@ -17,7 +17,7 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.tracing.trace import Span, StepArgs
-from gradsum.worker.training.fsdp_hook import is_fsdp_module
+from gradsum.worker.training.ddp.fsdp_hook import is_fsdp_module
 from gradsum.worker.training.local_sgd.clock import Staleness
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
 from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once

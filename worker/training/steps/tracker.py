@@ -31,8 +31,8 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.dynamo import untraced, untraced_frame
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.saved_state import (
     KEY,
     SavedEntry,

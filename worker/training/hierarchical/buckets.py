@@ -16,9 +16,9 @@ from gradsum.proto.dtypes import numbers_of
 from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.training.machine.sum_in_flight import SumInFlight
-from gradsum.worker.training.machine.two_level_sums import Prepare, TwoLevelSums
-from gradsum.worker.training.parameters import Tracked
+from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
+from gradsum.worker.training.hierarchical.two_level_sums import Prepare, TwoLevelSums
+from gradsum.worker.training.optimizer.parameters import Tracked
 
 BUCKET_BYTES: Final = 25 << 20
 """A bucket is full with this size, which is also the default of torch's DistributedDataParallel."""

@@ -15,14 +15,14 @@ from collections.abc import Mapping, Sequence
 import torch
 
 from gradsum.scheduler.plan.slicing import Layout, Member
+from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.flat_buffer import DeviceTransfer, FlatBuffer, HostTransfer
-from gradsum.worker.tensors.interfaces import PackedHandle, Session
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import WIRE, changed_error
-from gradsum.worker.training.parameters import GradientRound, Tracked
+from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked
 
 
 class GradientBuffer:

@@ -25,7 +25,7 @@ from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import sides
 from gradsum.worker.tensors.saved_state import with_residuals, without_local
-from gradsum.worker.training.checkpoint import (
+from gradsum.worker.training.elastic.checkpoint import (
     SHARD_HINT,
     Stateful,
     has_sharded_state,
@@ -33,7 +33,7 @@ from gradsum.worker.training.checkpoint import (
     save_parts,
     set_rng_state,
 )
-from gradsum.worker.training.elastic_sampler import ElasticSampler, sampler_of
+from gradsum.worker.training.elastic.sampler import ElasticSampler, sampler_of
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
 
 _OWN = {"step": 0, "epoch": 0}

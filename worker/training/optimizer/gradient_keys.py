@@ -26,9 +26,9 @@ from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.machine.bucket_pushes import pushes_for
-from gradsum.worker.training.parameters import Tracked
-from gradsum.worker.training.window import Window
+from gradsum.worker.training.hierarchical.bucket_pushes import pushes_for
+from gradsum.worker.training.optimizer.parameters import Tracked
+from gradsum.worker.training.optimizer.window import Window
 
 
 class GradientKeys:

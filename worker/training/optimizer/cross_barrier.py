@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.training.parameters import GradientRound
+from gradsum.worker.training.optimizer.parameters import GradientRound
 
 Group = dict[str, Any]
 Make = Callable[[list[Group]], None]

@@ -14,8 +14,8 @@ import torch
 
 from gradsum.errors import NonFinite, UsageError
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.interfaces import Handle, Result
 from gradsum.worker.tensors.coder import coder_of
-from gradsum.worker.tensors.interfaces import Handle, Result
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import TensorSink

@@ -30,9 +30,9 @@ from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.training.added_class import add_class, own_class, reduced
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.cross_barrier import DelayedSteps, Group, steps_per_parameter
-from gradsum.worker.training.gradients import Gradients
-from gradsum.worker.training.parameter_usage import ForwardOrder, Readers
+from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group, steps_per_parameter
+from gradsum.worker.training.optimizer.gradients import Gradients
+from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import observe_scalers, run_step

@@ -13,18 +13,18 @@ import torch
 
 from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.rounds import Sink
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.packed import Part
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.sinks import Discard, Kept, TensorSink
 from gradsum.worker.tensors.staging import KEPT, NOTHING, Leaving, absent, exchange
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.packed_gradients import PackedGradients
-from gradsum.worker.training.parameter_usage import ForwardOrder
-from gradsum.worker.training.parameters import GradientRound, Round, Tracked
-from gradsum.worker.training.small_gradients import Small, SmallGradients
-from gradsum.worker.training.window import WindowEnd
+from gradsum.worker.training.optimizer.packed_gradients import PackedGradients
+from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
+from gradsum.worker.training.optimizer.parameters import GradientRound, Round, Tracked
+from gradsum.worker.training.optimizer.small_gradients import Small, SmallGradients
+from gradsum.worker.training.optimizer.window import WindowEnd
 
 
 class Pushes:

@@ -34,8 +34,8 @@ from gradsum.worker.tensors.parameter_names import plain_name
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import marked
 from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
-from gradsum.worker.training.coded_buckets import CodedBuckets
-from gradsum.worker.training.machine.two_level_sums import begin_sum, sums_by_machine
+from gradsum.worker.training.ddp.coded_buckets import CodedBuckets
+from gradsum.worker.training.hierarchical.two_level_sums import begin_sum, sums_by_machine
 
 _SHOWN = 48
 """Characters of a parameter's name to include in a bucket's name, which has limited length."""

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 
 MOMENT: Final = 5.0
 """Seconds to wait for the other ranks' answers before looking again at this rank's progress."""

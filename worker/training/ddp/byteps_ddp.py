@@ -30,8 +30,8 @@ from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.gradients import Gradients
-from gradsum.worker.training.parameter_usage import ForwardOrder
+from gradsum.worker.training.optimizer.gradients import Gradients
+from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 
 
 class _Gradients(Gradients):

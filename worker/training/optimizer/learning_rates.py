@@ -17,7 +17,7 @@ import torch
 
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.calls.same_names import sides
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 
 OFTEN: Final = 1024
 """Most steps between two comparisons."""

@@ -17,7 +17,7 @@ import torch
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls.allreduce import AllReduce, require_fixed
 from gradsum.worker.calls.client import Client
-from gradsum.worker.training.shard_sums import ShardSums
+from gradsum.worker.training.ddp.shard_sums import ShardSums
 
 
 def is_fsdp_module(module: object) -> bool:

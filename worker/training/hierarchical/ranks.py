@@ -20,7 +20,7 @@ import torch.distributed as dist
 from gradsum.errors import UsageError
 from gradsum.proto.shm.segment import machine
 from gradsum.ranges import listing
-from gradsum.worker.tensors.interfaces import Session
+from gradsum.worker.interfaces import Session
 
 _REMEDY = "set GRADSUM_LOCAL=relay, or off, for all workers"
 

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from gradsum.worker.training.machine.sum_in_flight import SumInFlight
+from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
 
 
 class Turns:

@@ -12,8 +12,8 @@ import torch
 
 from gradsum.errors import GradsumError, StallTimeout
 from gradsum.worker.calls.entry import Entry, Sum
+from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.rounds import Outcome
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.tensors.sinks import TensorSink
 
 _CHECK: Final = 0.5

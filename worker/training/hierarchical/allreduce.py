@@ -10,8 +10,8 @@ from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import MOST_URGENT
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.training.machine.ranks import MachineRanks
-from gradsum.worker.training.machine.two_level_sums import TwoLevelSums, begin_sum, sums_of
+from gradsum.worker.training.hierarchical.ranks import MachineRanks
+from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, begin_sum, sums_of
 
 
 class MachineAllReduce(AllReduce):

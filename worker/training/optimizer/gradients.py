@@ -22,12 +22,12 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.discard_check import DiscardCheck
-from gradsum.worker.training.gradient_keys import GradientKeys
-from gradsum.worker.training.learning_rates import LearningRates
-from gradsum.worker.training.parameter_usage import ForwardOrder
-from gradsum.worker.training.parameters import GradientRound, will_accumulate
-from gradsum.worker.training.window import FirstWindow
+from gradsum.worker.training.optimizer.discard_check import DiscardCheck
+from gradsum.worker.training.optimizer.gradient_keys import GradientKeys
+from gradsum.worker.training.optimizer.learning_rates import LearningRates
+from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
+from gradsum.worker.training.optimizer.parameters import GradientRound, will_accumulate
+from gradsum.worker.training.optimizer.window import FirstWindow
 
 
 class Gradients(GradientKeys):

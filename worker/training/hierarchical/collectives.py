@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Store
 from torch.distributed.distributed_c10d import _get_default_store
 
-from gradsum.worker.training.machine.ranks import MachineRanks
+from gradsum.worker.training.hierarchical.ranks import MachineRanks
 
 log = logging.getLogger(__name__)
 

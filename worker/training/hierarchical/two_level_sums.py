@@ -29,19 +29,19 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.pools import pool_of
+from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.coder import Coder
-from gradsum.worker.tensors.interfaces import Handle
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.staging import own_lane
 from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
-from gradsum.worker.training.machine.ranks import MachineRanks, find
-from gradsum.worker.training.machine.sum_in_flight import Share, SumInFlight
-from gradsum.worker.training.machine.turns import Turns
+from gradsum.worker.training.hierarchical.ranks import MachineRanks, find
+from gradsum.worker.training.hierarchical.sum_in_flight import Share, SumInFlight
+from gradsum.worker.training.hierarchical.turns import Turns
 
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
-    from gradsum.worker.training.machine.collectives import Collectives
+    from gradsum.worker.training.hierarchical.collectives import Collectives
 
 Prepare = Callable[[Coder, int], None]
 """Sets up the coder of a sum; also gets the index of the first element that it encodes."""
@@ -62,7 +62,7 @@ def sums_of(
 ) -> TwoLevelSums:
     """New sums of these ranks, which all call it. store: where they meet, or None for torch's."""
     # imported when it is used: torch can be built without torch.distributed
-    from gradsum.worker.training.machine.collectives import Collectives
+    from gradsum.worker.training.hierarchical.collectives import Collectives
 
     machine = Collectives(ranks, device, client.session.settings.stall_timeout, store)
     client.closing.add(machine)

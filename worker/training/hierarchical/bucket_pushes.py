@@ -21,19 +21,19 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
+from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.coder import Coder
-from gradsum.worker.tensors.interfaces import Session
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.gradient_pushes import Pushes
-from gradsum.worker.training.machine.buckets import (
+from gradsum.worker.training.hierarchical.buckets import (
     BucketRound,
     GradientInBucket,
     MachineBucket,
     divide,
 )
-from gradsum.worker.training.machine.two_level_sums import TwoLevelSums, sums_by_machine
-from gradsum.worker.training.parameters import Round, Tracked
-from gradsum.worker.training.window import WindowEnd
+from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, sums_by_machine
+from gradsum.worker.training.optimizer.gradient_pushes import Pushes
+from gradsum.worker.training.optimizer.parameters import Round, Tracked
+from gradsum.worker.training.optimizer.window import WindowEnd
 
 
 def pushes_for(

@@ -1,0 +1,1 @@
+"""The communication hooks for DistributedDataParallel and FSDP."""

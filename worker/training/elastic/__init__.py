@@ -1,0 +1,1 @@
+"""``State``, its checkpoints, and the elastic sampler."""
