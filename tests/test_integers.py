@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.integers import index, whole
+from gradsum.integers import index, require_int
 
 
 class Three:
@@ -21,8 +21,8 @@ class Three:
     "value", [3, np.int64(3), np.uint8(3), np.array(3), torch.tensor(3), torch.tensor([3]), Three()]
 )
 def test_whatever_is_an_index_becomes_a_plain_int(value: Any) -> None:
-    assert type(whole(value, "root_rank", 0)) is int
-    assert whole(value, "root_rank", 0) == 3
+    assert type(require_int(value, "root_rank", 0)) is int
+    assert require_int(value, "root_rank", 0) == 3
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_whatever_is_an_index_becomes_a_plain_int(value: Any) -> None:
 )
 def test_anything_else_is_refused_by_name(value: Any) -> None:
     with pytest.raises(UsageError, match=r"^root_rank=.* is not a whole number from 0 on") as error:
-        whole(value, "root_rank", 0)
+        require_int(value, "root_rank", 0)
     assert "pass root_rank as int" in str(error.value)
     if not isinstance(value, int):
         assert index(value) is None

@@ -17,7 +17,7 @@ from torch.autograd import profiler
 
 from gradsum import config
 from gradsum.errors import UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.settings.table import Settings
 from gradsum.worker.calls import broadcast, join_call, pushpull
@@ -209,7 +209,7 @@ def _run(
     repeated = default.get().repeated.get(name)
     plain = compression in (Compression.none, "none")
     if repeated is not None and plain and not profiler._is_profiler_enabled:
-        urgency = pushpull.MOST_URGENT if priority is None else -whole(priority, "priority")
+        urgency = pushpull.MOST_URGENT if priority is None else -require_int(priority, "priority")
         result = repeated.run(tensor, average, urgency, inplace)
         if result is not None:
             return result

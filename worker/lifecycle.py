@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from gradsum.errors import Evicted, UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 from gradsum.settings.runs import Run
 from gradsum.worker import api
 from gradsum.worker.session.global_session import default
@@ -71,8 +71,8 @@ def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     before, settings = default.suspended, default.settings
     if before is None or settings is None:
         raise UsageError("resume() without suspend()", hint="gradsum.init() joins a job")
-    world = whole(num_workers, "num_workers", 1) * settings.local_size
-    rank = whole(global_rank, "global_rank")
+    world = require_int(num_workers, "num_workers", 1) * settings.local_size
+    rank = require_int(global_rank, "global_rank")
     rank = before.session.rank if rank < 0 else rank
     # A larger job includes workers that this one's launcher has not started.
     run = Run() if world > (settings.world_size or 0) else settings.run

@@ -8,7 +8,7 @@ from typing import Any, cast
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
@@ -50,8 +50,8 @@ def DistributedOptimizer(
     Raises UsageError for an optimizer that is already wrapped or parameters without a name, and
     TypeError for LBFGS.
     """
-    ahead = None if slack is None else whole(slack, "slack", 0)
-    steps = whole(window, "window", 1)
+    ahead = None if slack is None else require_int(slack, "slack", 0)
+    steps = require_int(window, "window", 1)
     if ahead != 0 or steps > 1:
         if cross_barrier:
             raise UsageError(

@@ -34,7 +34,7 @@ from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.sockets import resolve
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits, open_files
 
@@ -234,7 +234,7 @@ def _service(look: Look) -> Iterator[Finding]:
 
 def _relay(relay: dict[str, Any], look: Look) -> Finding:
     """Only the workers of its own machine connect to a relay."""
-    name, ranks = f"relay {relay['index']}", listing(relay["ranks"])
+    name, ranks = f"relay {relay['index']}", format_ranges(relay["ranks"])
     heard = f"heard by the coordinator {relay['age']:.1f} s ago"
     if not relay["connected"] or relay["age"] > look.settings.suspect:
         hint = f"its workers wait: start gradsum server --relay on host {relay['host']}"

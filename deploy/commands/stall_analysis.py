@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from gradsum.deploy.commands.flight_records import FlightRecord
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.tracing.flight import Seen, Waiting
 
 ROUND: Final = 0.5
@@ -193,7 +193,7 @@ def sentence(found: Missing) -> str:
     version = "" if found.version is None else f" version {found.version}"
     name = found.tensor if found.what == COME else repr(found.tensor)
     what = f"{name}{version}" + (f" (and {found.more} more)" if found.more else "")
-    ranks = f"rank{'s' if len(found.waiting) > 1 else ''} {listing(found.waiting)}"
+    ranks = f"rank{'s' if len(found.waiting) > 1 else ''} {format_ranges(found.waiting)}"
     have = "have" if len(found.waiting) > 1 else "has"
     waited = f"{ranks} {have} waited {found.seconds:.1f} s" if found.waiting else "no rank waits"
     if found.rank is None:

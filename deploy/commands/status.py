@@ -14,7 +14,7 @@ from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Failed, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
-from gradsum.ranges import listing, named
+from gradsum.ranges import format_ranges, named
 from gradsum.scheduler.coordinator.jobs.terms import unknown
 from gradsum.settings.table import Settings
 
@@ -180,7 +180,7 @@ def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
 
 def _relay(relay: Mapping[str, Any]) -> Row:
     who = relay["index"], relay["host"], relay["pid"], _state(relay)
-    ranks = listing(relay["ranks"]) or "-"
+    ranks = format_ranges(relay["ranks"]) or "-"
     return *who, ranks, relay["epoch"], f"{relay['age']:.1f}", *_link(relay)
 
 

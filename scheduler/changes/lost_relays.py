@@ -7,7 +7,7 @@ from typing import Final
 from gradsum.errors import PeerLost
 from gradsum.proto.control import Waiting
 from gradsum.proto.plans import PlanMessage
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import TAKING_PART, Member
 from gradsum.scheduler.members.membership import Membership
 
@@ -62,5 +62,6 @@ class LostRelays:
         ranks &= self._members.ranks(*TAKING_PART)
         workers = [self._members.workers[rank] for rank in sorted(ranks)]
         hosts = ", ".join(sorted({worker.hello.host for worker in workers}))
-        text = f"no relay has come to {hosts} for {self._limit:g} s, where rank {listing(ranks)}"
+        listed = format_ranges(ranks)
+        text = f"no relay has come to {hosts} for {self._limit:g} s, where rank {listed}"
         return workers, PeerLost(f"{text} cannot go on without", hint=HINT) if workers else None

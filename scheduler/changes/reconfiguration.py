@@ -14,7 +14,7 @@ from typing import Any
 from gradsum.errors import PeerLost, UsageError
 from gradsum.proto.control import Enter, Firings
 from gradsum.proto.plans import AtFence, Consumed, Fence, FenceAck, Go, PlanMessage, Replan
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.auto_replan import AutoReplan
 from gradsum.scheduler.changes.fence import Change, Fences
 from gradsum.scheduler.changes.hook_reports import HookReports, worth_packing
@@ -120,7 +120,7 @@ class Reconfiguration:
         if self.fences.complete(at_work):
             return self._propose()
         if self.fences.overdue(now, self._config.fence_limit):
-            awaited = listing(self.fences.awaited(at_work))
+            awaited = format_ranges(self.fences.awaited(at_work))
             self.give_up(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
             self._again = now + self._config.fence_limit
         elif at_work and not fixed(self._table):

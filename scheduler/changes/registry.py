@@ -18,7 +18,7 @@ from gradsum.errors import GradsumError, MismatchError, ProtocolError, UsageErro
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Register, TableMessage
 from gradsum.proto.plans import PlanMessage
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.job_size import limits
 from gradsum.scheduler.changes.name_groups import NameGroups
 from gradsum.scheduler.members.durable_state import Named
@@ -229,7 +229,8 @@ class Registry:
             )
         if not spec.policy.concerns(rank):
             raise UsageError(
-                f"rank {rank} is not in the domain of tensor {spec.name!r}: ranks {listing(ranks)}",
+                f"rank {rank} is not in the domain of tensor {spec.name!r}: "
+                f"ranks {format_ranges(ranks)}",
                 tensor=spec.name,
                 hint="only ranks of the domain register the tensor, push it and get its sums",
             )
@@ -273,7 +274,7 @@ class Registry:
         if claims.get(rank) == agreed and len(claims) == 1:
             sides = {_side(agreed, spec) + " before": {rank}, _side(spec, agreed) + " now": {rank}}
         text = "; ".join(
-            f"rank{'s' if len(ranks) > 1 else ''} {listing(ranks)}: {side}"
+            f"rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}: {side}"
             for side, ranks in sides.items()
         )
         hint = "every rank must name a tensor with the same shape, dtype, compression and policy; "

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from gradsum.errors import UsageError
 from gradsum.proto.control import Left
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import TAKING_PART, Member, State
 from gradsum.scheduler.members.membership import Membership
@@ -24,7 +24,7 @@ def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
     without = [worker for worker in workers if not worker.info.get(LOOPS)]
     if not any(worker.step for worker in without):
         return None
-    ranks = listing([worker.rank for worker in without])
+    ranks = format_ranges([worker.rank for worker in without])
     text = f"the training loop of rank {ranks} cannot admit new workers"
     return UsageError(text, hint="drive it by gradsum.State: for step in state.steps(...)")
 

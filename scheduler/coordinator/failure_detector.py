@@ -15,7 +15,7 @@ from typing import Final
 
 from gradsum.errors import Unreachable
 from gradsum.proto.control import Pulse
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.gather import failed
@@ -158,7 +158,7 @@ class FailureDetector:
                 for w in workers
                 if any(m is w or (m.is_relay and m.machine == w.machine) for m in off)
             ]
-            ranks = listing(worker.rank for worker in cut)
+            ranks = format_ranges(worker.rank for worker in cut)
             if server_goes:
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)
                 return  # other servers may be silent for the same reason: the next plan shows

@@ -16,7 +16,7 @@ from typing import Final
 from gradsum.errors import GradsumError, PeerLost, ProtocolError
 from gradsum.proto.control import Failed, Gather, Gathered
 from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 
 KEEP: Final = 64  # results kept over all tags; each is at most one control message
 
@@ -34,7 +34,7 @@ def failed(req: int, error: GradsumError) -> Failed:
 
 def who_left(left: Set[int], doing: str) -> PeerLost:
     """The error of an operation that cannot complete because these ranks have left."""
-    ranks = f"rank{'s' if len(left) > 1 else ''} {listing(left)}"
+    ranks = f"rank{'s' if len(left) > 1 else ''} {format_ranges(left)}"
     return PeerLost(
         f"{ranks} {'have' if len(left) > 1 else 'has'} left the job; {doing} cannot complete",
         peer=f"worker {min(left)}",
@@ -93,7 +93,7 @@ class Gathers:
             awaited = needed - self._open[place].keys()
             if now >= due and awaited:
                 self._due[place] = now + every
-                ranks = f"rank{'s' if len(awaited) > 1 else ''} {listing(awaited)}"
+                ranks = f"rank{'s' if len(awaited) > 1 else ''} {format_ranges(awaited)}"
                 found.append((sorted(self._open[place]), f"gather {place[0]!r} waits for {ranks}"))
         return found
 

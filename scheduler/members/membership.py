@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import ROLES, WORKER, Member, State
 from gradsum.scheduler.members.relays import Relays
 
@@ -321,7 +321,7 @@ class Membership:
             parts.append(f"{servers} of {self.server_count} servers")
         ranks = set(range(self.size)) - self.workers.keys()
         if ranks:
-            parts.append(f"worker rank{'s' if len(ranks) > 1 else ''} {listing(ranks)}")
+            parts.append(f"worker rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}")
         parts += self.relays.lacking(self.workers.values())
         parts += [f"{member.title} to reconnect" for member in self._closed()[:5]]
         return f"{' and for '.join(parts) or 'none'}; here: {self._here()}"
@@ -334,5 +334,5 @@ class Membership:
         more = len(self.workers) - len(shown)
         ranks = ", ".join(shown) + (f" and {more} more" if more else "")
         workers = f"worker rank{'s' if len(self.workers) > 1 else ''} {ranks}" if shown else ""
-        servers = f"servers {listing(self.servers)}" if self.servers else ""
+        servers = f"servers {format_ranges(self.servers)}" if self.servers else ""
         return ", ".join(filter(None, (workers, servers))) or "none"

@@ -11,7 +11,7 @@ from itertools import chain, count
 
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import RELAY, TAKING_PART, Member
 from gradsum.scheduler.plan.levels import after_fence
 
@@ -69,7 +69,7 @@ class Relays:
             shards = max((hello.world or 1 for hello in hellos), default=1)
             missing = set(range(shards)) - {hello.rank or 0 for hello in hellos}
             if missing:
-                which = f"shard {listing(missing)} of " if hellos else ""
+                which = f"shard {format_ranges(missing)} of " if hellos else ""
                 yield f"{which}the relay of {host} (gradsum server --relay)"
 
     def replaced(self, hello: Hello) -> Member | None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from gradsum.errors import NotBuilt, UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 
 SUM: Final = "sum"
 BROADCAST: Final = "broadcast"
@@ -58,9 +58,11 @@ class Policy(NamedTuple):
 
 def plainly(policy: Policy, tensor: str) -> Policy:
     """The policy with root and ranks as plain integers, or a UsageError."""
-    root = whole(policy.root, f"policy root of tensor {tensor!r}")
+    root = require_int(policy.root, f"policy root of tensor {tensor!r}")
     member = f"a rank in the policy of tensor {tensor!r}"
-    return policy._replace(root=root, ranks=tuple(whole(rank, member) for rank in policy.ranks))
+    return policy._replace(
+        root=root, ranks=tuple(require_int(rank, member) for rank in policy.ranks)
+    )
 
 
 _BUILT: Final[dict[str, tuple[object, ...]]] = {

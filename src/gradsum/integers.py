@@ -25,7 +25,7 @@ def index(value: Any) -> int | None:
         return None
 
 
-def whole(value: Any, what: str, least: int = -LARGEST, most: int = LARGEST) -> int:
+def require_int(value: Any, what: str, least: int = -LARGEST, most: int = LARGEST) -> int:
     """The value as a plain int, or a UsageError that names the argument ``what``."""
     found = index(value)
     if found is None or not least <= found <= most:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 
-def listing(numbers: Iterable[int]) -> str:
+def format_ranges(numbers: Iterable[int]) -> str:
     """``0-2, 5`` for 0, 1, 2, 5."""
     runs: list[list[int]] = []
     for number in sorted(numbers):
@@ -18,7 +18,7 @@ def listing(numbers: Iterable[int]) -> str:
 
 def named(what: str, numbers: Collection[int], most: int = 24) -> str:
     """``rank 1`` or ``ranks 0-2, 5``; ``12 ranks`` if the list is longer than ``most`` letters."""
-    text = listing(numbers)
+    text = format_ranges(numbers)
     if len(text) > most:
         return f"{len(numbers)} {what}s"
     return f"{what}{'s' if len(numbers) > 1 else ''} {text}"

@@ -18,7 +18,7 @@ from gradsum.proto.control import (
     Welcome,
 )
 from gradsum.proto.plans import PlanAck, PlanMessage
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.job_phases import Phase
 from gradsum.scheduler.members.events import Log
 from gradsum.scheduler.members.member import State
@@ -280,8 +280,8 @@ def test_the_start_has_a_deadline() -> None:
 
 
 def test_listing_folds_runs() -> None:
-    assert listing([5, 0, 1, 2]) == "0-2, 5"
-    assert listing([]) == ""
+    assert format_ranges([5, 0, 1, 2]) == "0-2, 5"
+    assert format_ranges([]) == ""
 
 
 def test_who_left_before_the_start_keeps_no_launcher_from_starting_the_job_again() -> None:

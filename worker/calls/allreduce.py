@@ -28,7 +28,7 @@ from typing import Any, Final, Self, TypeVar, cast
 import torch
 
 from gradsum.errors import GradsumError, UsageError
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
@@ -174,7 +174,7 @@ class AllReduce:
 
 def _short(ranks: tuple[int, ...]) -> str:
     """A name of limited length for a set of ranks."""
-    text = listing(ranks)
+    text = format_ranges(ranks)
     if len(text) <= _SHOWN:
         return text
     return f"{text[:_SHOWN]}.. {hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}"

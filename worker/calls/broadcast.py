@@ -21,8 +21,8 @@ from typing import Any, Final, TypeAlias
 import torch
 
 from gradsum.errors import GradsumError, UsageError
-from gradsum.integers import whole
-from gradsum.ranges import listing
+from gradsum.integers import require_int
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.pushpull import MOST_URGENT
@@ -257,7 +257,7 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Entry]:
 
 def require_rank(client: Client, root: Any) -> int:
     """The root as an int; UsageError if there is no such rank."""
-    rank = whole(root, "root_rank")
+    rank = require_int(root, "root_rank")
     if rank not in client.session.ranks:
-        raise UsageError(f"root_rank={rank}, but ranks are {listing(client.session.ranks)}")
+        raise UsageError(f"root_rank={rank}, but ranks are {format_ranges(client.session.ranks)}")
     return rank

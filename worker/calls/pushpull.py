@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, TypeAlias
 import torch
 
 from gradsum.errors import ProtocolError, UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
@@ -122,7 +122,7 @@ def start(
         client.session.check()
     if inplace:
         require_writable(tensors, name or "")
-    urgency = MOST_URGENT if priority is None else -whole(priority, "priority")
+    urgency = MOST_URGENT if priority is None else -require_int(priority, "priority")
     call = _Call(client, average, urgency, inplace)
     if not isinstance(tensors, list | tuple):
         pairs = _named(tensors, name)

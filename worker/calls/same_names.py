@@ -20,7 +20,7 @@ import torch
 
 from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout
 from gradsum.proto.codec import pack
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.worker.calls.client import Client
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.wire_bytes import dtype_name
@@ -145,7 +145,7 @@ def sides(by_rank: Mapping[int, str]) -> str:
     for rank, text in sorted(by_rank.items()):
         found.setdefault(text, set()).add(rank)
     return ", ".join(
-        f"{text} on rank{'s' if len(ranks) > 1 else ''} {listing(ranks)}"
+        f"{text} on rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}"
         for text, ranks in found.items()
     )
 

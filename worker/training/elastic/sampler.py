@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from gradsum.errors import UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 
 
 class ElasticSampler(Sampler[int]):
@@ -36,7 +36,7 @@ class ElasticSampler(Sampler[int]):
         self.share = (0, 1)
         self._samples = len(dataset)
         self._shuffle = shuffle
-        self._seed = whole(seed, "seed", most=(1 << 64) - 1)
+        self._seed = require_int(seed, "seed", most=(1 << 64) - 1)
         self._epoch = 0
         self._cursor = 0
 
@@ -66,7 +66,7 @@ class ElasticSampler(Sampler[int]):
     def set_epoch(self, epoch: int) -> None:
         """Move to an epoch; ``state.batches`` does it. The current epoch continues where it is, an
         earlier one starts from its beginning."""
-        epoch = whole(epoch, "epoch")
+        epoch = require_int(epoch, "epoch")
         start = self._samples * epoch
         if epoch != self._epoch:
             self._cursor = start if epoch < self._epoch else max(start, self._cursor)
@@ -74,11 +74,11 @@ class ElasticSampler(Sampler[int]):
 
     def advance(self, samples: int) -> None:
         """Every rank has trained this number of samples, or the rest of the epoch."""
-        self._cursor += min(whole(samples, "samples"), len(self)) * self.share[1]
+        self._cursor += min(require_int(samples, "samples"), len(self)) * self.share[1]
 
     def divide(self, place: int, ranks: int) -> None:
         """From now on divide between ``ranks`` ranks, of which this one is number ``place``."""
-        self.share = (whole(place, "place", 0), whole(ranks, "ranks", 1))
+        self.share = (require_int(place, "place", 0), require_int(ranks, "ranks", 1))
 
     def state_dict(self) -> dict[str, Any]:
         """The progress of all ranks together. It can be loaded with any number of ranks."""

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from gradsum.proto.shm.segment import machine
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.worker.interfaces import Session
 
 _REMEDY = "set GRADSUM_LOCAL=relay, or off, for all workers"
@@ -106,7 +106,7 @@ def arrange(homes: Mapping[int, Home], rank: int) -> MachineRanks:
     if lacking:
         raise UsageError(
             "GRADSUM_LOCAL=group needs a process group of torch.distributed with the job's ranks, "
-            f"missing on rank {listing(lacking)}",
+            f"missing on rank {format_ranges(lacking)}",
             hint="call torch.distributed.init_process_group(), with the ranks that gradsum has, "
             f"before the model or optimizer is wrapped; or {_REMEDY}",
         )
@@ -133,4 +133,4 @@ def arrange(homes: Mapping[int, Home], rank: int) -> MachineRanks:
 
 
 def _described(homes: Mapping[int, Home], row: list[int]) -> str:
-    return f"{homes[row[0]].host} has {len(row)} (rank {listing(row)})"
+    return f"{homes[row[0]].host} has {len(row)} (rank {format_ranges(row)})"

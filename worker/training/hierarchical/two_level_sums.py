@@ -23,7 +23,7 @@ import torch
 
 from gradsum.errors import GradsumError, PeerLost, StallTimeout
 from gradsum.proto.dtypes import HALVES
-from gradsum.ranges import listing
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
@@ -328,7 +328,7 @@ class TwoLevelSums:
         except GradsumError as known:
             return known
         kind = StallTimeout if "imed out" in str(error) else PeerLost
-        ranks = f"rank {listing(self._machine.ranks.here)}"
+        ranks = f"rank {format_ranges(self._machine.ranks.here)}"
         return kind(
             f"tensor {each.name!r} was not summed inside the machine of {ranks}: {error}",
             peer=ranks,

@@ -11,7 +11,7 @@ from typing import Any, Self, cast
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.integers import whole
+from gradsum.integers import require_int
 from gradsum.proto.codings.names import parse
 from gradsum.worker.calls.auto_compression import settled
 from gradsum.worker.calls.client import Client
@@ -52,8 +52,11 @@ class LocalSteps:
         offload: bool = False,
     ) -> None:
         """See ``wrappers.DiLoCo``. outer: None to average the parameters."""
-        every, parts = whole(sync_every, "sync_every", 1), whole(fragments, "fragments", 1)
-        delay = whole(overlap, "overlap", 0)
+        every, parts = (
+            require_int(sync_every, "sync_every", 1),
+            require_int(fragments, "fragments", 1),
+        )
+        delay = require_int(overlap, "overlap", 0)
         if parts > every:
             raise UsageError(
                 f"fragments={parts}, but sync_every={every}",
