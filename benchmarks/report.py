@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.cases import COMPUTE, EVERY, Case
-from gradsum.deploy.plan.ahead import ahead
+from gradsum.deploy.plan.report import ahead
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.fluid_model import optimum
 from gradsum.scheduler.estimator.profiles import Profile, parse, profile

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import resource
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -26,17 +27,38 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import psutil
 import torch
 import torch.distributed as dist
 
 from gradsum.deploy.bench.contenders import FORMS, WIRES, Buckets, Contender, Form, gloo
 from gradsum.deploy.bench.payload import Payload, Wrong, shapes
 from gradsum.deploy.bench.report import Job, report, table
-from gradsum.deploy.bench.usage import Usage
 from gradsum.worker import api
 from gradsum.worker.session.global_session import default
 
 _GLOO_TIMEOUT: Final = timedelta(seconds=120)  # for Gloo's collectives
+
+
+class Usage(NamedTuple):
+    """Counters, or the difference of two readings."""
+
+    minor_faults: float
+    cpu_seconds: float  # this process, all its threads
+    idle_seconds: float  # of all processors of the machine
+    machine_seconds: float
+
+    @classmethod
+    def now(cls) -> Usage:
+        """Read the counters."""
+        own = resource.getrusage(resource.RUSAGE_SELF)
+        times = psutil.cpu_times()
+        every = sum(times) - times.guest - times.guest_nice  # counted under user and nice, too
+        return cls(own.ru_minflt, own.ru_utime + own.ru_stime, times.idle + times.iowait, every)
+
+    def since(self, before: Usage) -> Usage:
+        """The difference from an earlier reading."""
+        return Usage(*(b - a for a, b in zip(before, self, strict=True)))
 
 
 class Measured(NamedTuple):

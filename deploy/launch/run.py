@@ -20,17 +20,20 @@ The first worker gets the launcher's standard input.
 
 from __future__ import annotations
 
+import argparse
 import signal
 import sys
 import time
 import uuid
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import psutil
 
 from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX
-from gradsum.deploy.launch import daemons, rank_variables
+from gradsum.deploy.launch import rank_variables
 from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
@@ -40,17 +43,82 @@ from gradsum.deploy.launch.child_processes import (
     spawn,
 )
 from gradsum.deploy.launch.events import Watch
-from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.scratch_folder import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport.ports import free_port
+from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
+from gradsum.system.service_notify import VARIABLE
 
 SETTLE = 3.0  # seconds to wait for the process that has caused the failure of others
 RELAY = "relay"  # label of the relay's lines; shards add their number
 RELAYS = 20  # restarts of a relay; if it fails more often, the cause will last
 LAST_LIMIT = 5.0  # seconds to wait for killed processes to disappear
+
+
+DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's folder must not shadow modules
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """The arguments of one run. Times are in seconds."""
+
+    command: tuple[str, ...]  # the full command of a worker, see command.resolve
+    layout: rank_variables.Layout
+    env: Mapping[str, str]  # the children's environment, including settings of the command line
+    servers: int = 0  # > 0: standalone, with this many servers and a coordinator
+    coordinator: str | None = None  # HOST:PORT of a running coordinator
+    min_workers: int = 0  # > 0: elastic; the job continues while this many workers remain
+    max_workers: int = 0  # an elastic job admits new workers up to this number
+    max_restarts: int = 0  # restarts of failed children, all together
+    join: bool = False  # join a running job: the coordinator assigns free ranks
+    job: str = DEFAULT_JOB
+    unnamed: bool = False  # the user has not chosen that name
+    run: str = ""  # the run ID, if all launchers of the job can agree on one
+    master_addr: str | None = None
+    master_port: int | None = None
+    grace: float = 10.0  # from the request to end until processes are killed
+    start_timeout: float = 30.0  # until the coordinator must be ready
+    unknown: tuple[str, ...] = ()  # misspelt variables that the launcher has warned about already
+    local: str = "auto"  # how the workers of this machine are summed first
+    relay_shards: int | None = 1  # processes of the relay; None: by the usable cores
+    port_range: str | None = None  # of servers and relay
+    verbose: bool = False  # show the daemons' output, at log level INFO
+    daemon: tuple[str, ...] = DAEMON
+
+    @property
+    def job_variables(self) -> dict[str, str]:
+        """The variables that tell workers and relays which job they belong to."""
+        fallback = {FALLBACK_VARIABLE: self.job} if self.unnamed else {}
+        return {"GRADSUM_JOB": self.job} | fallback | ({RUN_VARIABLE: self.run} if self.run else {})
+
+    @property
+    def relayed(self) -> bool:
+        """Whether the workers here push to a relay: on request, or if other machines take part."""
+        several = self.layout.workers > 1 and (self.layout.launchers > 1 or self.join)
+        wanted = self.relay_shards != 1 or (several and not self.servers)
+        return self.local == "relay" or (self.local == "auto" and wanted)
+
+
+def require_fitting(args: argparse.Namespace) -> None:
+    """ConfigError for options that contradict each other."""
+    if args.standalone and args.coordinator:
+        raise ConfigError(
+            "--standalone starts a coordinator of its own", hint="leave out --coordinator"
+        )
+    if args.servers and not args.standalone:
+        raise ConfigError("--servers needs --standalone", hint="add --standalone")
+    if args.http and not args.standalone:
+        raise ConfigError(
+            "--http needs --standalone: the coordinator has the page and the metrics",
+            hint="add it to gradsum coordinator",
+        )
+    if args.join and (args.standalone or args.nnodes):
+        raise ConfigError(
+            "--join cannot be combined with --standalone or --nnodes",
+            hint="use it with --coordinator HOST:PORT only",
+        )
 
 
 def run(launch: Launch) -> int:
@@ -90,6 +158,53 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
         raise ConfigError(f"--max-workers {most} for {workers} workers", hint=hint)
 
 
+SILENT: Final = ("--http", "off")
+"""The port that the setting ``http`` names is the coordinator's."""
+
+
+def _daemon_environment(launch: Launch) -> dict[str, str]:
+    """Their environment: no variables about ranks, and none that the launcher has warned about."""
+    env = rank_variables.clean(launch.env) | launch.job_variables
+    not_theirs = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
+    return {name: value for name, value in env.items() if name not in not_theirs}
+
+
+def _coordinator_command(launch: Launch, port_file: Path) -> tuple[str, ...]:
+    """The coordinator's command line. It writes its address to ``port_file`` when it is ready."""
+    options = ["--workers", str(launch.layout.world), "--servers", str(launch.servers)]
+    if launch.min_workers:
+        options += ["--min-workers", str(launch.min_workers)]
+    if launch.max_workers:
+        options += ["--max-workers", str(launch.max_workers)]
+    where = ("--bind", "127.0.0.1:0", "--port-file", str(port_file))
+    return (
+        *launch.daemon,
+        "coordinator",
+        *where,
+        *options,
+        *_log_options(launch.env, launch.verbose),
+    )
+
+
+def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
+    """A server's command line. address: the coordinator's."""
+    options = ("--coordinator", address, "--shards", "1", *SILENT)
+    return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
+
+
+def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
+    """The command line of a shard of this machine's relay; only the workers here connect to it."""
+    options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *SILENT]
+    if shards > 1:
+        options += ["--shards", str(shards), "--shard", str(shard)]
+    return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
+
+
+def _log_options(env: Mapping[str, str], verbose: bool) -> tuple[str, ...]:
+    """Daemons log warnings only, unless the user has asked for more."""
+    return () if verbose or "GRADSUM_LOG_LEVEL" in env else ("--log-level", "WARNING")
+
+
 class _Job:
     def __init__(self, launch: Launch, console: Console, folder: Path, shards: int) -> None:
         self._shards = shards  # of the relay
@@ -125,13 +240,13 @@ class _Job:
         base = rank_variables.clean(self._launch.env) | self._common(address)
         if address is not None and self._launch.relayed:
             base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
-            env = daemons.environment(self._launch)
+            env = _daemon_environment(self._launch)
             env["GRADSUM_LAUNCHER"] = base["GRADSUM_LAUNCHER"]  # where several launch, it may wait
             for shard in range(self._shards):
                 label, name = RELAY, "the relay of this machine"
                 if self._shards > 1:
                     label, name = f"{label}{shard}", f"shard {shard} of {name}"
-                command = daemons.relay(self._launch, address, shard, self._shards)
+                command = _relay_command(self._launch, address, shard, self._shards)
                 self._spawn(command, env, label, name, daemon=True)
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
@@ -165,8 +280,8 @@ class _Job:
         """Start the coordinator and then the servers. Returns the coordinator's address, or None if
         it is not ready in time."""
         launch, file = self._launch, self._folder / ADDRESS
-        env = daemons.environment(launch)
-        command = daemons.coordinator(launch, file)
+        env = _daemon_environment(launch)
+        command = _coordinator_command(launch, file)
         self._spawn(command, env, "coordinator", "the coordinator", daemon=True)
         if not self._wait(file.exists, launch.start_timeout):
             if not self._failed and not self._watch.signals:
@@ -175,7 +290,7 @@ class _Job:
             return None
         address = file.read_text().strip()
         for index in range(launch.servers):
-            command = daemons.server(launch, address)
+            command = _server_command(launch, address)
             self._spawn(command, env, f"s{index}", f"server {index}", daemon=True)
         return address
 

@@ -19,9 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy.plan.ahead import ahead
 from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
-from gradsum.deploy.plan.report import Answer, Row, describe
+from gradsum.deploy.plan.report import Answer, Row, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster

@@ -17,14 +17,15 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final
 
+from gradsum.deploy.commands.status import ask
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import coloured, controllable, draw, printable
 from gradsum.deploy.top.follower import Follower
 from gradsum.deploy.top.picture import BARS, PLAIN_BARS, Frame, picture
-from gradsum.deploy.top.question import Question
 from gradsum.deploy.top.screen import Screen, size
 from gradsum.deploy.top.view import View
-from gradsum.errors import GradsumError, Unreachable
+from gradsum.errors import GradsumError, Unreachable, UsageError
+from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.table import Settings
 
 LATE: Final = 2.0
@@ -37,6 +38,34 @@ PIPE_WIDTH: Final = 120
 """Columns of a picture that is not written to a terminal."""
 
 Ask = Callable[[], Mapping[str, Any]]
+
+
+class Question:
+    """Call it for the status. job: its name, or "" for the only one."""
+
+    def __init__(self, settings: Settings, timeout: float, job: str = "") -> None:
+        self.address = settings.coordinator or ""
+        self._keys = keys_of(settings, "admin")
+        self._timeout = timeout
+        self._job = job
+        self._shown = job
+
+    def __call__(self) -> Mapping[str, Any]:
+        """Raises Unreachable without an answer, and UsageError if there is no such job, or if the
+        user has to choose one."""
+        status = self._ask(self._job)
+        names = [str(each["job"]) for each in status.get("jobs") or ()]
+        if self._job or len(names) < 2:
+            self._shown = self._job or status["job"] or ""
+            return status
+        if self._shown in names:
+            return self._ask(self._shown)
+        raise UsageError(
+            f"{len(names)} jobs are running: {', '.join(names)}", hint="choose one with --job NAME"
+        )
+
+    def _ask(self, job: str) -> Mapping[str, Any]:
+        return ask(self.address, self._timeout, self._keys, job)
 
 
 def run(

@@ -10,10 +10,9 @@ import signal
 import sys
 from pathlib import Path
 
-from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.rank_variables import Layout
-from gradsum.deploy.launch.run import run
+from gradsum.deploy.launch.run import Launch, run
 
 STUB = Path(__file__).with_name("stub_daemon.py")
 

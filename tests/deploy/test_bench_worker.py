@@ -19,8 +19,7 @@ import torch.distributed as dist
 from gradsum.deploy.bench import contenders
 from gradsum.deploy.bench.contenders import FORMS, WIRES, Buckets, Contender, Gradients
 from gradsum.deploy.bench.payload import Payload
-from gradsum.deploy.bench.usage import Usage
-from gradsum.deploy.bench.worker import combine, main, measure, parse, results
+from gradsum.deploy.bench.worker import Usage, combine, main, measure, parse, results
 from gradsum.worker import api
 from tests.deploy.processes import Processes
 

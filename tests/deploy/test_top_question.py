@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from gradsum.config import load
-from gradsum.deploy.top import question
-from gradsum.deploy.top.question import Question
+from gradsum.deploy.top import run
+from gradsum.deploy.top.run import Question
 from gradsum.errors import UsageError
 
 
@@ -19,7 +19,7 @@ def service(monkeypatch: pytest.MonkeyPatch, running: list[str]) -> None:
         only = running[0] if len(running) == 1 else None
         return {"job": job} if job else {"job": only, "jobs": [{"job": name} for name in running]}
 
-    monkeypatch.setattr(question, "ask", ask)
+    monkeypatch.setattr(run, "ask", ask)
 
 
 def test_the_job_that_was_alone_stays_in_view(monkeypatch: pytest.MonkeyPatch) -> None:

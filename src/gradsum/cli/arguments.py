@@ -11,35 +11,149 @@ import argparse
 import difflib
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 from gradsum import __version__
-from gradsum.cli.argument_groups import (
-    DAEMON,
-    DATA_PLANE,
-    MONITORING,
-    TUNING,
-    WORKER,
-    add_elastic,
-    add_jobs,
-    add_json,
-    add_settings,
-    add_share,
-    checked,
-)
-from gradsum.cli.inquiry_arguments import (
-    add_doctor,
-    add_job_status,
-    add_status,
-    add_stop,
-    add_top,
-    add_tune,
-)
-from gradsum.settings.values import automatic, count, seconds
+from gradsum.settings.table import options
+from gradsum.settings.values import Kind, automatic, count, seconds
 from gradsum.system.paths import typed
 
 DEFAULT_PORT = 7700
 _ELSEWHERE = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
+
+
+LOGGING = ("log_level", "log_format")
+LIVENESS = ("heartbeat", "suspect", "lease")
+FLOW = (
+    "transport",
+    "schedule",
+    "slice_bytes",
+    "credit_bytes",
+    "skew_bytes",
+    "pack_bytes",
+    "park_bytes",
+)
+DATA_PLANE = ("encrypt", "connections", "io_threads")
+TUNING = ("tune", "tune_file")
+LIMITS = ("max_tensors", "max_job_bytes")
+MONITORING = ("http", "http_token")
+DAEMON = (
+    "keys",
+    "insecure",
+    "deterministic",
+    *FLOW,
+    *LIMITS,
+    *LIVENESS,
+    "start_timeout",
+    "connect_timeout",
+    "shutdown_timeout",
+    "flight",
+    *LOGGING,
+)
+WORKER = (
+    "local",
+    "checksum",
+    *DATA_PLANE,
+    "compression",
+    "deterministic",
+    "nan_guard",
+    "share_gradients",
+    *FLOW,
+    *LIMITS,
+    *LIVENESS,
+    "start_timeout",
+    "connect_timeout",
+    "stall_warning",
+    "stall_timeout",
+    "request_timeout",
+    "shutdown_timeout",
+    "trace",
+    "flight",
+    *LOGGING,
+)
+
+
+def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
+    """Add options of the settings table; None if not given."""
+    group = parser.add_argument_group("settings", "also as GRADSUM_<NAME> or in gradsum.toml")
+    group.add_argument("--config", metavar="FILE", help="TOML file with settings")
+    for option in options():
+        if option.name not in names:
+            continue
+        text = option.doc.replace("%", "%%")
+        if option.default is True:
+            group.add_argument(option.flag, action=argparse.BooleanOptionalAction, help=text)
+        elif option.kind.metavar == "BOOL":
+            group.add_argument(option.flag, action="store_const", const=True, help=text)
+        else:
+            shown = "" if option.default is None else f" (default {option.default})"
+            group.add_argument(option.flag, metavar=option.kind.metavar, help=text + shown)
+
+
+def checked(kind: Kind) -> Callable[[str], object]:
+    """An argparse type for options that are not settings."""
+
+    def read(text: str) -> object:
+        try:
+            return kind.read(text)
+        except (ValueError, TypeError, OverflowError):
+            raise argparse.ArgumentTypeError(f"{text!r} is not {kind.allowed}") from None
+
+    return read
+
+
+def add_elastic(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--min-workers",
+        type=checked(count(1)),
+        default=0,
+        metavar="N",
+        help="keep training while at least N workers remain, and admit new ones "
+        "(default: losing a worker fails the job)",
+    )
+    parser.add_argument(
+        "--max-workers",
+        type=checked(count(1)),
+        default=0,
+        metavar="N",
+        help="most workers of an elastic job (default: as many as at the start)",
+    )
+
+
+def add_jobs(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument("--jobs", type=checked(count(1)), default=0, metavar="J", help=text)
+
+
+def add_share(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--share",
+        type=_share,
+        action="append",
+        metavar="JOB=WEIGHT",
+        help="weight of a job on links that servers share (default 1); * in a name fits any text; "
+        "repeatable, the first that fits counts",
+    )
+
+
+def _share(text: str) -> tuple[str, float]:
+    job, _, weight = text.rpartition("=")
+    try:
+        share = float(weight)
+    except ValueError:
+        share = 0.0
+    if not job or not 0.01 <= share <= 100:
+        allowed = "JOB=WEIGHT with a weight from 0.01 to 100, such as ann=3"
+        raise argparse.ArgumentTypeError(f"{text!r} is not {allowed}")
+    return job, share
+
+
+def add_job(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--job", metavar="NAME", help="name of a job, if the service runs several")
+
+
+def add_json(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print JSON")
 
 
 def parse(words: Sequence[str]) -> argparse.Namespace:
@@ -220,6 +334,80 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     add_settings(
         parser, ("coordinator", "job", "keys", "port_range", *TUNING, *WORKER, *MONITORING)
     )
+
+
+SHORTEST_INTERVAL: Final = 0.1
+"""Seconds between two questions to a coordinator, which has other work."""
+
+
+def add_status(parser: argparse.ArgumentParser) -> None:
+    add_json(parser)
+    _add_timeout(parser, "the answer")
+    add_settings(parser, ("coordinator", "keys"))
+
+
+def _add_timeout(parser: argparse.ArgumentParser, limited: str) -> None:
+    parser.add_argument(
+        "--timeout",
+        type=checked(seconds()),
+        default=5.0,
+        metavar="SECONDS",
+        help=f"time limit for {limited} (default 5)",
+    )
+
+
+def add_job_status(parser: argparse.ArgumentParser) -> None:
+    add_job(parser)
+    add_status(parser)
+
+
+def add_stop(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("job", metavar="JOB", help="name of the job, as gradsum jobs shows it")
+    add_status(parser)
+
+
+def add_top(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--interval",
+        type=_interval,
+        default=1.0,
+        metavar="SECONDS",
+        help=f"time between two pictures (default 1, at least {SHORTEST_INTERVAL:g})",
+    )
+    parser.add_argument("--once", action="store_true", help="print one picture and exit")
+    add_job_status(parser)
+
+
+def _interval(text: str) -> object:
+    value = checked(seconds())(text)
+    if isinstance(value, float) and value < SHORTEST_INTERVAL:
+        raise argparse.ArgumentTypeError(f"{text!r} is less than {SHORTEST_INTERVAL:g} seconds")
+    return value
+
+
+def add_tune(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--file",
+        type=typed,
+        metavar="FILE",
+        help="show the contents of a tune_file; does not contact the coordinator",
+    )
+    add_job_status(parser)
+
+
+def add_doctor(parser: argparse.ArgumentParser) -> None:
+    add_json(parser)
+    _add_timeout(parser, "each check of another host")
+    parser.add_argument(
+        "--flight",
+        nargs="?",
+        const="",
+        metavar="DIR",
+        help="analyse the flight records in DIR and report which ranks were missing (default: the "
+        "folder that the setting flight names)",
+    )
+    names = ("coordinator", "bind", "keys", "insecure", *TUNING, *WORKER)
+    add_settings(parser, [name for name in names if name != "flight"])
 
 
 def _bench_options(parser: argparse.ArgumentParser) -> None:

@@ -9,8 +9,10 @@ The exit codes are those of exit_codes.py. ``launch`` returns the code of the ch
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import os
+import select
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -18,9 +20,9 @@ from types import MappingProxyType
 
 from gradsum import __version__, log
 from gradsum.cli.arguments import DEFAULT_PORT, every_parser, parse
-from gradsum.cli.exit_codes import INTERRUPTED, MEANINGS, code_of
-from gradsum.cli.standard_streams import complain, lost_output
+from gradsum.cli.exit_codes import INTERRUPTED, MEANINGS, NOBODY_READS, code_of
 from gradsum.config import CONFIG_VARIABLE, load
+from gradsum.deploy.terminal_text import LINE_END, coloured, paint, printable
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.address import Address, is_unspecified, parse_address
 from gradsum.proto.transport.ports import numeric
@@ -48,6 +50,40 @@ def main(argv: Sequence[str] | None = None) -> int:
         if code is None:
             raise  # another pipe or file has failed
         return code
+
+
+def complain(what: object) -> None:
+    """Print an error. If nobody reads it, the exit code tells."""
+    name = paint("gradsum:", "red", colour=coloured(sys.stderr))
+    try:
+        print(f"{name} {printable(what, keep=LINE_END)}", file=sys.stderr, flush=True)
+    except OSError:
+        _discard(2)
+
+
+def lost_output(error: OSError) -> int | None:
+    """The exit code if the error says that stdout is closed or its disk is full; None if it is
+    about something else."""
+    if isinstance(error, BrokenPipeError) and _reader_gone():
+        _discard(1)
+        return NOBODY_READS
+    if error.errno == errno.ENOSPC and error.filename is None:
+        _discard(1)
+        complain(f"cannot write the output: {error.strerror}")
+        return 1
+    return None
+
+
+def _discard(number: int) -> None:
+    """Send the rest of stdout (1) or stderr (2) nowhere."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), number)
+
+
+def _reader_gone() -> bool:
+    """Whether nobody reads stdout any more."""
+    stdout = select.poll()
+    stdout.register(1, 0)  # errors are reported unasked
+    return any(event & (select.POLLERR | select.POLLHUP) for _, event in stdout.poll(0))
 
 
 def _run(words: list[str]) -> int:
@@ -124,9 +160,8 @@ def _server(args: argparse.Namespace) -> int:
 
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
-    from gradsum.deploy.launch.options import Launch, require_fitting
     from gradsum.deploy.launch.rank_variables import choose_run_id, layout, without_ranks
-    from gradsum.deploy.launch.run import run
+    from gradsum.deploy.launch.run import Launch, require_fitting, run
 
     require_fitting(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)
