@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from gradsum.errors import GradsumError
-from gradsum.scheduler.plan.slicing import Layout, Member
+from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
@@ -152,7 +152,7 @@ class Session(Protocol):
 
     def submit_packed(
         self,
-        tensors: tuple[Member, ...],
+        tensors: tuple[UnitMember, ...],
         pushed: int,
         version: int,
         source: memoryview | None,

@@ -37,7 +37,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
 from gradsum.scheduler.members.relays import information
-from gradsum.scheduler.plan.levels import succeeded
+from gradsum.scheduler.plan.levels import replace_relay
 from gradsum.scheduler.plan.table import Table
 
 
@@ -212,7 +212,7 @@ class Reconfiguration:
             self._renew()
             return
         self._force()
-        self.proposal = succeeded(plan, relay.rank, information(relay), len(self._table))
+        self.proposal = replace_relay(plan, relay.rank, information(relay), len(self._table))
 
     def _force(self) -> None:
         """Abandon the open fence unless it is committed; a committed plan is sent with changes."""

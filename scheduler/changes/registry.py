@@ -23,7 +23,7 @@ from gradsum.scheduler.changes.job_size import limits
 from gradsum.scheduler.changes.name_groups import NameGroups
 from gradsum.scheduler.members.durable_state import Named
 from gradsum.scheduler.members.member import Member
-from gradsum.scheduler.plan.running_values import require_possible
+from gradsum.scheduler.plan.running_values import validate_running_value
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 
 PAGE_BYTES: Final = 512 << 10  # bytes of one table message, half the limit of control messages
@@ -185,7 +185,7 @@ class Registry:
             specs = [self._aligned(rank, parse_spec(item)) for item in raw]
             for spec in specs:
                 self._require_domain(rank, spec)
-                require_possible(spec, self._plan(), self._size)
+                validate_running_value(spec, self._plan(), self._size)
             self._require_room(specs, pool)
         except GradsumError as error:
             return Rejected(error)

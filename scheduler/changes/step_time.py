@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from gradsum.scheduler.tuning.tuner import Took
+from gradsum.scheduler.tuning.tuner import StepsMeasured
 
 Passed = tuple[int, float]
 """Number of a fence point, and when it was passed."""
@@ -30,7 +30,7 @@ class StepTimes:
         self._after = after
         self._since.clear()
 
-    def take(self, passed: Mapping[int, Passed | None]) -> Took | None:
+    def take(self, passed: Mapping[int, Passed | None]) -> StepsMeasured | None:
         """The steps since the last sample, once all ranks have made one; None until then."""
         self._since = {rank: since for rank, since in self._since.items() if rank in passed}
         for rank, now in passed.items():
@@ -47,4 +47,4 @@ class StepTimes:
         if not spans:
             return None
         self._since = latest
-        return Took(max(span / steps for span, steps in spans), min(it[1] for it in spans))
+        return StepsMeasured(max(span / steps for span, steps in spans), min(it[1] for it in spans))

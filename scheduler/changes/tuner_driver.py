@@ -18,7 +18,14 @@ from gradsum.scheduler.changes.fence import Change
 from gradsum.scheduler.changes.step_time import Passed, StepTimes
 from gradsum.scheduler.transfer.credit import IN_WINDOW
 from gradsum.scheduler.tuning.tune_record import TuneRecord
-from gradsum.scheduler.tuning.tuner import Applied, GivenUp, Setting, State, Took, Tuner
+from gradsum.scheduler.tuning.tuner import (
+    Applied,
+    ProposalAbandoned,
+    SearchState,
+    Setting,
+    StepsMeasured,
+    Tuner,
+)
 
 PATIENCE: Final = 10  # samples after which the search begins although a link is not measured
 
@@ -42,12 +49,14 @@ class TunerDriver:
         """Whether the search has begun. From then on only the tuner changes the slice size."""
         return self._tuner is not None
 
-    def sample(self, passed: Mapping[int, Passed | None], *, busy: bool) -> Took | None:
+    def sample(self, passed: Mapping[int, Passed | None], *, busy: bool) -> StepsMeasured | None:
         """The steps that all ranks have made since the last sample, if they count."""
         took = self._step_times.take(passed)
         return None if busy and not (self._tuner is not None and self._tuner.asked) else took
 
-    def look(self, took: Took, now: float, fingerprint: str, *, ready: bool) -> Change | None:
+    def look(
+        self, took: StepsMeasured, now: float, fingerprint: str, *, ready: bool
+    ) -> Change | None:
         """Take a sample; returns the change to request, if any. ready: all links are measured."""
         self._now = now
         if self._tuner is None:
@@ -70,12 +79,12 @@ class TunerDriver:
         """The fence at ``step`` was abandoned, and ranks have waited there."""
         self._step_times.reset(step + 1)
         if self._tuner is not None:
-            self._tuner.step(GivenUp(), self._now)
+            self._tuner.step(ProposalAbandoned(), self._now)
 
     def news(self, fingerprint: str) -> TuneRecord | None:
         """The result to store, once after each search."""
         tuner = self._tuner
-        if tuner is None or tuner.state is State.SEARCHING:
+        if tuner is None or tuner.state is SearchState.SEARCHING:
             self._told = False
             return None
         if self._told:

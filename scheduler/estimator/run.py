@@ -22,7 +22,7 @@ from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.relay import Relay
 from gradsum.scheduler.estimator.replica import Replica
 from gradsum.scheduler.estimator.shard import Shard
-from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
+from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 
 WARMUP: Final = 2  # steps until the state is steady
 TIMED: Final = 3  # steps after that, which are measured
@@ -45,7 +45,7 @@ class Simulated:
 def simulate(
     profile: Profile,
     cluster: Cluster,
-    schedule: Schedule = OURS,
+    schedule: Schedule = DEFAULT_SCHEDULE,
     *,
     barrier: bool = False,
     slice_bytes: int | None = None,

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Hello
-from gradsum.scheduler.transfer.slice_work import TYPICAL
+from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 
 WORKER: Final = "worker"
 SERVER: Final = "server"
@@ -87,7 +87,7 @@ class Member:
     @property
     def work(self) -> float:
         """Seconds that a frame keeps its thread busy, whatever the frame's size."""
-        return self._rate("work") or TYPICAL
+        return self._rate("work") or DEFAULT_FRAME_SECONDS
 
     @property
     def waited(self) -> float:

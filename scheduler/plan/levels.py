@@ -23,21 +23,31 @@ class Peer(NamedTuple):
     ranks: tuple[int, ...]
 
 
-def inside(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
+def local_plan(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
     """Return the plan as the workers of a machine see it: its relay's shards are the servers."""
     if len(shards) == 1:
         return message._replace(servers=shards[0].relays, lost=shards[0].lost)
-    taken = {place_of(s, life): info for s in shards for life, info in enumerate(s.relays)}
+    taken = {
+        local_server_index(s, generation): info
+        for s in shards
+        for generation, info in enumerate(s.relays)
+    }
     empty = ServerInfo(0, 0, "", "", 0.0)
-    servers = tuple(_placed(taken.get(place, empty), place, 1.0) for place in range(max(taken) + 1))
-    lost = ((place_of(s, life), known, len(servers)) for s in shards for life, known, _ in s.lost)
+    servers = tuple(
+        _at_index(taken.get(place, empty), place, 1.0) for place in range(max(taken) + 1)
+    )
+    lost = (
+        (local_server_index(s, generation), known, len(servers))
+        for s in shards
+        for generation, known, _ in s.lost
+    )
     return message._replace(servers=servers, lost=tuple(lost))
 
 
-def place_of(shard: Machine, life: int) -> int:
+def local_server_index(shard: Machine, generation: int) -> int:
     """Return the place of ``shard.relays[life]`` among the servers inside its machine. Places are
     interleaved, so that replacing one shard moves no other."""
-    return life * shard.shards + shard.shard
+    return generation * shard.shards + shard.shard
 
 
 def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
@@ -67,7 +77,7 @@ def workers(message: PlanMessage, ranks: Iterable[int]) -> dict[int, Peer]:
     return {rank: Peer(members[rank], (rank,)) for rank in ranks if rank in members}
 
 
-def between(message: PlanMessage) -> dict[int, Peer]:
+def server_peers(message: PlanMessage) -> dict[int, Peer]:
     """Who is connected to the servers: relays, and workers without one. Their lowest ranks give the
     order, in which sums are added if the setting ``deterministic`` asks for it."""
     members, found = dict(message.members), {}
@@ -89,10 +99,12 @@ def after_fence(
     if places and places[-1].incarnation == relay.incarnation:
         places = places[:-1]
     empty = (ServerInfo(place, 0, "", "", 0.0) for place in range(len(places)))
-    return Machine(number, tuple(sorted(ranks)), (*empty, _placed(relay, len(places), 1.0)))
+    return Machine(number, tuple(sorted(ranks)), (*empty, _at_index(relay, len(places), 1.0)))
 
 
-def succeeded(message: PlanMessage, number: int, relay: ServerInfo, tensors: int) -> PlanMessage:
+def replace_relay(
+    message: PlanMessage, number: int, relay: ServerInfo, tensors: int
+) -> PlanMessage:
     """The same rounds with another relay for a machine whose last one is lost. tensors: the length
     of the table."""
 
@@ -101,12 +113,12 @@ def succeeded(message: PlanMessage, number: int, relay: ServerInfo, tensors: int
             return machine
         place = len(machine.relays)
         return machine._replace(
-            relays=(*machine.relays, _placed(relay, place, 0.0)),
+            relays=(*machine.relays, _at_index(relay, place, 0.0)),
             lost=(*machine.lost, (place - 1, tensors, place + 1)),
         )
 
     return message._replace(machines=tuple(map(with_successor, message.machines)))
 
 
-def _placed(relay: ServerInfo, place: int, weight: float) -> ServerInfo:
+def _at_index(relay: ServerInfo, place: int, weight: float) -> ServerInfo:
     return relay._replace(number=place, weight=weight)

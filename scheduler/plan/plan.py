@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import Peer, between, inside, shards_of, workers
+from gradsum.scheduler.plan.levels import Peer, local_plan, server_peers, shards_of, workers
 from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.stripes import InnerLayout, OuterLayout, StripePolicy, count_stripes
 from gradsum.scheduler.plan.table import Table
@@ -45,7 +45,7 @@ class Plan:
             MappingProxyType(dict(message.members)),
             MappingProxyType(dict(message.versions)),
             MappingProxyType(dict(message.tokens)),
-            MappingProxyType(between(message) if peers is None else dict(peers)),
+            MappingProxyType(server_peers(message) if peers is None else dict(peers)),
             MappingProxyType({machine.peer: machine for machine in message.machines}),
             shards,
         )
@@ -54,13 +54,13 @@ class Plan:
     def for_rank(cls, message: PlanMessage, rank: int) -> Plan:
         """The plan as a worker sees it: if its machine has a relay, that is the only server."""
         shards = shards_of(message, rank)
-        return cls.of(inside(message, shards) if shards else message, {}, shards)
+        return cls.of(local_plan(message, shards) if shards else message, {}, shards)
 
     @classmethod
     def for_relay(cls, message: PlanMessage, machine: Machine) -> Plan:
         """The plan as a relay sees it, to which only the workers of its machine push."""
         shards = shards_of(message, machine.ranks[0])
-        return cls.of(inside(message, shards), workers(message, machine.ranks), shards)
+        return cls.of(local_plan(message, shards), workers(message, machine.ranks), shards)
 
     @property
     def epoch(self) -> int:

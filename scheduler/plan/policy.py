@@ -56,7 +56,7 @@ class Policy(NamedTuple):
         return self.concerns(rank) and (self.kind == SUM or rank != self.root)
 
 
-def plainly(policy: Policy, tensor: str) -> Policy:
+def normalize_policy(policy: Policy, tensor: str) -> Policy:
     """The policy with root and ranks as plain integers, or a UsageError."""
     root = require_int(policy.root, f"policy root of tensor {tensor!r}")
     member = f"a rank in the policy of tensor {tensor!r}"
@@ -65,7 +65,7 @@ def plainly(policy: Policy, tensor: str) -> Policy:
     )
 
 
-_BUILT: Final[dict[str, tuple[object, ...]]] = {
+_SUPPORTED: Final[dict[str, tuple[object, ...]]] = {
     "kind": (SUM, BROADCAST),
     "window": (1,),
     "slack": (0,),
@@ -74,12 +74,12 @@ _BUILT: Final[dict[str, tuple[object, ...]]] = {
 }
 
 
-def require_built(policy: Policy, tensor: str) -> None:
+def validate_policy(policy: Policy, tensor: str) -> None:
     """Raise NotBuilt for a value that this release does not support, with field, value and tensor,
     and UsageError for an invalid domain."""
-    for field, built in _BUILT.items():
+    for field, supported in _SUPPORTED.items():
         value = getattr(policy, field)
-        if value not in built:
+        if value not in supported:
             hint = f"use {field}={' or '.join(repr(b) for b in built)}"
             if field in ("window", "slack"):
                 hint += f"; a model's ranks run ahead with DistributedOptimizer({field}={value!r})"

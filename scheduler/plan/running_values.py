@@ -18,12 +18,12 @@ MAX_ADDERS: Final = 4096
 """Ranks that can add to a running value: a reply has a bit for each in its header."""
 
 
-def require_possible(spec: TensorSpec, plan: PlanMessage | None, size: int) -> None:
+def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int) -> None:
     """UsageError for a running value that this job cannot have. plan: None without servers.
     size: of the job, 0 if it has no limit."""
     if spec.policy.op != STATE:
         return
-    _require_numbers(spec)
+    _validate_dtype(spec)
     why = hint = ""
     if size and spec.policy.root >= size:
         why = f"is to be seeded by rank {spec.policy.root} of a job of {size} workers"
@@ -43,7 +43,7 @@ def require_possible(spec: TensorSpec, plan: PlanMessage | None, size: int) -> N
         raise UsageError(f"the running value {spec.name!r} {why}", tensor=spec.name, hint=hint)
 
 
-def _require_numbers(spec: TensorSpec) -> None:
+def _validate_dtype(spec: TensorSpec) -> None:
     """UsageError if its numbers would not be kept as they are pushed."""
     if spec.dtype in HALVES or spec.dtype == "complex32":
         raise UsageError(

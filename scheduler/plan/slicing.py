@@ -37,7 +37,7 @@ class Slice(NamedTuple):
     moved: bool = False
 
 
-class Member(NamedTuple):
+class UnitMember(NamedTuple):
     """A tensor's place in a unit."""
 
     key: int
@@ -49,7 +49,7 @@ class Unit(NamedTuple):
     """A stream of versions on the wire; ``key`` is that of its first member."""
 
     key: int
-    members: tuple[Member, ...]
+    members: tuple[UnitMember, ...]
     nbytes: int
     wire: str
     policy: Policy
@@ -150,10 +150,10 @@ class Layout:
         return packs and 0 < spec.nbytes < self._pack_bytes
 
     def _add(self, keys: tuple[int, ...]) -> None:
-        members: list[Member] = []
+        members: list[UnitMember] = []
         offset = 0
         for key in keys:
-            members.append(Member(key, offset, self._table[key].nbytes))
+            members.append(UnitMember(key, offset, self._table[key].nbytes))
             offset += self._table[key].nbytes
         first = self._table[keys[0]]
         unit = Unit(

@@ -19,7 +19,7 @@ from gradsum.errors import UsageError
 from gradsum.proto.dtypes import numbers_of
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.proto.plans import Machine
-from gradsum.scheduler.plan.levels import place_of
+from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Layout, Shares, Slice, Unit
 from gradsum.scheduler.plan.table import KEY_STRIDE, Table
@@ -89,7 +89,7 @@ class InnerLayout(_Striped):
         for slice_, stripe in self._assign_stripes(unit):
             shard = self._shards[stripe % len(self._shards)]
             moved = any(unit.key < known for _, known, _ in shard.lost)
-            place = place_of(shard, len(shard.relays) - 1)
+            place = local_server_index(shard, len(shard.relays) - 1)
             slices.append(slice_._replace(server=place, moved=moved))
         super()._store(unit._replace(slices=tuple(slices)))
 

@@ -16,7 +16,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.codec import pack, reader_of
 from gradsum.proto.dtypes import numbers_of, size_of
 from gradsum.proto.limits import MAX_DIMS, MAX_INT, MAX_NAME
-from gradsum.scheduler.plan.policy import STATE, Policy, require_built
+from gradsum.scheduler.plan.policy import STATE, Policy, validate_policy
 
 KEY_STRIDE: Final = 1 << 24
 """Keys that differ by a multiple of this name stripes of the same tensor (L5)."""
@@ -169,5 +169,5 @@ def parse_spec(raw: object) -> TensorSpec:
         raise ProtocolError(f"shape {spec.shape} of tensor {spec.name!r}", tensor=spec.name)
     if not 0 <= spec.nbytes <= MAX_INT or spec.first < 1:
         raise ProtocolError(f"size or first version of tensor {spec.name!r}", tensor=spec.name)
-    require_built(spec.policy, spec.name)
+    validate_policy(spec.policy, spec.name)
     return typing.cast(TensorSpec, spec)

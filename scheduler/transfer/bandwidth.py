@@ -10,31 +10,33 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-from gradsum.scheduler.transfer.slice_work import SliceWork
+from gradsum.scheduler.transfer.slice_work import FrameCostMeter
 
-SLOW: Final = 250e3  # bytes per second of the slowest link, or share of one, until it is measured
+FALLBACK_RATE: Final = (
+    250e3  # bytes per second of the slowest link, or share of one, until it is measured
+)
 MIN_TIMEOUT: Final = 3.0  # s without progress that TCP may need to recover from lost packets
 MAX_TIMEOUT: Final = 60.0
 TIMEOUT_FACTOR: Final = 4  # times the expected transfer time of the bytes in flight
 
-UNDER_WAY: Final = 0.003
+QUEUE_DELAY: Final = 0.003
 """Seconds of the link's rate that may be in flight in addition to its round trip. An urgent slice
 waits for this long, and lanes to different receivers may drift apart by it."""
 
 
-SPAN: Final = 0.020  # s: least duration of a sample
-ENOUGH: Final = 512 << 10  # bytes: least size of a sample
-SAMPLES: Final = 9  # latest samples that are kept for the rate
-TRUSTED: Final = 3  # samples needed for a rate
+MIN_SAMPLE_SECONDS: Final = 0.020  # s: least duration of a sample
+MIN_SAMPLE_BYTES: Final = 512 << 10  # bytes: least size of a sample
+RATE_SAMPLES: Final = 9  # latest samples that are kept for the rate
+MIN_RATE_SAMPLES: Final = 3  # samples needed for a rate
 
-LATE: Final = 4  # the slowest 1/LATE of the round trips are outliers
+RTT_TRIM: Final = 4  # the slowest 1/RTT_TRIM of the round trips are outliers
 
 MIN_ARRIVALS_PER_SAMPLE: Final = 8
 """A sample of the capacity is at least this many times its largest arrival. Otherwise it would
 depend on the moments at which frames happen to be complete."""
-LONG: Final = 64  # latest samples that are kept for the capacity
-FULL: Final = 32  # samples needed for a capacity
-BEST: Final = 8  # the fastest 1/BEST of these samples are outliers
+CAPACITY_SAMPLES: Final = 64  # latest samples that are kept for the capacity
+MIN_CAPACITY_SAMPLES: Final = 32  # samples needed for a capacity
+CAPACITY_TRIM: Final = 8  # the fastest 1/CAPACITY_TRIM of these samples are outliers
 
 
 class _Meter:
@@ -58,7 +60,9 @@ class _Meter:
         self._nbytes += nbytes
         self._lump = max(self._lump, nbytes)
         span = now - self._since
-        if span < SPAN or self._nbytes < max(ENOUGH, self._lumps * self._lump):
+        if span < MIN_SAMPLE_SECONDS or self._nbytes < max(
+            MIN_SAMPLE_BYTES, self._lumps * self._lump
+        ):
             return False
         self.samples.append(self._nbytes / span)
         self.begin(now)
@@ -76,12 +80,12 @@ class Uplink:
         self._since: float | None = None
         self._alone = False
         self._empty = True  # nothing is in flight, as far as is known
-        self._rates = _Meter(SAMPLES, 1)
-        self._best = _Meter(LONG, MIN_ARRIVALS_PER_SAMPLE)
+        self._rates = _Meter(RATE_SAMPLES, 1)
+        self._best = _Meter(CAPACITY_SAMPLES, MIN_ARRIVALS_PER_SAMPLE)
         self._frames = 0
         self._nbytes = 0
-        self._work = SliceWork()
-        self._trips: deque[float] = deque(maxlen=SAMPLES)
+        self._work = FrameCostMeter()
+        self._trips: deque[float] = deque(maxlen=RATE_SAMPLES)
         self.bound: int | None = None  # bytes that may be in flight over all receivers
         self.rate = 0.0
         self.trip = 0.0
@@ -106,10 +110,12 @@ class Uplink:
         if alone:
             self._trips.append(now - self._since)
         sampled = False
-        if left or now - self._since >= SPAN:  # else this burst is too short for a sample
+        if (
+            left or now - self._since >= MIN_SAMPLE_SECONDS
+        ):  # else this burst is too short for a sample
             self._best.add(nbytes, now)
             sampled = self._rates.add(nbytes, now)
-        if sampled or (alone and len(self._trips) < SAMPLES):
+        if sampled or (alone and len(self._trips) < RATE_SAMPLES):
             self._reckon()
         self._empty = not left
         if not left:
@@ -131,14 +137,14 @@ class Uplink:
         """
         rates, trips = sorted(self._rates.samples), sorted(self._trips)
         self.trip = trips[0] if trips else 0.0
-        if len(rates) >= TRUSTED:
+        if len(rates) >= MIN_RATE_SAMPLES:
             self.rate = median(rates)
-            trip = trips[-1 - len(trips) // LATE] if trips else 0.0
-            self.bound = int(rates[-1 - len(rates) // SAMPLES] * (UNDER_WAY + trip))
+            trip = trips[-1 - len(trips) // RTT_TRIM] if trips else 0.0
+            self.bound = int(rates[-1 - len(rates) // RATE_SAMPLES] * (QUEUE_DELAY + trip))
 
     def timeout(self, in_flight: int) -> float:
         """Return the seconds without progress after which a connection counts as dead (C2)."""
-        expected = in_flight / min(self._rates.samples, default=SLOW)
+        expected = in_flight / min(self._rates.samples, default=FALLBACK_RATE)
         return min(MIN_TIMEOUT + TIMEOUT_FACTOR * expected, MAX_TIMEOUT)
 
     @property
@@ -146,7 +152,11 @@ class Uplink:
         """Best rate in bytes per second, since receivers with slower links hold most samples back;
         0 if there are too few samples."""
         samples = sorted(self._best.samples)
-        return samples[-1 - len(samples) // BEST] if len(samples) >= FULL else 0.0
+        return (
+            samples[-1 - len(samples) // CAPACITY_TRIM]
+            if len(samples) >= MIN_CAPACITY_SAMPLES
+            else 0.0
+        )
 
     def describe(self, worked: float) -> dict[str, float]:
         """The counters for heartbeats. worked: processor time of the thread that sends."""

@@ -29,11 +29,11 @@ class Schedule(NamedTuple):
         return measured if self.slices is None else self.slices * slice_bytes
 
 
-OURS: Final = Schedule()
+DEFAULT_SCHEDULE: Final = Schedule()
 
 SCHEDULES: Final[Mapping[str, Schedule]] = MappingProxyType(
     {
-        "gradsum": OURS,
+        "gradsum": DEFAULT_SCHEDULE,
         "fifo": Schedule(urgent_pushes=False, urgent_replies=False),
         "p3": Schedule(slice_bytes=200_000, slices=0),
         "bytescheduler": Schedule(urgent_replies=False, slice_bytes=4_000_000, slices=4),

@@ -15,7 +15,7 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-from gradsum.scheduler.transfer.slice_work import TYPICAL
+from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 
 SLICE_TIME: Final = 0.0025  # s: target transfer time of a slice on the slowest link
 COPIES_TIME: Final = 0.008  # s: limit for all workers' copies of a slice on its server's link
@@ -40,7 +40,7 @@ LOCAL: Final = 16 << 20  # bytes of a slice in shared memory, where only the wor
 def slices_for(
     rates: Collection[float],
     current: int,
-    work: float = TYPICAL,
+    work: float = DEFAULT_FRAME_SECONDS,
     nbytes: float = math.inf,
     *,
     busy: bool = False,
@@ -68,7 +68,7 @@ def slices_for(
 def ideal_slices(
     slowest: float,
     workers: int,
-    work: float = TYPICAL,
+    work: float = DEFAULT_FRAME_SECONDS,
     nbytes: float = math.inf,
     *,
     busy: bool = False,

@@ -4,7 +4,7 @@ training.
 ``step(event, now) -> proposals``. The caller puts a proposal in force by a planned epoch, reports
 that, and leaves out the step right after it.
 
-- A setting counts by the median of its steps. After COUNTED steps the next setting is proposed;
+- A setting counts by the median of its steps. After STEPS_PER_TRIAL steps the next setting is proposed;
   steps until its fence still count for the old one.
 - The search ends after a number of points. A gain that is small, or smaller than the noise, is not
   taken.
@@ -33,25 +33,25 @@ SLICES: Final = tuple(1 << power for power in range(16, 23))  # grid: bytes of a
 WINDOWS: Final = (2, 4, 8, 16, 32)  # grid: slices that one sender may have in flight
 PACKS: Final = tuple(1 << power for power in range(18, 23))  # grid: bytes of a shared buffer
 
-COUNTED: Final = 2  # steps with a setting before the next one is proposed
+STEPS_PER_TRIAL: Final = 2  # steps with a setting before the next one is proposed
 
 NOISE: Final = 0.01  # least relative deviation of a step time: two equal steps prove nothing
 
-SPOTS: Final = ((1, 3, 2), (4, 1, 2), (3, 3, 1), (2, 1, 3))
+INITIAL_DESIGN: Final = ((1, 3, 2), (4, 1, 2), (3, 3, 1), (2, 1, 3))
 """Grid indices that a search tries before it asks the model."""
 
-POINTS: Final = 10  # settings tried by the first search
-AGAIN: Final = 5  # settings tried by a search after the link has changed
+TRIALS: Final = 10  # settings tried by the first search
+RETUNE_TRIALS: Final = 5  # settings tried by a search after the link has changed
 
-WORTH: Final = 0.03  # least relative gain for which the setting is changed
+MIN_GAIN: Final = 0.03  # least relative gain for which the setting is changed
 
 SHIFT: Final = 0.15  # relative change of the step time that starts another search
-LASTING: Final = 3  # samples in a row that must show it, or it may be chance
+SHIFT_SAMPLES: Final = 3  # samples in a row that must show it, or it may be chance
 
-USUAL: Final = 5  # samples that set the baseline after a search
-BROKEN: Final = 0.3  # search again if the baseline is 30 % slower than the search measured
+BASELINE_SAMPLES: Final = 5  # samples that set the baseline after a search
+MAX_REGRESSION: Final = 0.3  # search again if the baseline is 30 % slower than the search measured
 
-PAUSE: Final = 10.0  # s before a proposal is repeated whose fence was abandoned
+RETRY_DELAY: Final = 10.0  # s before a proposal is repeated whose fence was abandoned
 
 
 class Setting(NamedTuple):
@@ -62,7 +62,7 @@ class Setting(NamedTuple):
     pack_bytes: int
 
 
-class Took(NamedTuple):
+class StepsMeasured(NamedTuple):
     """``steps`` training steps took ``seconds`` each on the slowest rank."""
 
     seconds: float
@@ -75,14 +75,14 @@ class Applied(NamedTuple):
     setting: Setting
 
 
-class GivenUp(NamedTuple):
+class ProposalAbandoned(NamedTuple):
     """The proposed setting did not come into force."""
 
 
-Event = Took | Applied | GivenUp
+Event = StepsMeasured | Applied | ProposalAbandoned
 
 
-class State(enum.Enum):
+class SearchState(enum.Enum):
     """State of the search, as the status shows it."""
 
     SEARCHING = "searching"
@@ -91,7 +91,7 @@ class State(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class Trial:
     """A tried setting: median step time, its relative deviation, number of steps."""
 
     setting: Setting
@@ -132,20 +132,20 @@ class Tuner:
 
     def __init__(self, current: Setting, guess: Setting | None = None) -> None:
         """guess: tried first, since it was the best for an earlier job of this kind."""
-        self.state = State.SEARCHING
+        self.state = SearchState.SEARCHING
         self._current = self._first = current
         self._guess = guess
         packs = PACKS if current.pack_bytes else (0,)  # 0: packing is switched off
         grid = itertools.product(SLICES, WINDOWS, packs)
         self._grid = tuple(itertools.starmap(Setting, grid))
-        self._points: dict[Setting, Point] = {}
-        self._budget = POINTS
+        self._points: dict[Setting, Trial] = {}
+        self._budget = TRIALS
         self._sample = _Sample()
         self._asked: Setting | None = None
         self._not_before = 0.0
-        self._recent: deque[float] = deque(maxlen=LASTING)
+        self._recent: deque[float] = deque(maxlen=SHIFT_SAMPLES)
         self._usual: list[float] = []
-        self._chosen: Point | None = None
+        self._chosen: Trial | None = None
 
     @property
     def asked(self) -> bool:
@@ -153,7 +153,7 @@ class Tuner:
         return self._asked is not None
 
     @property
-    def points(self) -> tuple[Point, ...]:
+    def points(self) -> tuple[Trial, ...]:
         """The tried settings, in order."""
         return tuple(self._points.values())
 
@@ -166,7 +166,7 @@ class Tuner:
         return list(self._points)[int(np.argmin(guess.mean))]
 
     @property
-    def chosen(self) -> Point:
+    def chosen(self) -> Trial:
         """The result of the last search; LookupError before the first has ended."""
         if self._chosen is None:
             raise LookupError("the first search has not ended")
@@ -189,22 +189,22 @@ class Tuner:
                 self._current, self._asked, self._sample = setting, None, _Sample()
                 self._recent.clear()
                 return []
-            case GivenUp():
-                self._asked, self._not_before = None, now + PAUSE
+            case ProposalAbandoned():
+                self._asked, self._not_before = None, now + RETRY_DELAY
                 return []
-            case Took(seconds, steps):
+            case StepsMeasured(seconds, steps):
                 return self._took(seconds, steps, now)
 
     def _took(self, seconds: float, steps: int, now: float) -> list[Setting]:
         if not (seconds > 0 and math.isfinite(seconds)) or steps < 1:
             return []
-        if self.state is not State.SEARCHING:
+        if self.state is not SearchState.SEARCHING:
             if self._asked is None:
                 self._watch(seconds)
             return []
         self._sample.steps += steps
         self._sample.seconds.append(seconds)
-        if self._sample.steps < COUNTED or now < self._not_before:
+        if self._sample.steps < STEPS_PER_TRIAL or now < self._not_before:
             return []
         self._keep()
         return [] if self._asked is not None else self._ask(self._next())
@@ -215,7 +215,7 @@ class Tuner:
         middle = median(seconds)
         spread = 1.4826 * median(abs(it - middle) for it in seconds) / middle
         noise = max(spread, NOISE) / math.sqrt(self._sample.steps)
-        self._points[self._current] = Point(self._current, middle, noise, self._sample.steps)
+        self._points[self._current] = Trial(self._current, middle, noise, self._sample.steps)
 
     def _next(self) -> Setting:
         """The next setting to try, or the one that the search ends with."""
@@ -235,7 +235,7 @@ class Tuner:
         """The settings to try first: an earlier job's result, then points all over the grid."""
         if self._guess is not None and bool(self._guess.pack_bytes) == bool(self._first.pack_bytes):
             yield self._guess
-        for size, window, pack in SPOTS:
+        for size, window, pack in INITIAL_DESIGN:
             packed = PACKS[pack] if self._first.pack_bytes else 0
             yield Setting(SLICES[size], WINDOWS[window], packed)
 
@@ -243,8 +243,8 @@ class Tuner:
         """End the search: choose the best setting if its gain over the first one is worth it."""
         best, first = self._points[self.best], self._points[self._first]
         gain = math.log(first.seconds / best.seconds)
-        worth = gain >= max(WORTH, math.hypot(first.noise, best.noise))
-        self.state = State.SETTLED if worth else State.LEFT_ALONE
+        worth = gain >= max(MIN_GAIN, math.hypot(first.noise, best.noise))
+        self.state = SearchState.SETTLED if worth else SearchState.LEFT_ALONE
         self._chosen = best if worth else first
         self._usual = []
         return self._chosen.setting
@@ -257,14 +257,14 @@ class Tuner:
 
     def _watch(self, seconds: float) -> None:
         """Search again when steps have deviated from the baseline for a while."""
-        if len(self._usual) < USUAL:
+        if len(self._usual) < BASELINE_SAMPLES:
             self._usual.append(seconds)
-            broken = median(self._usual) > (1 + BROKEN) * self.chosen.seconds
-            if broken and len(self._usual) == USUAL:
+            broken = median(self._usual) > (1 + MAX_REGRESSION) * self.chosen.seconds
+            if broken and len(self._usual) == BASELINE_SAMPLES:
                 self._begin_anew()
             return
         self._recent.append(math.log(seconds / median(self._usual)))
-        if len(self._recent) < LASTING:
+        if len(self._recent) < SHIFT_SAMPLES:
             return
         slower = min(self._recent) > math.log1p(SHIFT)
         faster = max(self._recent) < -math.log1p(SHIFT)
@@ -273,10 +273,10 @@ class Tuner:
 
     def _begin_anew(self) -> None:
         """Start a shorter search from the setting in force."""
-        self.state = State.SEARCHING
+        self.state = SearchState.SEARCHING
         self._points = {}
         self._first, self._guess = self._current, None
-        self._budget = AGAIN
+        self._budget = RETUNE_TRIALS
         self._sample = _Sample()
         self._recent.clear()
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 from gradsum.errors import Refused, Unreachable
 from gradsum.proto import control, plans
 from gradsum.repeated_warning import Reminder
-from gradsum.scheduler.plan.levels import place_of
+from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
 from gradsum.server.protocol.events import Adopt, Event, Extend, Parted, Reset
@@ -259,6 +259,6 @@ def place_in(message: plans.PlanMessage, incarnation: int) -> Adopt | None:
     for machine in message.machines:
         for life, info in enumerate(machine.relays):
             if info.incarnation == incarnation:
-                place = place_of(machine, life)
+                place = local_server_index(machine, life)
                 return Adopt(Plan.for_relay(message, machine), place, Plan.of(message))
     return None

@@ -25,7 +25,7 @@ from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
+from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.events import (
@@ -73,7 +73,7 @@ class Engine:
         bounds: Bounds,
         park_bytes: int,
         adder: Adder,
-        schedule: Schedule = OURS,
+        schedule: Schedule = DEFAULT_SCHEDULE,
         level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
     ) -> None:

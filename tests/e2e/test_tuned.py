@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from gradsum.scheduler.tuning.tune_record import parse
-from gradsum.scheduler.tuning.tuner import AGAIN, POINTS
+from gradsum.scheduler.tuning.tuner import RETUNE_TRIALS, TRIALS
 from tests.e2e.daemons import OTHERS
 from tests.e2e.models import train_alone
 from tests.e2e.tuned import build, digest, loss_of
@@ -63,7 +63,10 @@ def test_a_tuned_run_ends_with_the_bits_of_one_process(tmp_path: Path) -> None:
     file = tmp_path / "tune.json"
     tuned = weights(tmp_path, "--tune", "--tune-file", str(file))
     (record,) = parse(file.read_text(encoding="utf-8")).values()
-    assert record.points in (POINTS, AGAIN)  # AGAIN: a busy machine was taken for another link
+    assert record.points in (
+        TRIALS,
+        RETUNE_TRIALS,
+    )  # RETUNE_TRIALS: a busy machine was taken for another link
     assert record.seconds > 0.005
     torch.set_num_threads(1)  # as the ranks have
     alone = digest(train_alone(*build(), loss_of, 2, range(STEPS)))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from gradsum.scheduler.transfer.bandwidth import (
+    FALLBACK_RATE,
     MAX_TIMEOUT,
     MIN_TIMEOUT,
-    SLOW,
+    QUEUE_DELAY,
     TIMEOUT_FACTOR,
-    UNDER_WAY,
     Uplink,
 )
-from gradsum.scheduler.transfer.slice_work import TYPICAL
+from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 
 MB = 1_000_000
 
@@ -54,13 +54,13 @@ def test_the_wait_on_a_dead_connection_does_not_count() -> None:
         uplink.interrupt(0)
         now += 1.0
     assert uplink.rate == pytest.approx(50 * MB, rel=0.02)
-    assert uplink.bound == pytest.approx(50 * MB * (UNDER_WAY + 0.005), rel=0.05)
+    assert uplink.bound == pytest.approx(50 * MB * (QUEUE_DELAY + 0.005), rel=0.05)
 
 
 def test_c2_the_timeout_follows_the_speed_of_the_link() -> None:
     uplink = Uplink()
     assert uplink.timeout(0) == MIN_TIMEOUT
-    assert uplink.timeout(int(SLOW)) == MIN_TIMEOUT + TIMEOUT_FACTOR
+    assert uplink.timeout(int(FALLBACK_RATE)) == MIN_TIMEOUT + TIMEOUT_FACTOR
     assert uplink.timeout(1000 * MB) == MAX_TIMEOUT
     run(uplink, 50 * MB, 0.0, 1.0)
     assert uplink.timeout(50 * MB) == pytest.approx(MIN_TIMEOUT + TIMEOUT_FACTOR, rel=0.02)
@@ -127,7 +127,7 @@ def test_the_capacity_is_what_the_link_carries_when_nobody_holds_it_back() -> No
         now = run(uplink, 12 * MB, now, 0.5, frame=50_000)
     assert uplink.rate < 20 * MB
     assert uplink.capacity == pytest.approx(60 * MB, rel=0.1)
-    measured = {"uplink": uplink.rate, "capacity": uplink.capacity, "work": TYPICAL}
+    measured = {"uplink": uplink.rate, "capacity": uplink.capacity, "work": DEFAULT_FRAME_SECONDS}
     assert uplink.describe(0.0) == measured
 
 
@@ -160,8 +160,8 @@ def test_what_may_be_under_way_covers_the_way_there_and_back() -> None:
             uplink.arrived(25_000, 1, now + trip)
             for part in range(1, 40):
                 uplink.arrived(62_500, int(part < 39), now + trip + 0.0025 * part)
-    assert near.bound == pytest.approx(near.rate * (UNDER_WAY + 0.001), rel=1e-5)
-    assert far.bound == pytest.approx(far.rate * (UNDER_WAY + 0.080), rel=1e-5)
+    assert near.bound == pytest.approx(near.rate * (QUEUE_DELAY + 0.001), rel=1e-5)
+    assert far.bound == pytest.approx(far.rate * (QUEUE_DELAY + 0.080), rel=1e-5)
 
 
 def test_round_trips_of_larger_slices_do_not_inflate_the_bound():

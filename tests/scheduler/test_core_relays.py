@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.proto.control import Failed, Refusal, Waiting, Welcome
 from gradsum.proto.plans import Go, PlanAck, PlanMessage
-from gradsum.scheduler.plan.levels import between
+from gradsum.scheduler.plan.levels import server_peers
 
 from .cast import Cast, hello
 from .kept import Kept
@@ -151,7 +151,7 @@ def test_s6_the_order_of_sums_does_not_depend_on_which_relay_came_first() -> Non
         for rank, machine in enumerate(("one", "one", "two", "three", "two")):
             cast.send(b"w%d" % rank, hello("worker", rank, machine=machine))
         agree(cast, b"r0", b"r1")
-        peers = between(cast.last(b"w0", PlanMessage))
+        peers = server_peers(cast.last(b"w0", PlanMessage))
         orders.append([peer.ranks for peer in peers.values()])
     assert orders == [[(0, 1), (2, 4), (3,)]] * 2
 

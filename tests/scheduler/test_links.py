@@ -23,7 +23,7 @@ from gradsum.scheduler.transfer.links import (
     RELEASES_PER_FRAME,
     Links,
 )
-from gradsum.scheduler.transfer.queue_presets import OURS
+from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE
 
 PAYLOAD = memoryview(b"x" * 100)
 COST = len(PAYLOAD) + FRAME_COST
@@ -46,7 +46,7 @@ def connect(links, number=0, credit=WINDOW, local=False):
 
 
 def make_links(peers=1, window=WINDOW, skew=None, local=False):
-    links = Links(build, Bounds(window, skew), OURS, urgent=True, skew=skew is not None)
+    links = Links(build, Bounds(window, skew), DEFAULT_SCHEDULE, urgent=True, skew=skew is not None)
     for number in range(peers):
         connect(links, number, window, local)
     return links

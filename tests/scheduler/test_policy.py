@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gradsum.errors import NotBuilt, UsageError
-from gradsum.scheduler.plan.policy import STATE, Policy, require_built
+from gradsum.scheduler.plan.policy import STATE, Policy, validate_policy
 
 
 def test_everybody_writes_and_reads_a_sum() -> None:
@@ -46,7 +46,7 @@ def test_a_broadcast_stays_in_its_domain() -> None:
 )
 def test_a_domain_that_is_none_is_refused_by_name(policy: Policy) -> None:
     with pytest.raises(UsageError) as raised:
-        require_built(policy, "layer.weight")
+        validate_policy(policy, "layer.weight")
     assert "layer.weight" in raised.value.message
     assert str(policy.ranks) in raised.value.message
 
@@ -62,7 +62,7 @@ def test_a_domain_that_is_none_is_refused_by_name(policy: Policy) -> None:
     ],
 )
 def test_what_is_built_passes(policy: Policy) -> None:
-    require_built(policy, "w")
+    validate_policy(policy, "w")
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_what_is_built_passes(policy: Policy) -> None:
 def test_what_is_not_built_is_refused_by_field_value_and_tensor(change: dict[str, Any]) -> None:
     (field, value), *_ = change.items()
     with pytest.raises(NotBuilt) as raised:
-        require_built(Policy()._replace(**change), "layer.weight")
+        validate_policy(Policy()._replace(**change), "layer.weight")
     assert f"{field}={value!r}" in raised.value.message
     assert "layer.weight" in raised.value.message
     assert raised.value.tensor == "layer.weight"
@@ -81,5 +81,5 @@ def test_what_is_not_built_is_refused_by_field_value_and_tensor(change: dict[str
 @pytest.mark.parametrize("policy", [Policy(op=STATE), Policy("broadcast", 0, op=STATE)])
 def test_a_running_value_without_a_seed_is_refused(policy: Policy) -> None:
     with pytest.raises(UsageError) as raised:
-        require_built(policy, "w")
+        validate_policy(policy, "w")
     assert "running value 'w'" in raised.value.message and raised.value.hint

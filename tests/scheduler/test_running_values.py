@@ -10,7 +10,7 @@ from gradsum.errors import UsageError
 from gradsum.proto.control import Enter, Failed, Leave, Register, Welcome, WindowReport
 from gradsum.proto.plans import Fence, Go, Machine, PlanAck, PlanMessage, Replan, ServerInfo
 from gradsum.scheduler.plan.policy import STATE, Policy
-from gradsum.scheduler.plan.running_values import require_possible
+from gradsum.scheduler.plan.running_values import validate_running_value
 from gradsum.scheduler.plan.table import TensorSpec
 from tests.scheduler.cast import Cast, hello, spec
 from tests.sim.build import plan
@@ -92,10 +92,10 @@ def test_a_job_that_cannot_have_one_says_why(
     value = VALUE._replace(policy=Policy(op=STATE, root=7 if "rank 7" in words else 0))
     message: PlanMessage = plan().message._replace(**changes)
     if not words:
-        require_possible(value, message, size)
+        validate_running_value(value, message, size)
         return
     with pytest.raises(UsageError) as raised:
-        require_possible(value, message, size)
+        validate_running_value(value, message, size)
     assert "'w'" in raised.value.message and words in raised.value.message
     assert hint in (raised.value.hint or "")
 
@@ -111,8 +111,8 @@ def test_a_job_that_cannot_have_one_says_why(
 )
 def test_numbers_that_would_lose_additions_are_refused(dtype: str, wire: str, words: str) -> None:
     with pytest.raises(UsageError, match=words):
-        require_possible(VALUE._replace(dtype=dtype, wire=wire), None, 0)
-    require_possible(VALUE._replace(dtype=dtype, wire=wire, policy=Policy()), None, 0)
+        validate_running_value(VALUE._replace(dtype=dtype, wire=wire), None, 0)
+    validate_running_value(VALUE._replace(dtype=dtype, wire=wire, policy=Policy()), None, 0)
 
 
 def test_the_coordinator_refuses_it_before_it_is_in_the_table() -> None:

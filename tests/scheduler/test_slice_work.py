@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.transfer.slice_work import BREAK_EVEN, ENOUGH, TYPICAL, SliceWork
+from gradsum.scheduler.transfer.slice_work import (
+    BREAK_EVEN,
+    DEFAULT_FRAME_SECONDS,
+    MIN_SAMPLE_FRAMES,
+    FrameCostMeter,
+)
 
 
 def test_the_time_for_bytes_is_not_counted() -> None:
-    small, large = SliceWork(), SliceWork()
+    small, large = FrameCostMeter(), FrameCostMeter()
     small.look(0.0, 0, 0)
     large.look(0.0, 0, 0)
     for turn in range(1, 4):
-        frames = turn * ENOUGH
+        frames = turn * MIN_SAMPLE_FRAMES
         assert small.look(2 * frames * 0.0002, frames, 0) == pytest.approx(0.0002)
         nbytes = frames << 20
         took = 2 * frames * 0.0002 + 2 * nbytes * 0.0002 / BREAK_EVEN
@@ -20,29 +25,31 @@ def test_the_time_for_bytes_is_not_counted() -> None:
 
 
 def test_few_frames_say_nothing_and_one_odd_sample_little() -> None:
-    work = SliceWork()
-    assert work.look(1.0, 0, 0) == TYPICAL, "that was the start of the process"
-    assert work.look(2.0, ENOUGH // 4, 0) == TYPICAL
+    work = FrameCostMeter()
+    assert work.look(1.0, 0, 0) == DEFAULT_FRAME_SECONDS, "that was the start of the process"
+    assert work.look(2.0, MIN_SAMPLE_FRAMES // 4, 0) == DEFAULT_FRAME_SECONDS
     worked, frames = 1.0, 0
     work.look(worked, frames, 0)
     for each in (0.0001, 0.0001, 0.1, 0.0001):
-        worked, frames = worked + 2 * ENOUGH * each, frames + ENOUGH
+        worked, frames = worked + 2 * MIN_SAMPLE_FRAMES * each, frames + MIN_SAMPLE_FRAMES
         work.look(worked, frames, 0)
     assert work.seconds == pytest.approx(0.0001)
 
 
 def test_a_thread_that_serves_another_job_is_measured_anew() -> None:
-    work = SliceWork()
+    work = FrameCostMeter()
     work.look(0.0, 0, 0)
-    work.look(2 * ENOUGH * 0.0001, ENOUGH, 0)
+    work.look(2 * MIN_SAMPLE_FRAMES * 0.0001, MIN_SAMPLE_FRAMES, 0)
     assert work.look(5.0, 0, 0) == pytest.approx(0.0001)
-    assert work.look(5.0 + 2 * ENOUGH * 0.0001, ENOUGH, 0) == pytest.approx(0.0001)
+    assert work.look(5.0 + 2 * MIN_SAMPLE_FRAMES * 0.0001, MIN_SAMPLE_FRAMES, 0) == pytest.approx(
+        0.0001
+    )
 
 
 def test_expensive_bytes_do_not_make_larger_frames_look_more_expensive():
-    work, worked, frames, nbytes = SliceWork(), 0.0, 0, 0
+    work, worked, frames, nbytes = FrameCostMeter(), 0.0, 0, 0
     for size in [16 << 10] * 3 + [4 << 20] * 20:
-        worked += 2 * ENOUGH * (0.0001 + size / 2e9)
-        frames, nbytes = frames + ENOUGH, nbytes + ENOUGH * size
+        worked += 2 * MIN_SAMPLE_FRAMES * (0.0001 + size / 2e9)
+        frames, nbytes = frames + MIN_SAMPLE_FRAMES, nbytes + MIN_SAMPLE_FRAMES * size
         work.look(worked, frames, nbytes)
     assert work.seconds == pytest.approx(0.0001, rel=0.1)

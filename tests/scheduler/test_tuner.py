@@ -13,12 +13,12 @@ import pytest
 
 from gradsum.scheduler.tuning.tuner import (
     GRID,
-    PAUSE,
+    RETRY_DELAY,
     Applied,
-    GivenUp,
+    ProposalAbandoned,
+    SearchState,
     Setting,
-    State,
-    Took,
+    StepsMeasured,
     Tuner,
 )
 
@@ -69,7 +69,7 @@ def drive(
             tuner.step(Applied(current), float(step))
             changes.append((step, current))
         seconds = surface(current) * math.exp(chance.gauss(0, noise))
-        for setting in tuner.step(Took(seconds), float(step)):
+        for setting in tuner.step(StepsMeasured(seconds), float(step)):
             assert coming is None
             coming = (step + LAG, setting)
     return current, changes
@@ -91,7 +91,7 @@ def test_finds_97_percent_of_the_best_within_50_steps(surface: Surface, seed: in
     """With 0.5 % of noise on every step."""
     tuner = Tuner(START)
     found, _ = drive(tuner, surface, 50, noise=0.005, seed=seed)
-    assert tuner.state is State.SETTLED
+    assert tuner.state is SearchState.SETTLED
     assert min(map(surface, GRID)) / surface(found) >= 0.97
     assert surface(found) < surface(START)
 
@@ -101,7 +101,7 @@ def test_much_noise_never_leaves_it_far_from_the_best(seed: int) -> None:
     surface = link(500 * MBIT)
     tuner = Tuner(START)
     found, _ = drive(tuner, surface, 50, noise=0.03, seed=seed)
-    assert tuner.state is not State.SEARCHING
+    assert tuner.state is not SearchState.SEARCHING
     assert (
         min(map(surface, GRID)) / surface(found) >= 0.92 > min(map(surface, GRID)) / surface(START)
     )
@@ -114,7 +114,7 @@ def test_a_slower_link_is_searched_anew_within_30_steps(seed: int) -> None:
     before, _ = drive(tuner, fast, 60, noise=0.005, seed=seed)
     known = {point.setting: point.seconds for point in tuner.points}
     after, changes = drive(tuner, slow, 30, noise=0.005, seed=seed + 10, current=before)
-    assert tuner.state is not State.SEARCHING
+    assert tuner.state is not SearchState.SEARCHING
     assert changes
     assert slow(after) <= slow(before)
     assert min(map(slow, GRID)) / slow(after) >= 0.94
@@ -126,7 +126,7 @@ def test_small_changes_of_the_time_are_no_new_link() -> None:
     tuner = Tuner(START)
     found, _ = drive(tuner, surface, 50)
     again, changes = drive(tuner, lambda it: 1.12 * surface(it), 40, current=found)
-    assert (again, changes, tuner.state) == (found, [], State.SETTLED)
+    assert (again, changes, tuner.state) == (found, [], SearchState.SETTLED)
 
 
 def test_steps_before_the_last_change_comes_into_force_are_no_new_link() -> None:
@@ -134,15 +134,15 @@ def test_steps_before_the_last_change_comes_into_force_are_no_new_link() -> None
     surface, tuner, current = bowl(Setting(1 << 21, 16, 1 << 21)), Tuner(START), START
     proposed: list[Setting] = []
     for step in range(200):
-        proposed = tuner.step(Took(surface(current)), float(step))
-        if tuner.state is not State.SEARCHING:
+        proposed = tuner.step(StepsMeasured(surface(current)), float(step))
+        if tuner.state is not SearchState.SEARCHING:
             break
         for current in proposed:
             tuner.step(Applied(current), float(step))
     assert proposed and tuner.asked
     for _ in range(5):
-        assert tuner.step(Took(3 * surface(current)), 300.0) == []
-    assert tuner.state is State.SETTLED
+        assert tuner.step(StepsMeasured(3 * surface(current)), 300.0) == []
+    assert tuner.state is SearchState.SETTLED
     tuner.step(Applied(proposed[0]), 301.0)
     assert not tuner.asked
 
@@ -152,18 +152,18 @@ def test_two_slow_steps_are_no_new_link() -> None:
     tuner = Tuner(START)
     found, _ = drive(tuner, surface, 50)
     for seconds in (3.0, 3.0, surface(found), 3.0, 3.0):
-        assert tuner.step(Took(seconds), 60.0) == []
-    assert tuner.state is State.SETTLED
+        assert tuner.step(StepsMeasured(seconds), 60.0) == []
+    assert tuner.state is SearchState.SETTLED
 
 
 def searched(tuner: Tuner, surface: Surface) -> Setting:
     """What is in force right after the search, changes coming into force at once."""
     current = START
     for step in range(100):
-        proposed = tuner.step(Took(surface(current)), float(step))
+        proposed = tuner.step(StepsMeasured(surface(current)), float(step))
         for current in proposed:
             tuner.step(Applied(current), float(step))
-        if tuner.state is not State.SEARCHING:
+        if tuner.state is not SearchState.SEARCHING:
             return current
     raise AssertionError("the search does not end")
 
@@ -173,23 +173,23 @@ def test_what_is_usual_is_seen_after_the_search_and_not_in_it() -> None:
     surface, tuner = link(500 * MBIT), Tuner(START)
     found = searched(tuner, lambda it: 1.2 * surface(it))
     again, changes = drive(tuner, surface, 40, current=found)
-    assert (again, changes, tuner.state) == (found, [], State.SETTLED)
+    assert (again, changes, tuner.state) == (found, [], SearchState.SETTLED)
     drive(tuner, lambda it: 1.2 * surface(it), 5, current=found)
-    assert tuner.state is State.SEARCHING, "slower than usual, though not than in the search"
+    assert tuner.state is SearchState.SEARCHING, "slower than usual, though not than in the search"
 
 
 def test_a_link_that_changed_while_the_search_ended_is_noticed() -> None:
     surface, tuner = link(500 * MBIT), Tuner(START)
     found = searched(tuner, surface)
     drive(tuner, lambda it: 1.4 * surface(it), 5, current=found)
-    assert tuner.state is State.SEARCHING
+    assert tuner.state is SearchState.SEARCHING
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.005])
 def test_a_flat_surface_is_left_alone(noise: float) -> None:
     tuner = Tuner(START)
     found, _ = drive(tuner, lambda it: 0.1 if it == START else 0.0995, 50, noise=noise)
-    assert (tuner.state, found) == (State.LEFT_ALONE, START)
+    assert (tuner.state, found) == (SearchState.LEFT_ALONE, START)
 
 
 def test_the_same_events_give_the_same_proposals() -> None:
@@ -203,7 +203,7 @@ def test_changes_lie_two_steps_apart() -> None:
     surface = link(500 * MBIT)
     asked, current = [], START
     for step in range(50):
-        for setting in tuner.step(Took(surface(current)), float(step)):
+        for setting in tuner.step(StepsMeasured(surface(current)), float(step)):
             asked.append(step)
             current = setting
             tuner.step(Applied(current), float(step))
@@ -213,21 +213,21 @@ def test_changes_lie_two_steps_apart() -> None:
 
 def test_a_change_that_was_given_up_waits() -> None:
     tuner = Tuner(START)
-    proposals = [tuner.step(Took(0.1), 1.0) for _ in range(2)]
+    proposals = [tuner.step(StepsMeasured(0.1), 1.0) for _ in range(2)]
     assert [len(it) for it in proposals] == [0, 1]
     assert tuner.asked
     for _ in range(2):  # asked for: nothing more until it is in force
-        assert tuner.step(Took(0.3), 1.0) == []
+        assert tuner.step(StepsMeasured(0.3), 1.0) == []
     assert tuner.points[0].seconds == pytest.approx(0.2), "but what is in force is known better"
-    tuner.step(GivenUp(), 2.0)
-    assert [tuner.step(Took(0.1), 2.0 + PAUSE / 2) for _ in range(9)] == [[]] * 9
-    assert tuner.step(Took(0.1), 2.0 + PAUSE) == proposals[1]
+    tuner.step(ProposalAbandoned(), 2.0)
+    assert [tuner.step(StepsMeasured(0.1), 2.0 + RETRY_DELAY / 2) for _ in range(9)] == [[]] * 9
+    assert tuner.step(StepsMeasured(0.1), 2.0 + RETRY_DELAY) == proposals[1]
 
 
 @pytest.mark.parametrize("seconds", [0.0, -1.0, math.nan, math.inf])
 def test_nonsense_is_passed_over(seconds: float) -> None:
     tuner = Tuner(START)
     for _ in range(20):
-        assert tuner.step(Took(seconds), 1.0) == []
+        assert tuner.step(StepsMeasured(seconds), 1.0) == []
     assert tuner.points == ()
     assert tuner.best == START

@@ -13,7 +13,7 @@ from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.links import RECORDS_PER_ENVELOPE
-from gradsum.scheduler.transfer.slice_work import TYPICAL
+from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 from gradsum.server.protocol.backlog import TIMEOUT
 from gradsum.server.protocol.events import Adopt, Attached, Extend, Records, Reset
 from tests.sim.build import WINDOW, OneServer, array, plan, release, spec, values
@@ -78,7 +78,7 @@ def test_counters_say_what_happened() -> None:
     assert (counters["bytes_in"], counters["bytes_out"]) == (32, 32)
     sent = 2 * (16 + FRAME_COST)
     queue = {"credit": 2 * (1 << 20) - sent, "in_flight": sent}
-    measured = {"uplink": 0.0, "capacity": 0.0, "work": TYPICAL} | queue
+    measured = {"uplink": 0.0, "capacity": 0.0, "work": DEFAULT_FRAME_SECONDS} | queue
     assert server.engine.info() == counters | measured
 
 

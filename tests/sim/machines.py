@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
-from gradsum.scheduler.plan.levels import after_fence, between, succeeded
+from gradsum.scheduler.plan.levels import after_fence, replace_relay, server_peers
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.server.protocol import events as serving
@@ -131,7 +131,7 @@ class Machines:
 
     def members(self, plan: PlanMessage | None) -> list[Port]:
         """Both halves of every relay that runs and has ranks left."""
-        peers = {} if plan is None else between(plan)
+        peers = {} if plan is None else server_peers(plan)
         alive = [each[-1] for each in self.processes if not each[-1].inside.killed]
         alive = [process for process in alive if process.above.core.rank in peers]
         return [port for p in alive for port in (p.inside, p.above)]
@@ -152,7 +152,7 @@ class Machines:
         """A relay was lost; the launcher has started another one in its place."""
         each = self.processes[number]
         each.append(self._start(number, len(each)))
-        plan = succeeded(plan, number, _info(each[-1]), tensors)
+        plan = replace_relay(plan, number, _info(each[-1]), tensors)
         self._remember(plan.machines)
         return plan
 

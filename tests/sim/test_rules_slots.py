@@ -9,7 +9,7 @@ import pytest
 
 from gradsum.errors import NotBuilt
 from gradsum.proto import peer
-from gradsum.scheduler.plan.policy import Policy, require_built
+from gradsum.scheduler.plan.policy import Policy, validate_policy
 from gradsum.server.protocol import events as serving
 from gradsum.worker.protocol.sender import PULL_FIRST
 from tests.sim.build import OneServer, OneWorker, array, plan, release, spec, values
@@ -267,4 +267,4 @@ def test_s6_the_worker_pushes_again_on_resend():
 
 def test_s7_slack_is_refused_by_name_until_it_is_built() -> None:
     with pytest.raises(NotBuilt, match="slack=1 of tensor 'w'"):
-        require_built(Policy(slack=1), "w")
+        validate_policy(Policy(slack=1), "w")

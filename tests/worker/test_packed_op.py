@@ -4,7 +4,7 @@ import pytest
 
 from gradsum.errors import MismatchError
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.slicing import Member
+from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.packed_op import PackedOp
 from tests.sim.build import OneWorker, array, plan, spec, values
@@ -16,7 +16,7 @@ PACKING = {"packing": (0, 1, 2), "packed": 3}
 
 def submit(worker, ready=None):
     """Push a; b and c are ABSENT."""
-    tensors = tuple(Member(key, 8 * key, 8) for key in range(3))
+    tensors = tuple(UnitMember(key, 8 * key, 8) for key in range(3))
     source = memoryview(array(1, 2, 0, 0, 0, 0))
     op = PackedOp(tensors, 0b001, "a", 1, source, Box(spec("all", 6)), 0, ready)
     worker.step(working.Submit(op))

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.plan.slicing import Member, Slice, Unit
+from gradsum.scheduler.plan.slicing import Slice, Unit, UnitMember
 from gradsum.worker.protocol.rounds import (
     Op,
     Outcome,
@@ -21,7 +21,7 @@ from gradsum.worker.protocol.rounds import (
 def unit(*sizes: int) -> Unit:
     members, offset = [], 0
     for key, size in enumerate(sizes):
-        members.append(Member(key, offset, size))
+        members.append(UnitMember(key, offset, size))
         offset += size
     slices = (Slice(0, 0, offset, 0),)
     return Unit(0, tuple(members), offset, "int8", Policy(pack="p"), slices)

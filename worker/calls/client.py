@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from gradsum.errors import GradsumError, MismatchError, UsageError
-from gradsum.scheduler.plan.policy import SUM, Policy, plainly, require_built
+from gradsum.scheduler.plan.policy import SUM, Policy, normalize_policy, validate_policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
@@ -58,8 +58,8 @@ class Client:
 
     def declare(self, name: str, policy: Policy | None = None) -> None:
         """Set the policy of a name before its first use; see ``api.declare``."""
-        chosen = plainly(policy or Policy(), name)
-        require_built(chosen, name)
+        chosen = normalize_policy(policy or Policy(), name)
+        validate_policy(chosen, name)
         if chosen.kind != SUM:
             raise UsageError(
                 f"name {name!r} is declared for {chosen.kind}, which push_pull does not support",

@@ -22,7 +22,7 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.scheduler.transfer.queue_presets import OURS, Schedule
+from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import (
     Action,
@@ -61,7 +61,7 @@ class Core:
         bounds: Bounds,
         heartbeat: float,
         allocate: Allocate = private,
-        schedule: Schedule = OURS,
+        schedule: Schedule = DEFAULT_SCHEDULE,
         delivery: Delivery | None = None,
     ) -> None:
         """bounds: what each server may have in flight to this worker; heartbeat: in seconds;

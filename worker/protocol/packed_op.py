@@ -7,7 +7,7 @@ part per tensor and completes with the last of them.
 
 from __future__ import annotations
 
-from gradsum.scheduler.plan.slicing import Layout, Member, Slice
+from gradsum.scheduler.plan.slicing import Layout, Slice, UnitMember
 from gradsum.scheduler.plan.table import Table
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 
@@ -24,7 +24,7 @@ class PackedOp(Op):
 
     def __init__(
         self,
-        tensors: tuple[Member, ...],
+        tensors: tuple[UnitMember, ...],
         pushed: int,
         name: str,
         version: int,

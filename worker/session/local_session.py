@@ -18,8 +18,8 @@ from gradsum.errors import GradsumError, MismatchError, ProtocolError, UsageErro
 from gradsum.proto.codec import pack
 from gradsum.proto.limits import MAX_GATHER
 from gradsum.scheduler.plan.policy import BROADCAST, STATE
-from gradsum.scheduler.plan.running_values import require_possible
-from gradsum.scheduler.plan.slicing import Member
+from gradsum.scheduler.plan.running_values import validate_running_value
+from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
@@ -108,7 +108,7 @@ class LocalSession:
         keys = []
         for spec in specs:
             key = self._table.key(parse_spec(spec).name)
-            require_possible(spec, None, 1)
+            validate_running_value(spec, None, 1)
             if key is None:
                 key = self._table.append(spec)
                 self._versions[key] = spec.first - 1
@@ -152,7 +152,7 @@ class LocalSession:
 
     def submit_packed(
         self,
-        tensors: tuple[Member, ...],
+        tensors: tuple[UnitMember, ...],
         pushed: int,
         version: int,
         source: memoryview | None,

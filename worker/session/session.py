@@ -161,7 +161,7 @@ class Session:
 
     def submit_packed(
         self,
-        tensors: tuple[slicing.Member, ...],
+        tensors: tuple[slicing.UnitMember, ...],
         pushed: int,
         version: int,
         source: memoryview | None,

@@ -5,14 +5,14 @@ from __future__ import annotations
 from gradsum.errors import UsageError
 from gradsum.proto.codings.names import form_of
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.plan.policy import require_built
+from gradsum.scheduler.plan.policy import validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 
 
 def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
     """Raise NotBuilt for a policy of later, and UsageError for a name that cannot be sent, or for a
     compression that this job's plan rules out."""
-    require_built(spec.policy, spec.name)
+    validate_policy(spec.policy, spec.name)
     wrong = name_error(spec.name)
     if wrong:
         raise UsageError(wrong, hint=NAME_HINT)

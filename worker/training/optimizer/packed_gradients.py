@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from gradsum.scheduler.plan.slicing import Layout, Member
+from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
@@ -29,7 +29,11 @@ class GradientBuffer:
     """The parameters of one packed unit, and the gradients that it has in the open window."""
 
     def __init__(
-        self, members: tuple[Member, ...], indices: list[int], tracked: list[Tracked], average: bool
+        self,
+        members: tuple[UnitMember, ...],
+        indices: list[int],
+        tracked: list[Tracked],
+        average: bool,
     ) -> None:
         self.members = members
         self.indices = indices
