@@ -10,8 +10,8 @@ from collections import deque
 from statistics import median
 from typing import Final
 
+from gradsum.scheduler.transfer.bandwidth import BREAK_EVEN
 from gradsum.scheduler.transfer.slice_size import BUSY
-from gradsum.scheduler.transfer.slice_work import BREAK_EVEN
 
 CALM: Final = 0.5  # load below which smaller slices are worth another try
 RETRY_AFTER: Final = 60.0  # s of low load before the first such try

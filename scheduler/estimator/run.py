@@ -11,17 +11,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from gradsum.scheduler.estimator.client import Client
 from gradsum.scheduler.estimator.clock import Clock
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
 from gradsum.scheduler.estimator.costs import Cost
-from gradsum.scheduler.estimator.frame_work import Cores, Hands, Prompt
 from gradsum.scheduler.estimator.job import Job, describe
+from gradsum.scheduler.estimator.members import Client, Relay, Replica, Shard
 from gradsum.scheduler.estimator.network import Machine, Network
 from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.estimator.relay import Relay
-from gradsum.scheduler.estimator.replica import Replica
-from gradsum.scheduler.estimator.shard import Shard
+from gradsum.scheduler.estimator.threads import Cores, Hands, Prompt
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 
 WARMUP: Final = 2  # steps until the state is steady

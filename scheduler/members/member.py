@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Hello
-from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
+from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 
 WORKER: Final = "worker"
 SERVER: Final = "server"

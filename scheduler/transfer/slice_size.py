@@ -15,7 +15,7 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
+from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 
 SLICE_TIME: Final = 0.0025  # s: target transfer time of a slice on the slowest link
 COPIES_TIME: Final = 0.008  # s: limit for all workers' copies of a slice on its server's link

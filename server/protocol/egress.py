@@ -16,8 +16,7 @@ from gradsum.server.protocol.events import Records
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done
-from gradsum.server.protocol.slot import Slot
+from gradsum.server.protocol.slot import Done, Slot
 
 Sum = tuple[Slot, Done]
 

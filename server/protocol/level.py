@@ -13,8 +13,7 @@ from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.events import Action, FromAbove
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done
-from gradsum.server.protocol.slot import Slot
+from gradsum.server.protocol.slot import Done, Slot
 
 Settle = Callable[[Slot, Done], None]
 """What happens to a sum that has come from the level above."""

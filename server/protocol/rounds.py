@@ -22,8 +22,7 @@ from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done, Push
-from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slot import Done, Parking, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.reduce.buffers import wider

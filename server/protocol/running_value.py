@@ -14,8 +14,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.protocol.slice_rounds import Done, Push, Round
-from gradsum.server.protocol.slot import Parking, Roster, Slot, Verdict
+from gradsum.server.protocol.slot import Done, Parking, Push, Roster, Round, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
 
 

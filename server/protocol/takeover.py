@@ -18,8 +18,7 @@ from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done
-from gradsum.server.protocol.slot import Gathering, Slot
+from gradsum.server.protocol.slot import Done, Gathering, Slot
 
 
 class Takeover:

@@ -21,8 +21,7 @@ from gradsum.server.protocol.egress import make_header
 from gradsum.server.protocol.events import FromAbove
 from gradsum.server.protocol.level import Announce, Level, Settle
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done
-from gradsum.server.protocol.slot import Slot
+from gradsum.server.protocol.slot import Done, Slot
 from gradsum.server.reduce.buffers import WIDER
 from gradsum.server.relay.events import (
     Ask,

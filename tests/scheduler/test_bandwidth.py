@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gradsum.scheduler.transfer.bandwidth import (
+    DEFAULT_FRAME_SECONDS,
     FALLBACK_RATE,
     MAX_TIMEOUT,
     MIN_TIMEOUT,
@@ -12,7 +13,6 @@ from gradsum.scheduler.transfer.bandwidth import (
     TIMEOUT_FACTOR,
     Uplink,
 )
-from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 
 MB = 1_000_000
 

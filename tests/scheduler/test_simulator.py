@@ -12,12 +12,12 @@ from gradsum.scheduler.estimator.clock import Clock, Event, Stuck
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Cost
 from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
-from gradsum.scheduler.estimator.frame_work import Hands
 from gradsum.scheduler.estimator.job import Piece, describe
+from gradsum.scheduler.estimator.members import Shard
 from gradsum.scheduler.estimator.network import Machine, Network
 from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
 from gradsum.scheduler.estimator.run import simulate
-from gradsum.scheduler.estimator.shard import Shard
+from gradsum.scheduler.estimator.threads import Hands
 from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.transfer.slice_work import (
+from gradsum.scheduler.transfer.bandwidth import (
     BREAK_EVEN,
     DEFAULT_FRAME_SECONDS,
     MIN_SAMPLE_FRAMES,

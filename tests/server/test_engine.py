@@ -11,9 +11,9 @@ from gradsum.proto import data, peer
 from gradsum.proto.codings.blocks import unpack
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.links import RECORDS_PER_ENVELOPE
-from gradsum.scheduler.transfer.slice_work import DEFAULT_FRAME_SECONDS
 from gradsum.server.protocol.backlog import TIMEOUT
 from gradsum.server.protocol.events import Adopt, Attached, Extend, Records, Reset
 from tests.sim.build import WINDOW, OneServer, array, plan, release, spec, values

@@ -7,8 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from gradsum.server.protocol.slice_rounds import Push
-from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slot import Parking, Push, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
 from tests.sim.build import OneServer, array, spec, values
 

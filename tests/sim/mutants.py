@@ -20,8 +20,7 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt as ServerAdopt
 from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slice_rounds import Done, Push, Round
-from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slot import Done, Parking, Push, Round, Slot, Verdict
 from gradsum.server.reduce.adder import Adder, _Exact
 from gradsum.server.reduce.buffers import Total
 from gradsum.worker.protocol.core import Core

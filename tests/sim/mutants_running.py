@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gradsum.server.protocol.running_value import RunningValue
-from gradsum.server.protocol.slice_rounds import Done, Push
-from gradsum.server.protocol.slot import Parking, Slot, Verdict
+from gradsum.server.protocol.slot import Done, Parking, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import failover

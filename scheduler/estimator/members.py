@@ -1,0 +1,374 @@
+"""A simulated worker: computes by the profile, pushes ready gradients, and waits for sums.
+
+The forward pass of a layer waits for the sums of its own parameters; with a barrier the first layer
+waits for all. A layer's gradients can be sent when its backward pass ends, a shared buffer when the
+last of its tensors is ready.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+from gradsum.proto.data import Grant
+from gradsum.scheduler.estimator.clock import Clock
+from gradsum.scheduler.estimator.job import Job, Piece
+from gradsum.scheduler.estimator.network import Machine, Network
+from gradsum.scheduler.estimator.threads import Hands, Traffic
+from gradsum.scheduler.transfer.bandwidth import Uplink
+from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Inflow, Skew
+from gradsum.scheduler.transfer.transfer_queue import TransferQueue
+
+
+class Receiver(Protocol):
+    """A member that slices are sent to."""
+
+    machine: Machine
+
+    def arrive(self, sender: int, piece: Piece, offset: int) -> None:
+        """A slice has arrived over the link."""
+
+
+class _Lane(NamedTuple):
+    receiver: Receiver
+    out: float
+    into: float
+    frames: float
+
+
+class Outlet:
+    """The queue and link of one member; ``number`` identifies it to receivers."""
+
+    __slots__ = (
+        "_clock",
+        "_job",
+        "_lanes",
+        "_machine",
+        "_network",
+        "_number",
+        "_queue",
+        "_uplink",
+        "hands",
+    )
+
+    def __init__(
+        self,
+        number: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        queue: TransferQueue[Piece],
+    ) -> None:
+        """hands: the thread that sends from this queue, and receives."""
+        self.hands = hands
+        self._number = number
+        self._clock = clock
+        self._network = network
+        self._machine = machine
+        self._job = job
+        self._queue = queue
+        self._uplink = Uplink()
+        self._lanes: dict[int, _Lane] = {}
+        hands.serve(self._depart)
+
+    def open(
+        self, lane: int, receiver: Receiver, *, out: float, into: float, frames: float
+    ) -> None:
+        """Add a receiver, whose first window is free. out, into: how many times the bytes of a
+        slice load this machine's link, and the receiver's; frames: how many copies of it the thread
+        handles."""
+        self._lanes[lane] = _Lane(receiver, out, into, frames)
+        self._queue.open(lane, self._job.window)
+
+    def push(self, lane: int, piece: Piece, priority: int) -> None:
+        """Queue a slice."""
+        self._queue.push(lane, priority, piece)
+
+    def take(self, lane: int, piece: Piece, event: Callable[[], None], added: float = 0.0) -> None:
+        """A slice has arrived from a lane's member: handle it when the thread is free. added: how
+        many copies of it the thread adds."""
+        self.hands.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
+
+    def _count_traffic(self, lane: int, piece: Piece) -> Traffic:
+        """Count a slice's frames and bytes. Within a machine, bytes stay in shared memory."""
+        receiver, _, _, copies = self._lanes[lane]
+        remote = 1 - 1 / self._machine.count if receiver.machine is self._machine else 1
+        return self._job.frames(piece, copies), remote * copies * piece.slice.length
+
+    def heard(self, lane: int, grant: Grant) -> None:
+        """Apply a receiver's grant."""
+        before = self._queue.arrived
+        self._queue.grant(self._queue.lanes[lane], *grant)
+        self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
+        self._queue.bound = self._job.schedule.bound(self._uplink.bound, self._job.slice_bytes)
+        self.hands.pump()
+
+    def _depart(self) -> Traffic | None:
+        departure = next(self._queue.departures(), None)
+        if departure is None:
+            return None
+        lane, priority, piece = departure
+        self._uplink.departed(self._clock.now)
+        receiver, out, into, _ = self._lanes[lane.number]
+        nbytes = piece.slice.length + FRAME_COST
+        self._queue.charge(lane, priority, nbytes)
+        offset = lane.sent
+        self._network.send(
+            self._machine,
+            receiver.machine,
+            nbytes * out,
+            nbytes * into,
+            lambda: receiver.arrive(self._number, piece, offset),
+        )
+        return self._count_traffic(lane.number, piece)
+
+
+class Server(Receiver, Protocol):
+    """What a client knows of a server."""
+
+    number: int
+    outlet: Outlet
+
+
+class Client:
+    """The connections of one member to all servers."""
+
+    def __init__(
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        received: Callable[[Piece], None],
+        workers: int = 1,
+    ) -> None:
+        """received: called with each sum. workers: how many this one stands for."""
+        self.rank = rank
+        self.machine = machine
+        self.workers = workers
+        self._clock = clock
+        self._network = network
+        self._job = job
+        self._received = received
+        self._shards: Sequence[Server] = ()
+        queue = TransferQueue[Piece](urgent=job.schedule.urgent_pushes)
+        self.outlet = Outlet(rank, clock, network, machine, job, hands, queue)
+
+    def connect(self, shards: Sequence[Server]) -> None:
+        """Know the servers, or the machine's relay alone; the first windows are free."""
+        self._shards = shards
+        for shard in shards:
+            copies = self.workers * self.machine.count / shard.machine.count
+            self.outlet.open(shard.number, shard, out=self.workers, into=copies, frames=1)
+
+    def push(self, piece: Piece) -> None:
+        """Queue a slice for its server."""
+        lane = piece.slice.server if len(self._shards) > 1 else 0  # a relay takes every slice
+        self.outlet.push(lane, piece, self._job.priority(piece.unit))
+
+    def arrive(self, shard: int, piece: Piece, offset: int) -> None:
+        """A sum has arrived over the link."""
+        self.outlet.take(shard, piece, lambda: self._receive(shard, piece, offset))
+
+    def _receive(self, shard: int, piece: Piece, offset: int) -> None:
+        target, limit = self._shards[shard].outlet, offset + self._job.window
+        self._network.tell(lambda: target.heard(self.rank, (offset, limit, limit)))
+        self._received(piece)
+        self.outlet.hands.pump()
+
+
+class Shard:
+    """Adds slices. Grants credit on arrival, held to the slowest active sender (F1, F2)."""
+
+    def __init__(
+        self,
+        number: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        clients: Sequence[Client],
+    ) -> None:
+        self.number = number
+        self.machine = machine
+        self._clock = clock
+        self._network = network
+        self._job = job
+        self._clients = clients
+        queue = TransferQueue[Piece](urgent=job.schedule.urgent_replies)
+        self.outlet = Outlet(number, clock, network, machine, job, hands, queue)
+        self._skew = Skew(job.slack)
+        self._inflows = [Inflow() for _ in clients]
+        self._copies: Counter[Piece] = Counter()
+        self._look = False
+        self._added: list[float] = []
+        for client in clients:
+            machines = client.machine.count / machine.count
+            copies = client.workers * machines
+            self.outlet.open(client.rank, client, out=copies, into=client.workers, frames=copies)
+            self._added.append(copies - machines)
+
+    def arrive(self, rank: int, piece: Piece, offset: int) -> None:
+        """A push has arrived over the link."""
+        self.outlet.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
+
+    def _receive(self, rank: int, piece: Piece, offset: int) -> None:
+        inflow = self._inflows[rank]
+        inflow.seen, inflow.last = offset, self._clock.now
+        inflow.progress += piece.slice.length
+        self._grants()
+        self._copies[piece] += 1
+        if self._copies[piece] == len(self._clients):
+            del self._copies[piece]
+            self._complete(piece)
+        self.outlet.hands.pump()
+
+    def _complete(self, piece: Piece) -> None:
+        """The sum of all copies is here."""
+        self._answer(piece)
+
+    def _answer(self, piece: Piece) -> None:
+        """Queue a sum for all clients."""
+        priority = self._job.priority(piece.unit)
+        for reader in self._clients:
+            self.outlet.push(reader.rank, piece, priority)
+
+    def _grants(self) -> None:
+        """Send the grants that have changed; check again while a sender is held back."""
+        self._skew.update(self._inflows, self._clock.now)
+        for client in self._clients:
+            self._tell(client)
+        told = [inflow.told for inflow in self._inflows]
+        held = any(hold < limit for _, hold, limit in told)
+        quiet = self._clock.now - max(inflow.last for inflow in self._inflows)
+        if held and not self._look and quiet < 2 * ACTIVE:  # after that, time alone changes nothing
+            self._look = True
+            self._clock.at(self._clock.now + ACTIVE, self._looked)
+
+    def _tell(self, client: Client) -> None:
+        inflow = self._inflows[client.rank]
+        grant = inflow.grant(self._job.window, self._skew)
+        if grant > inflow.told:
+            inflow.told = grant
+            self._network.tell(lambda: client.outlet.heard(self.number, grant))
+
+    def _looked(self) -> None:
+        self._look = False
+        self._grants()
+
+
+class Relay(Shard):
+    """A server whose sums are complete when those of all machines have come from upstream."""
+
+    def __init__(
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        workers: Client,
+    ) -> None:
+        """rank: of the machine, among those that push to the servers. hands: the thread of the
+        machine's server. workers: all those of the machine."""
+        super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, hands, [workers])
+        self.upstream = Client(rank, clock, network, machine, job, hands, self._answer)
+        workers.connect([self])
+
+    def _complete(self, piece: Piece) -> None:
+        self.upstream.push(piece)
+
+
+class Replica:
+    """begins: virtual start times of the steps; waited: seconds in which it computed nothing."""
+
+    def __init__(
+        self,
+        rank: int,
+        clock: Clock,
+        network: Network,
+        machine: Machine,
+        job: Job,
+        hands: Hands,
+        workers: int = 1,
+    ) -> None:
+        """workers: how many of the machine this one stands for."""
+        self.client = Client(
+            rank, clock, network, machine, job, hands, self._received, workers=workers
+        )
+        self.begins: list[float] = []
+        self.waited = 0.0
+        self._clock = clock
+        self._job = job
+        self._version = 0
+        self._missing: dict[int, int] = {}  # by unit: slices whose sums have not arrived
+        self._owed = [0] * len(job.profile.layers)  # by layer: units whose sums have not arrived
+        self._unready: dict[int, int] = {}  # by unit: layers whose backward pass is to come
+        self._layer = 0
+        self._stopped: float | None = None
+
+    def begin(self) -> None:
+        """Begin a step."""
+        self.begins.append(self._clock.now)
+        self._version += 1
+        self._unready = {key: len(layers) for key, layers in self._job.layers_of.items()}
+        self._layer = 0
+        self._forward()
+
+    def _forward(self) -> None:
+        """Run the next layer's forward pass, if its parameters have arrived."""
+        layers = self._job.profile.layers
+        if self._layer == len(layers):
+            self._layer -= 1
+            self._backward()
+            return
+        first = self._job.barrier and not self._layer
+        if any(self._owed) if first else self._owed[self._layer]:
+            if self._stopped is None:
+                self._stopped = self._clock.now
+            return
+        if self._stopped is not None:
+            self.waited += self._clock.now - self._stopped
+            self._stopped = None
+        self._layer += 1
+        self._clock.at(self._clock.now + layers[self._layer - 1].forward, self._forward)
+
+    def _backward(self) -> None:
+        after = self._job.profile.layers[self._layer].backward
+        self._clock.at(self._clock.now + after, self._ready)
+
+    def _ready(self) -> None:
+        """A layer's gradients are complete."""
+        for key in self._job.units_of[self._layer]:
+            self._owed[self._layer] += 1
+            self._unready[key] -= 1
+            if not self._unready[key]:
+                self._submit(key)
+        self.client.outlet.hands.pump()
+        self._layer -= 1
+        if self._layer < 0:
+            self.begin()
+        else:
+            self._backward()
+
+    def _submit(self, key: int) -> None:
+        unit = self._job.units[key]
+        self._missing[key] = len(unit.slices)
+        for each in unit.slices:
+            self.client.push(Piece(key, each, self._version))
+
+    def _received(self, piece: Piece) -> None:
+        """The sum of a slice is here."""
+        self._missing[piece.unit] -= 1
+        if not self._missing[piece.unit]:
+            for layer in self._job.layers_of[piece.unit]:
+                self._owed[layer] -= 1
+            if self._stopped is not None:
+                self._forward()
