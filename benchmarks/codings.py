@@ -39,7 +39,9 @@ def measure(name: str) -> list[float]:
     gradient, mean, times = torch.randn(ELEMENTS), torch.zeros(ELEMENTS), []
     for step in range(STEPS):
         clock = [time.process_time()]
-        push = np.frombuffer(coder.encode(gradient, step), np.uint8).reshape(-1, rows, coding.room)
+        push = np.frombuffer(coder.encode(gradient, step), np.uint8).reshape(
+            -1, rows, coding.block_bytes
+        )
         coder.commit()
         _ = coder.state  # waits for the commit
         clock.append(time.process_time())
@@ -52,7 +54,7 @@ def measure(name: str) -> list[float]:
         clock.append(time.process_time())
         sink = TensorSink(mean, wire_of(name), average=True)
         for index, reply in enumerate(replies):
-            sink.write(index * rows * coding.room, reply.data, 1, 0)
+            sink.write(index * rows * coding.block_bytes, reply.data, 1, 0)
         times.append(np.diff([*clock, time.process_time()]))
     return [float(each) * 1e9 / gradient.nbytes for each in np.min(times, axis=0)]
 

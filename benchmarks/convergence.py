@@ -76,7 +76,7 @@ class Summed:
             return sum(given, torch.zeros_like(given[0])) / RANKS
         coding = form.coding
         pushes = [
-            np.frombuffer(coder.encode(each, self._step), np.uint8).reshape(-1, coding.room)
+            np.frombuffer(coder.encode(each, self._step), np.uint8).reshape(-1, coding.block_bytes)
             for coder, each in zip(self._coders[place], given, strict=True)
             if coder is not None
         ]

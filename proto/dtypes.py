@@ -55,7 +55,7 @@ def size_of(wire: str) -> int:
         raise ProtocolError(
             f"dtype {wire[:40]!r} cannot be summed", hint=f"one of: {', '.join(SIZES)}"
         )
-    return form.coding.room
+    return form.coding.block_bytes
 
 
 def dense(wire: str, nbytes: int) -> int:

@@ -21,7 +21,7 @@ from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.settings.table import Settings
 from gradsum.worker.calls import broadcast, join_call, pushpull
-from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
@@ -209,8 +209,10 @@ def _run(
     repeated = default.get().repeated.get(name)
     plain = compression in (Compression.none, "none")
     if repeated is not None and plain and not profiler._is_profiler_enabled:
-        urgency = pushpull.MOST_URGENT if priority is None else -require_int(priority, "priority")
-        result = repeated.run(tensor, average, urgency, inplace)
+        priority = (
+            pushpull.HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
+        )
+        result = repeated.run(tensor, average, priority, inplace)
         if result is not None:
             return result
     return _start(tensor, average, name, priority, compression, inplace=inplace, waits=True).wait()
@@ -233,7 +235,7 @@ def _start(
         name=name,
         average=average,
         priority=priority,
-        compression=settled(default.get(), compression),
+        compression=resolve_compression(default.get(), compression),
         inplace=inplace,
         waits=waits,
     )

@@ -9,7 +9,7 @@ import torch
 
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
-from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.training.ddp.byteps_ddp import Parallel
@@ -99,7 +99,7 @@ def DistributedDataParallel(
     gradient.
     """
     client = default.get()
-    compressor = settled(client, compression, client.session.settings.compression)
+    compressor = resolve_compression(client, compression, client.session.settings.compression)
     return Parallel(client, module, broadcast_buffers, compressor)
 
 

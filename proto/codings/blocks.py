@@ -14,7 +14,7 @@ import numpy as np
 from gradsum.errors import ProtocolError
 
 BLOCK: Final = 256  # bytes: a row of an embedding with 64 numbers
-LEAST: Final = 4096  # bytes of the smallest payload that is looked at
+MIN_PAYLOAD_BYTES: Final = 4096  # bytes of the smallest payload that is looked at
 PROBES: Final = 32  # blocks in the sample
 MOST: Final = 0.98  # part of a payload's bytes that a packed one may have
 COST: Final = 1.2e-9  # s of processor time to pack and unpack one byte
@@ -26,7 +26,7 @@ def pack(payload: Any, rate: float = 0.0) -> bytes | None:
     """Return the packed payload, or None if packing would cost more time than it saves on a link of
     ``rate`` bytes per second (0: unknown). A sample decides whether the payload is scanned."""
     view = memoryview(payload).cast("B")
-    if view.nbytes < LEAST:
+    if view.nbytes < MIN_PAYLOAD_BYTES:
         return None
     end = view.nbytes // BLOCK * BLOCK
     stride = (end // BLOCK // PROBES | 1) * BLOCK  # odd, so as not to follow the rows of a matrix

@@ -22,14 +22,14 @@ Array = np.ndarray[Any, Any]
 TINY = np.float32(2.0**-110)
 """Blocks without a larger magnitude are quantized to zeros: their inverse scale would overflow."""
 
-AT_ONCE = 1 << 16
+CHUNK_ELEMENTS = 1 << 16
 """Elements encoded at once: few calls, and the data stays in the cache."""
 
 GOLDEN = 0x9E3779B1
 """Multiplying by it spreads consecutive integers over 32 bits."""
 
 
-class Layout(Enum):
+class ReplyLayout(Enum):
     """The fields of a reply."""
 
     BLOCKS = auto()  # blocks of the coding's ``reply_coding``
@@ -40,7 +40,7 @@ class Layout(Enum):
 class Reply(NamedTuple):
     """The sum of a slice as byte arrays. Replies of one layout can be joined field by field."""
 
-    layout: Layout
+    layout: ReplyLayout
     elements: int
     fields: tuple[Array, ...]
 
@@ -49,7 +49,7 @@ class Coding(ABC):
     """One format with its parameters. block: elements in a block; room: its bytes in a push."""
 
     block: ClassVar[int]
-    room: int
+    block_bytes: int
     wraps: ClassVar[bool] = False
     """Whether the last block is padded by repeating its elements, instead of with zeros."""
     chooses: ClassVar[bool] = False
@@ -85,13 +85,13 @@ class Coding(ABC):
     def valid_sum(self, payload: Array, blocks: int) -> bool:
         """Return whether the payload is a reply to pushes of ``blocks`` blocks."""
         coding = self.reply_coding
-        return payload.size == blocks * self.block // coding.block * coding.room
+        return payload.size == blocks * self.block // coding.block * coding.block_bytes
 
     def add(self, coded: Array, total: Array) -> None:
         """Add encoded blocks to ``total``."""
         np.add(total, self.decode(coded), out=total)
 
-    def part(self, total: Array, first: Array) -> Array:
+    def encode_partial(self, total: Array, first: Array) -> Array:
         """Encode a partial sum as a flat push. first: the first push in it."""
         return self.encode(total, 0).reshape(-1)
 
@@ -102,7 +102,7 @@ class Coding(ABC):
     def reply(self, total: Array, first: Array) -> Array:
         """Encode the sum of all ranks as a flat payload. first: the first push in it."""
         coding = self.reply_coding
-        blocks, rows = total.reshape(-1, coding.block), 4 * AT_ONCE // coding.block
+        blocks, rows = total.reshape(-1, coding.block), 4 * CHUNK_ELEMENTS // coding.block
         starts = range(0, max(len(blocks), 1), rows)
         parts = [coding.encode_sum(blocks[at : at + rows]) for at in starts]
         return (parts[0] if len(parts) == 1 else np.concatenate(parts)).reshape(-1)
@@ -110,16 +110,20 @@ class Coding(ABC):
     def split_reply(self, payload: Array) -> Reply:
         """Split a valid reply into its fields, without decoding or copying them."""
         coding = self.reply_coding
-        return Reply(Layout.BLOCKS, payload.size // coding.room * coding.block, (payload,))
+        return Reply(
+            ReplyLayout.BLOCKS, payload.size // coding.block_bytes * coding.block, (payload,)
+        )
 
     def read(self, payload: Array, out: Array | None = None) -> Array:
         """Decode a valid reply to rows of float32, in the flat array ``out`` if it is given."""
         layout, elements, fields = self.split_reply(payload)
         total = np.empty(elements, "f4") if out is None else out
-        if layout is Layout.BLOCKS:
+        if layout is ReplyLayout.BLOCKS:
             coding = self.reply_coding
-            coding.decode_into(fields[0].reshape(-1, coding.room), total.reshape(-1, coding.block))
-        elif layout is Layout.DENSE:
+            coding.decode_into(
+                fields[0].reshape(-1, coding.block_bytes), total.reshape(-1, coding.block)
+            )
+        elif layout is ReplyLayout.DENSE:
             total[:] = fields[0].view("<f4")
         else:
             starts = np.repeat(np.arange(0, elements, self.block), fields[0].view("<u2"))

@@ -34,7 +34,7 @@ class Dithering(Coding):
         self.steps = steps
         self.stochastic = stochastic
         self.bits = next(bits for bits in (2, 4, 8) if 2 * steps + 1 <= 1 << bits)
-        self.room = 4 + self.block * self.bits // 8
+        self.block_bytes = 4 + self.block * self.bits // 8
         codes = np.arange(256)[:, None] >> np.arange(0, 8, self.bits) & (1 << self.bits) - 1
         self._levels = (codes - steps).astype("f4")  # of each byte
 
@@ -52,7 +52,7 @@ class Dithering(Coding):
         return self._quantize(total, np.zeros((1, 1), "u4"))
 
     def decode_into(self, coded: Array, out: Array) -> None:
-        by_byte = out.reshape(-1, self.room - 4, 8 // self.bits)
+        by_byte = out.reshape(-1, self.block_bytes - 4, 8 // self.bits)
         np.take(self._levels, coded[:, 4:], 0, by_byte, "clip")
         with np.errstate(all="ignore"):
             out *= head_of(coded)

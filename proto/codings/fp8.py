@@ -49,7 +49,7 @@ class Fp8(Coding):
     """Relative precision of 1/16, also for numbers that are much smaller than the largest."""
 
     block = 256
-    room = 4 + 256
+    block_bytes = 4 + 256
 
     def encode(self, numbers: Array, turn: int) -> Array:
         fitted, scale = scaled(numbers, TOP)

@@ -11,7 +11,7 @@ class Int8(Coding):
     """Rounds to the nearest of 255 steps."""
 
     block = 256
-    room = 4 + 256
+    block_bytes = 4 + 256
 
     def encode(self, numbers: Array, turn: int) -> Array:
         whole, scale = scaled(numbers, 127)

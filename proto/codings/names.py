@@ -23,7 +23,7 @@ from gradsum.proto.codings.randomk import RandomK
 from gradsum.proto.codings.topk import TopK
 
 
-class Kind(NamedTuple):
+class CodingType(NamedTuple):
     """A coding that can be named. code: its number in headers. number: what its parameter may be,
     "" for none."""
 
@@ -50,17 +50,17 @@ def _dithering(steps: float) -> Coding:
 _SHARE: Final = "the share of numbers to send, a decimal between 0 and 1, such as 0.01"
 CASTS: Final = ("none", "fp16", "bf16")
 _PLAIN: Final = (*CASTS, "auto")  # names that are no codings
-KINDS: Final[dict[str, Kind]] = {
-    "int8": Kind(32, "", lambda _: Int8()),
-    "fp8": Kind(33, "", lambda _: Fp8()),
-    "onebit": Kind(34, "", lambda _: OneBit()),
-    "topk": Kind(35, _SHARE, _kept(TopK, TopK.block)),
-    "randomk": Kind(36, _SHARE, _kept(RandomK, RandomK.block)),
-    "dithering": Kind(37, "the number of steps, from 1 to 127", _dithering),
+KINDS: Final[dict[str, CodingType]] = {
+    "int8": CodingType(32, "", lambda _: Int8()),
+    "fp8": CodingType(33, "", lambda _: Fp8()),
+    "onebit": CodingType(34, "", lambda _: OneBit()),
+    "topk": CodingType(35, _SHARE, _kept(TopK, TopK.block)),
+    "randomk": CodingType(36, _SHARE, _kept(RandomK, RandomK.block)),
+    "dithering": CodingType(37, "the number of steps, from 1 to 127", _dithering),
 }
 
 
-class Form(NamedTuple):
+class CodingSpec(NamedTuple):
     """What a name says. feedback: what a step leaves out is added in the next one. momentum: of
     Nesterov's kind, 0 for none."""
 
@@ -72,11 +72,13 @@ class Form(NamedTuple):
     def valid(self, payload: Any) -> bool:
         """Whether a push from another process can be decoded."""
         given = np.frombuffer(payload or b"", np.uint8)
-        return self.coding.valid(given.reshape(-1, self.coding.room))
+        return self.coding.valid(given.reshape(-1, self.coding.block_bytes))
 
     def valid_sum(self, payload: Any, length: int) -> bool:
         """Whether a sum can be decoded, of a slice whose pushes have ``length`` bytes."""
-        return self.coding.valid_sum(np.frombuffer(payload, np.uint8), length // self.coding.room)
+        return self.coding.valid_sum(
+            np.frombuffer(payload, np.uint8), length // self.coding.block_bytes
+        )
 
     @property
     def code(self) -> int:
@@ -84,7 +86,7 @@ class Form(NamedTuple):
         return KINDS[self.kind].code
 
 
-def parse(text: str) -> Form:
+def parse(text: str) -> CodingSpec:
     """What a user has written. ConfigError says at which character it makes no sense."""
     first, *options = text.split("+")
     name, colon, number = first.partition(":")
@@ -110,7 +112,7 @@ def parse(text: str) -> Form:
             hint = "options are ef and nesterov:MU, each once, such as topk:0.01+ef+nesterov:0.9"
             raise _wrong(text, place, option, hint)
         place += len(option) + 1
-    return Form(name, coding.adapt_to_feedback() if feedback else coding, feedback, momentum)
+    return CodingSpec(name, coding.adapt_to_feedback() if feedback else coding, feedback, momentum)
 
 
 def _momentum(text: str, place: int, number: str) -> float:
@@ -146,7 +148,7 @@ def wire_of(text: str) -> str:
 
 
 @lru_cache(1024)
-def form_of(wire: str) -> Form | None:
+def form_of(wire: str) -> CodingSpec | None:
     """The coding of a wire type; None for one that is not coded, or that this release lacks."""
     text, slash, block = wire.rpartition("/")
     if not slash:

@@ -22,7 +22,7 @@ class OneBit(Coding):
     """
 
     block = 1024
-    room = 4 + 1024 // 8
+    block_bytes = 4 + 1024 // 8
     wraps = True  # zeros would reduce the magnitude
 
     def __init__(self, *, feedback: bool = False) -> None:

@@ -25,7 +25,7 @@ class RandomK(Coding):
 
     def __init__(self, keep: int) -> None:
         self.keep = keep
-        self.room = 4 + 4 * keep
+        self.block_bytes = 4 + 4 * keep
 
     def encode(self, numbers: Array, turn: int) -> Array:
         finite = np.isfinite(numbers).all(axis=1, keepdims=True)
@@ -35,7 +35,7 @@ class RandomK(Coding):
 
     def _gather(self, numbers: Array, seeds: Array) -> Array:
         values = np.take(numbers, self._draw_indices(seeds))
-        coded = np.empty((len(numbers), self.room), np.uint8)
+        coded = np.empty((len(numbers), self.block_bytes), np.uint8)
         coded[:, :4] = seeds.astype("<u4").view(np.uint8)
         coded[:, 4:] = values.astype("<f4", copy=False).view(np.uint8)
         return coded
@@ -45,7 +45,7 @@ class RandomK(Coding):
         values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
         out.reshape(-1)[self._draw_indices(_seeds(coded))] = values
 
-    def part(self, total: Array, first: Array) -> Array:
+    def encode_partial(self, total: Array, first: Array) -> Array:
         return self._gather(total, _seeds(first)).reshape(-1)
 
     def reply(self, total: Array, first: Array) -> Array:
@@ -59,7 +59,7 @@ class RandomK(Coding):
     def valid_sum(self, payload: Array, blocks: int) -> bool:
         if payload[:4].any():
             return valid_sum(payload, blocks, self.block)
-        return payload.size == 4 + blocks * self.room
+        return payload.size == 4 + blocks * self.block_bytes
 
     def split_reply(self, payload: Array) -> Reply:
         if payload[:4].any():

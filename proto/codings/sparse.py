@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from gradsum.proto.codings.coding import Array, Layout, Reply
+from gradsum.proto.codings.coding import Array, Reply, ReplyLayout
 
 EACH: Final = 2 + 4  # bytes of an index and its value
 
@@ -45,7 +45,7 @@ def split_sum(payload: Array, block: int) -> Reply:
     """Split a valid sum into its fields."""
     blocks, body = int(payload[:4].view("<i4")[0]), payload[4:]
     if blocks < 0:
-        return Reply(Layout.DENSE, -blocks * block, (body,))
+        return Reply(ReplyLayout.DENSE, -blocks * block, (body,))
     values = 2 * (blocks + (body.size - 2 * blocks) // EACH)
     fields = body[: 2 * blocks], body[2 * blocks : values], body[values:]
-    return Reply(Layout.SPARSE, blocks * block, fields)
+    return Reply(ReplyLayout.SPARSE, blocks * block, fields)

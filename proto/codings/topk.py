@@ -17,13 +17,13 @@ class TopK(Coding):
     def __init__(self, keep: int) -> None:
         """keep: elements to send of each block."""
         self.keep = keep
-        self.room = EACH * keep
+        self.block_bytes = EACH * keep
 
     def encode(self, numbers: Array, turn: int) -> Array:
         indices = self._select(numbers.view("i4") & np.int32(0x7FFFFFFF))
         values = np.take(numbers, indices)
         indices &= self.block - 1
-        coded = np.empty((len(numbers), self.room), np.uint8)
+        coded = np.empty((len(numbers), self.block_bytes), np.uint8)
         coded[:, : 2 * self.keep] = indices.astype("<u2").view(np.uint8)
         coded[:, 2 * self.keep :] = values.astype("<f4", copy=False).view(np.uint8)
         return coded

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from gradsum.proto.codings.coding import AT_ONCE, Array
-from gradsum.proto.codings.names import Form
+from gradsum.proto.codings.coding import CHUNK_ELEMENTS, Array
+from gradsum.proto.codings.names import CodingSpec
 from gradsum.server.reduce.buffers import Part, Take, Total, elements, room
 
 
@@ -20,7 +20,7 @@ class Coded:
     __slots__ = ("_coding", "_first", "_take", "_total", "_turn")
 
     def __init__(
-        self, form: Form, payload: Any, take: Take, *, wide: bool = False, turn: int = 0
+        self, form: CodingSpec, payload: Any, take: Take, *, wide: bool = False, turn: int = 0
     ) -> None:
         """wide: the payload is float32. turn: see ``Coding.encode``."""
         self._coding = form.coding
@@ -35,14 +35,14 @@ class Coded:
         self.add(payload)
 
     def _blocks(self, payload: Any) -> Array:
-        return elements(payload, np.uint8).reshape(-1, self._coding.room)
+        return elements(payload, np.uint8).reshape(-1, self._coding.block_bytes)
 
     def add(self, payload: Any, wide: bool = False) -> None:
         with np.errstate(all="ignore"):
             if wide:
                 self._total += elements(payload, "f4").reshape(self._total.shape)
                 return
-            coded, rows = self._blocks(payload), max(AT_ONCE // self._coding.block, 1)
+            coded, rows = self._blocks(payload), max(CHUNK_ELEMENTS // self._coding.block, 1)
             for first in range(0, len(coded), rows):
                 here = slice(first, first + rows)
                 self._coding.add(coded[here], self._total[here])
@@ -52,7 +52,7 @@ class Coded:
         if self._first is None:
             coded = self._coding.encode(self._total, self._turn).reshape(-1)
         else:
-            coded = self._coding.part(self._total, self._first)
+            coded = self._coding.encode_partial(self._total, self._first)
         return Part(self._laid(coded), False)
 
     def finish(self, members: int, mean: bool) -> Total:

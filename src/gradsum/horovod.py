@@ -29,7 +29,7 @@ from gradsum.worker.api import shutdown as shutdown
 from gradsum.worker.api import size as size
 from gradsum.worker.calls import allgather as gathers
 from gradsum.worker.calls import broadcast as broadcasts
-from gradsum.worker.calls.allreduce import AT_ONCE
+from gradsum.worker.calls.allreduce import MAX_IN_FLIGHT
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.calls.same_names import entries, require_same_once
 from gradsum.worker.session.global_session import default
@@ -90,7 +90,7 @@ class _Scaled:
 class _Broadcast:
     """Handle of a broadcast."""
 
-    def __init__(self, flight: broadcasts.Flight, tensor: torch.Tensor) -> None:
+    def __init__(self, flight: broadcasts.BroadcastHandle, tensor: torch.Tensor) -> None:
         self._flight = flight
         self._tensor = tensor
 
@@ -319,7 +319,7 @@ def _unnamed(kind: str, tensors: Sequence[torch.Tensor]) -> str:
     if len(tensors) > 1:
         shapes = hashlib.blake2b(shapes.encode(), digest_size=8).hexdigest()
     what = f"{kind}.noname.{shapes}"
-    return f"{what}.{default.get().turn(what) % AT_ONCE}"
+    return f"{what}.{default.get().turn(what) % MAX_IN_FLIGHT}"
 
 
 # -- gathers and broadcasts --------------------------------------------------------------------
@@ -344,7 +344,7 @@ def allgather(
 @untraced
 def allgather_async(
     tensor: torch.Tensor, name: str | None = None, process_set: None = None
-) -> gathers.Gathering:
+) -> gathers.AllGatherHandle:
     """Begin an allgather; returns when the shapes of all ranks are known."""
     _refuse_process_set(process_set)
     return gathers.begin(default.get(), tensor, name or "noname")

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.errors import UsageError
 from gradsum.worker import api
-from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
@@ -60,7 +60,7 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
         api.init()
     if isinstance(model, DistributedDataParallel):
         client = default.get()
-        chosen = settled(client, compression, client.session.settings.compression)
+        chosen = resolve_compression(client, compression, client.session.settings.compression)
         ddp_hook.attach(client, model, chosen)
     if not shards:
         return model

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.codings.blocks import BLOCK, COST, LEAST, pack, unpack
+from gradsum.proto.codings.blocks import BLOCK, COST, MIN_PAYLOAD_BYTES, pack, unpack
 
 
 def rows(count: int, used: list[int], rest: int = 0) -> bytes:
@@ -41,9 +41,9 @@ def test_never_more_than_2_percent_above_the_smaller_form() -> None:
 
 
 def test_small_and_full_payloads_are_left_alone() -> None:
-    assert pack(bytes(LEAST - 1)) is None
+    assert pack(bytes(MIN_PAYLOAD_BYTES - 1)) is None
     assert pack(rows(64, list(range(64)))) is None
-    assert pack(bytes(LEAST)) == bytes(4)
+    assert pack(bytes(MIN_PAYLOAD_BYTES)) == bytes(4)
 
 
 def test_negative_zeros_and_halves_keep_their_bits() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.channel import HEAD, Channel, UnreadableMemory
-from gradsum.proto.codings.blocks import LEAST, pack
+from gradsum.proto.codings.blocks import MIN_PAYLOAD_BYTES, pack
 from gradsum.proto.data import GIVEN, KINDS, PUSH, RELEASE, SUM, Frame, Header
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_INT, MAX_PACKED, MAX_SLICE
 from gradsum.scheduler.transfer.links import RELEASES_PER_FRAME
@@ -69,7 +69,7 @@ def test_the_largest_mask_fits_beside_the_most_releases(options):
 
 @PROTECTIONS
 def test_omitted_zeros_are_restored(options):
-    frame = make_frame(bytes(LEAST) + b"tail")
+    frame = make_frame(bytes(MIN_PAYLOAD_BYTES) + b"tail")
     frame.packed = memoryview(pack(frame.payload))
     assert transfer(frame, **options) == frame
 
@@ -149,7 +149,7 @@ def test_a_mutated_message_is_well_formed_or_a_protocol_error(options):
     rng, accepted = random.Random(2), 0
     for _ in range(1500):
         worker, server = make_channels(local=True, **options)
-        sparse = make_frame(b"1" + bytes(LEAST), mask=b"\5")
+        sparse = make_frame(b"1" + bytes(MIN_PAYLOAD_BYTES), mask=b"\5")
         sparse.packed = memoryview(pack(sparse.payload))
         sent = rng.choice([(sparse,), (make_frame(b"1234"),), (make_frame(SHARED), PLACE)])
         parts = list(map(bytes, worker.encode(*sent)[1:]))

@@ -179,11 +179,11 @@ def test_damaged_sums_are_recognised() -> None:
         form = parse(name)
         push = form.coding.encode(np.ones((2, form.coding.block), "f4"), 0)
         whole = form.coding.reply(form.coding.decode(push), push)
-        length = 2 * form.coding.room
+        length = 2 * form.coding.block_bytes
         assert form.valid_sum(whole, length)
         for damaged in (whole[:3], whole[:-1], whole[: whole.size // 2]):
             assert not form.valid_sum(damaged, length), name
-        assert not form.valid_sum(whole, 3 * form.coding.room)
+        assert not form.valid_sum(whole, 3 * form.coding.block_bytes)
     huge = np.frombuffer(np.array([-(2**31)], "<i4").tobytes(), np.uint8)
     assert not parse("topk:0.01").valid_sum(huge, 246)
 
@@ -195,7 +195,7 @@ def test_no_number_breaks_a_coding_and_equal_ones_give_equal_bytes(name: str, da
     few = data.draw(arrays(np.float32, 8, elements=st.floats(width=32)))
     numbers = np.resize(few, (2, coding.block)).astype("f4")
     coded = coding.encode(numbers, 9)
-    assert coded.shape == (2, coding.room)
+    assert coded.shape == (2, coding.block_bytes)
     assert np.array_equal(coded, coding.encode(numbers.copy(), 9))
     assert coding.decode(coded).shape == numbers.shape
 
@@ -230,7 +230,12 @@ def test_a_wire_type_names_coding_options_and_block() -> None:
     assert wire_of("topk:0.01+ef+nesterov:0.9") == "topk:0.01+ef+nesterov:0.9/4096"
     form = form_of("topk:0.01+ef+nesterov:0.9/4096")
     assert form is not None
-    assert (form.kind, form.feedback, form.momentum, form.coding.room) == ("topk", True, 0.9, 246)
+    assert (form.kind, form.feedback, form.momentum, form.coding.block_bytes) == (
+        "topk",
+        True,
+        0.9,
+        246,
+    )
     assert form_of("int8") is None  # whole numbers
     assert form_of("int8/128") is form_of("zip/9") is None
 

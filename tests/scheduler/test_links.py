@@ -201,7 +201,7 @@ def test_transmit_returns_after_a_burst_and_is_due_again():
 
 @pytest.mark.parametrize("local", [False, True])
 def test_a_sum_is_scanned_once_for_all_readers_and_never_in_shared_memory(monkeypatch, local):
-    rates, payload = [], memoryview(bytes(blocks.LEAST))
+    rates, payload = [], memoryview(bytes(blocks.MIN_PAYLOAD_BYTES))
     monkeypatch.setattr(module, "pack", lambda each, rate: rates.append(rate) or blocks.pack(each))
     links = make_links(3, local=local)
     links.uplink.rate = 1e9

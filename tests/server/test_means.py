@@ -12,16 +12,16 @@ import torch
 
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.wire_bytes import SUMMED, wire_bytes
+from gradsum.worker.tensors.wire_bytes import SUMMABLE, wire_bytes
 
 SIZE = 160
 DIGITS = {torch.float16: (11, -24), torch.bfloat16: (8, -133)}
-REALS = [dtype for dtype in SUMMED if not dtype.is_complex]
+REALS = [dtype for dtype in SUMMABLE if not dtype.is_complex]
 
 
 def mean(rows: list[torch.Tensor], *, ours: bool = True, average: bool = True) -> torch.Tensor:
     """What comes of a round. ours: payloads were received, else they lie in their senders'."""
-    wire = SUMMED[rows[0].dtype][1]
+    wire = SUMMABLE[rows[0].dtype][1]
     kind = bytearray if ours else bytes
     first, *others = [kind(wire_bytes(row)) for row in rows]
     accumulator = Adder().start(wire, first, average)

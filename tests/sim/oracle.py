@@ -50,7 +50,7 @@ def decoded(spec: TensorSpec, offset: int, payload: memoryview) -> tuple[int, Ar
     if form is None:
         numbers = np.frombuffer(payload, spec.wire) if payload.nbytes else np.empty(0)
         return offset // np.dtype(spec.wire).itemsize, numbers
-    first = offset // form.coding.room * form.coding.block
+    first = offset // form.coding.block_bytes * form.coding.block
     numbers = form.coding.read(np.frombuffer(payload, np.uint8)).reshape(-1)
     return first, numbers[: spec.elements - first]
 

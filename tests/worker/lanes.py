@@ -111,23 +111,23 @@ class LateLanes:
     def waits(self) -> int:
         return self.out.waits + self.back.waits
 
-    def host(self, nbytes: int) -> torch.Tensor:
+    def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         self.allocations += 1
         memory = torch.full((nbytes,), GARBAGE, dtype=torch.uint8, device="cpu")
         self.memory.add(memory)
         return memory
 
-    def mark(self) -> Mark:
+    def record_event(self) -> Mark:
         return Mark(self.stream)
 
-    def leave(
+    def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Any]
     ) -> LatePoint:
         assert uses, "nothing reserves the memory that the copy reads"
         assert any(isinstance(point, Mark) for point in after), "nothing waits for the kernels"
         return self.out.start(lambda: self._counting(self.out, work), after)
 
-    def land(
+    def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Any]
     ) -> LatePoint:
         return self.back.start(lambda: self._counting(self.back, work), after)
@@ -137,17 +137,17 @@ class LateLanes:
         work()
         self._working = outer
 
-    def cross(self, target: torch.Tensor, source: torch.Tensor) -> None:
+    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         assert self._working is not None, "a copy outside the lanes"
         assert target.dtype == source.dtype, "the host would cast"
         self._working.copies += 1
         target.copy_(source)
 
     @contextlib.contextmanager
-    def inside(self) -> Iterator[None]:
+    def inbound_stream(self) -> Iterator[None]:
         yield
 
-    def lead(self, end: Any, tensor: torch.Tensor) -> None:
+    def wait_event(self, end: Any, tensor: torch.Tensor) -> None:
         end.run()
 
 

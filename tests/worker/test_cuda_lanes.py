@@ -20,7 +20,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.tensors import lanes
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.staging import exchange
+from gradsum.worker.tensors.staging import stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of
 
 OURS = torch.device("cuda", 1)
@@ -109,7 +109,9 @@ def cuda(monkeypatch: pytest.MonkeyPatch) -> Cuda:
         monkeypatch.setattr(torch.cuda, name, getattr(cuda, name))
     monkeypatch.setattr(ctypes, "CDLL", cuda.driver)
     monkeypatch.setattr(torch.Tensor, "record_stream", lambda tensor, stream: None)
-    monkeypatch.setattr(lanes.CudaLanes, "host", lambda _, nbytes: torch.zeros(nbytes).byte())
+    monkeypatch.setattr(
+        lanes.CudaLanes, "allocate_pinned", lambda _, nbytes: torch.zeros(nbytes).byte()
+    )
     one = lanes.CudaLanes(OURS)
     monkeypatch.setattr(lanes, "lanes_of", lambda device: one)
     return cuda
@@ -126,7 +128,7 @@ def on_io_thread(work: Callable[[], Any]) -> Any:
 def test_the_io_thread_makes_no_context_on_device_0_and_ends_no_capture(cuda: Cuda) -> None:
     tensor, staging = torch.tensor([1.0, 2.0]), Staging()
     for turn in range(2):
-        sink, out = exchange(tensor, spec_of("x", tensor, Policy()), tensor, False, staging)
+        sink, out = stage_tensor(tensor, spec_of("x", tensor, Policy()), tensor, False, staging)
         assert out.ready is not None
         assert on_io_thread(out.ready.done)
         assert out.memory is not None
@@ -144,7 +146,9 @@ def test_the_io_thread_makes_no_context_on_device_0_and_ends_no_capture(cuda: Cu
 
 def test_events_name_the_stream_that_orders_them(cuda: Cuda) -> None:
     one = lanes.lanes_of(OURS)
-    first, second, back = (run(lambda: None, [], []) for run in (one.leave, one.leave, one.land))
+    first, second, back = (
+        run(lambda: None, [], []) for run in (one.run_outbound, one.run_outbound, one.run_inbound)
+    )
     assert first.stream is second.stream is not back.stream
 
 

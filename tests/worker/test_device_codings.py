@@ -9,7 +9,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gradsum.errors import GradsumError
-from gradsum.proto.codings.coding import Layout
+from gradsum.proto.codings.coding import ReplyLayout
 from gradsum.proto.codings.names import parse, wire_of
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.tensors import device_codings
@@ -17,7 +17,7 @@ from gradsum.worker.tensors.coder import Coder, CoderState, coder_of
 from gradsum.worker.tensors.coding_thread import Task, submit_task
 from gradsum.worker.tensors.device_codings import decode_blocks, decode_reply, encode_blocks
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.staging import absent, exchange
+from gradsum.worker.tensors.staging import create_absent_sink, stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of
 from tests.worker.lanes import Lane, everywhere
 
@@ -36,7 +36,7 @@ def draw(seed, *shape):
 
 
 def rows_of(coding, memory):
-    return np.frombuffer(memory, np.uint8).reshape(-1, coding.room)
+    return np.frombuffer(memory, np.uint8).reshape(-1, coding.block_bytes)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -80,7 +80,7 @@ def test_no_operation_reads_a_value_on_the_host():
         values = torch.empty(3, coding.block, device="meta")
         assert decode_blocks(coding, encode_blocks(coding, values, 1)).shape == values.shape
     fields = [torch.empty(size, dtype=torch.uint8, device="meta") for size in (6, 20, 40)]
-    assert decode_reply(parse("topk:0.1").coding, Layout.SPARSE, fields).shape == (3 * 4096,)
+    assert decode_reply(parse("topk:0.1").coding, ReplyLayout.SPARSE, fields).shape == (3 * 4096,)
 
 
 def sum_on_three_ranks(name, dtype):
@@ -89,14 +89,14 @@ def sum_on_three_ranks(name, dtype):
     spec = spec_of("x", like, Policy(), wire=wire_of(name))
     coders, stagings, results = [coder_of(spec), coder_of(spec)], [Staging() for _ in range(3)], []
     for step in range(4):
-        sinks = [absent(like, spec, lambda: torch.zeros_like(like), True, stagings[2])]
+        sinks = [create_absent_sink(like, spec, lambda: torch.zeros_like(like), True, stagings[2])]
         pushes = []
         for rank, coder in enumerate(coders):
             tensor = draw(2 * step + rank, 3, COUNT // 3).to(dtype).t()
             tensor[: 4096 // 3 + 1] = 0
             tensor = tensor.contiguous() if rank else tensor
             version = step + rank * (step == 2)
-            sink, out = exchange(tensor, spec, tensor, True, stagings[rank], coder, version)
+            sink, out = stage_tensor(tensor, spec, tensor, True, stagings[rank], coder, version)
             out.ready.wait()
             sinks.append(sink)
             pushes.append(rows_of(coding, bytes(out.memory)))
@@ -104,7 +104,7 @@ def sum_on_three_ranks(name, dtype):
         for first in reversed(range(0, len(total), rows)):
             reply = coding.reply(total[first : first + rows], pushes[0][first : first + rows])
             for sink in sinks:
-                sink.write(first * coding.room, reply.data, 1 if first == 3 * rows else 3, 0)
+                sink.write(first * coding.block_bytes, reply.data, 1 if first == 3 * rows else 3, 0)
             reply[:] = 0
         for sink in sinks:
             sink.whole()
@@ -135,13 +135,15 @@ def test_a_device_gets_the_sums_of_the_host(monkeypatch, name, dtype):
 @pytest.mark.parametrize("relayed", [False, True])
 def test_only_wire_bytes_cross_and_the_caller_never_waits(monkeypatch, relayed):
     lanes, crossed = everywhere(monkeypatch), []
-    lanes.stream, cross = Lane(3, lanes.out.lock), lanes.cross
-    monkeypatch.setattr(lanes, "cross", lambda to, of: (crossed.append(of.nbytes), cross(to, of)))
+    lanes.stream, cross = Lane(3, lanes.out.lock), lanes.copy
+    monkeypatch.setattr(lanes, "copy", lambda to, of: (crossed.append(of.nbytes), cross(to, of)))
     tensor, staging, coding = torch.zeros(4000), Staging(), parse("int8").coding
     spec = spec_of("x", tensor, Policy(), wire=wire_of("int8"))
     for step in range(1, 4):
         lanes.stream.start(lambda step=step: tensor.fill_(127 * step), ())  # the backward pass
-        sink, out = exchange(tensor, spec, tensor, True, staging, coder_of(spec), relayed=relayed)
+        sink, out = stage_tensor(
+            tensor, spec, tensor, True, staging, coder_of(spec), relayed=relayed
+        )
         assert not crossed
         out.ready.wait()
         push = rows_of(coding, bytes(out.memory)) if not relayed else None
@@ -216,7 +218,7 @@ def test_temporary_tensors_are_no_larger_than_a_chunk(monkeypatch):
     for name in ("int8+ef", "onebit+ef", "dithering:7", "topk:0.01+ef+nesterov:0.9"):
         tensor = draw(0).bfloat16()
         spec = spec_of("x", tensor, Policy(), wire=wire_of(name))
-        _, out = exchange(tensor, spec, tensor, True, Staging(), coder_of(spec))
+        _, out = stage_tensor(tensor, spec, tensor, True, Staging(), coder_of(spec))
         with Allocations():
             out.ready.wait()  # the simulated lane works on the waiting thread
     assert 8192 <= max(sizes) <= 32 * 260

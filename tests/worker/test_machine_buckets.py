@@ -20,7 +20,7 @@ from gradsum.worker.tensors.wire_bytes import spec_of
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.hierarchical import buckets
 from gradsum.worker.training.hierarchical.bucket_pushes import BucketPushes
-from gradsum.worker.training.hierarchical.buckets import BucketRound, divide
+from gradsum.worker.training.hierarchical.buckets import BucketRound, assign_buckets
 from gradsum.worker.training.hierarchical.collectives import Collectives
 from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
 from gradsum.worker.training.hierarchical.turns import Turns
@@ -41,7 +41,7 @@ def test_buckets_are_the_same_whatever_order_a_rank_registers_in(
     monkeypatch.setattr(buckets, "BUCKET_BYTES", 40)
     half = torch.float16
     rows = [tracked(0, 3), tracked(1, 8), tracked(2, 5, half), tracked(3, 4), tracked(4, 1)]
-    found = [divide(list(enumerate(order)), "opt0", 7) for order in (rows, rows[::-1])]
+    found = [assign_buckets(list(enumerate(order)), "opt0", 7) for order in (rows, rows[::-1])]
     shown = [
         [(b.name, b.wire, b.values, [(p.offset, p.shape.numel()) for p in b.pieces]) for b in each]
         for each in found
@@ -69,7 +69,7 @@ class Sums:
         self.begun: list[torch.Tensor] = []
         self.failure: GradsumError | None = None
 
-    def takes(self, tensor: torch.Tensor) -> bool:
+    def supports(self, tensor: torch.Tensor) -> bool:
         return True
 
     def blank(self, length: int, dtype: torch.dtype) -> torch.Tensor:
@@ -102,7 +102,7 @@ def test_a_bucket_waits_for_its_gradients_but_the_host_does_not(
 ) -> None:
     """The gradients are computed on several streams, and the second one is missing."""
     lanes = everywhere(monkeypatch)
-    (bucket,) = divide(list(enumerate(tracked(key, 2) for key in range(3))), "opt0", 0)
+    (bucket,) = assign_buckets(list(enumerate(tracked(key, 2) for key in range(3))), "opt0", 0)
     round_ = BucketRound(bucket)
     for index in (2, 0):
         gradient = torch.zeros(2)
@@ -111,7 +111,7 @@ def test_a_bucket_waits_for_its_gradients_but_the_host_does_not(
         round_.give(index, gradient)
     sums: Any = Sums()
     with NoValuesOfTheHost():
-        round_.begin(sums, average=True, urgency=0)
+        round_.begin(sums, average=True, priority=0)
     assert sums.begun[0].tolist() == [3, 3, 0, 0, 1, 1, 1, 0, 1]
 
 

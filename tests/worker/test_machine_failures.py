@@ -29,7 +29,7 @@ def test_a_timeout_names_the_stalled_level(machine, ran, blamed):
     work = Mock(get_future=lambda: enqueued, is_completed=lambda: ran)
     machine._sums._reduce_scatter_base.return_value = work
     sums = TwoLevelSums(Client(LocalSession(load({}, {}))), machine)
-    started = sums.begin(torch.ones(2), 2, "x", average=True, urgency=0, wire="float32")
+    started = sums.begin(torch.ones(2), 2, "x", average=True, priority=0, wire="float32")
     with pytest.raises(StallTimeout, match=blamed):
         started.wait(0.0)
 

@@ -9,16 +9,16 @@ import pytest
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.training.hierarchical.ranks import Home, MachineRanks, arrange, find
+from gradsum.worker.training.hierarchical.ranks import MachineRanks, RankLocation, arrange, find
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 CPU = torch.device("cpu")
 
 
-def homes(machines: str, gpus: str = "", ready: str = "") -> dict[int, Home]:
+def homes(machines: str, gpus: str = "", ready: str = "") -> dict[int, RankLocation]:
     """One letter for each rank; a digit is a GPU, and "n" in ``ready`` a rank without a group."""
     return {
-        rank: Home(
+        rank: RankLocation(
             letter,
             f"host-{letter}",
             gpus[rank : rank + 1],
@@ -35,7 +35,9 @@ def test_ranks_are_arranged_by_machine_whatever_their_order() -> None:
     assert (found.here, found.column) == ((1, 3), (2, 3))
     assert arrange(homes("abba"), 2).column == (2, 3)
     assert arrange(homes("aaaa"), 1).column == (1,)
-    assert arrange({0: Home("", "x", "", True, ""), 1: Home("", "x", "", True, "")}, 1).here == (1,)
+    assert arrange(
+        {0: RankLocation("", "x", "", True, ""), 1: RankLocation("", "x", "", True, "")}, 1
+    ).here == (1,)
 
 
 def test_a_process_group_is_summed_by_machine_if_it_is_spread_evenly() -> None:
@@ -60,7 +62,9 @@ def test_a_process_group_is_summed_by_machine_if_it_is_spread_evenly() -> None:
         (homes("aabb", gpus="0100"), r"ranks 2 and 3 use the same one of host-b(.|\n)*set_device"),
     ],
 )
-def test_what_is_lacking_is_named_with_a_remedy(given: dict[int, Home], text: str | None) -> None:
+def test_what_is_lacking_is_named_with_a_remedy(
+    given: dict[int, RankLocation], text: str | None
+) -> None:
     if text is None:
         assert arrange(given, 0).here == (0, 1)
         return

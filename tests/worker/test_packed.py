@@ -15,7 +15,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.tensors.packed import Part, exchange_packed
+from gradsum.worker.tensors.packed import TensorPush, stage_packed
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.wire_bytes import spec_of, wire_bytes
 from tests.worker.lanes import LateLanes, everywhere
@@ -30,14 +30,16 @@ def lanes(monkeypatch: pytest.MonkeyPatch) -> LateLanes:
     return everywhere(monkeypatch)
 
 
-def parts(wire: str | None = None) -> list[Part]:
+def parts(wire: str | None = None) -> list[TensorPush]:
     tensors = [
         torch.tensor([1.0, 2.0, 3.0]),
         torch.tensor([4, 5], dtype=torch.int8),
         torch.tensor([[6.0, 7.0], [8.0, 9.0]]).t(),
     ]
     return [
-        Part(t, spec_of(f"t{i}", t, Policy(), wire=wire if t.is_floating_point() else None), t)
+        TensorPush(
+            t, spec_of(f"t{i}", t, Policy(), wire=wire if t.is_floating_point() else None), t
+        )
         for i, t in enumerate(tensors)
     ]
 
@@ -49,7 +51,7 @@ def test_each_tensor_is_pushed_and_gets_its_sum_by_one_copy_each_way(
     staging = Staging()
     for turn in range(1, 4):
         given = parts(wire)
-        rounds = exchange_packed(lanes, given, False, staging, [lanes.mark()])
+        rounds = stage_packed(lanes, given, False, staging, [lanes.record_event()])
         assert not rounds[0][1].ready.done()  # type: ignore[union-attr]
         rounds[0][1].ready.wait()  # type: ignore[union-attr]
         kinds = [torch.float32, torch.int8, torch.float32]
@@ -70,7 +72,7 @@ def test_each_tensor_is_pushed_and_gets_its_sum_by_one_copy_each_way(
 
 def test_one_that_is_needed_first_is_copied_alone(lanes: LateLanes) -> None:
     given, staging = parts(), Staging()
-    rounds = exchange_packed(lanes, given, False, staging, [lanes.mark()])
+    rounds = stage_packed(lanes, given, False, staging, [lanes.record_event()])
     for number in (1, 0, 2):
         sink, out = rounds[number]
         assert out.ready is not None

@@ -36,7 +36,7 @@ def test_sizes_share_one_buffer_for_each_power_of_two(lanes):
 def test_a_buffer_is_not_shared_while_the_device_reads_it_or_between_devices(lanes):
     pool = SharedStaging()
     first = pool.take(lanes, 100)
-    first.landed = lanes.land(lambda: None, [], [])
+    first.landed = lanes.run_inbound(lambda: None, [], [])
     pool.give(first)
     assert pool.take(lanes, 100) is not first
     first.landed.run()
@@ -76,10 +76,10 @@ def test_a_broadcast_uses_two_buffers_of_the_size_of_its_largest_tensor(lanes):
         broadcast.parameters(client, state, 1)
         return state
 
-    lanes.host = Mock(wraps=lanes.host)
+    lanes.allocate_pinned = Mock(wraps=lanes.allocate_pinned)
     for state in NaiveCluster(2).run(rank_main):
         torch.testing.assert_close(state, state_of(1), rtol=0, atol=0)
-    assert {call.args for call in lanes.host.call_args_list} == {(512,)}
+    assert {call.args for call in lanes.allocate_pinned.call_args_list} == {(512,)}
     assert lanes.allocations <= 2 * 2
 
 

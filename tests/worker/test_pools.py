@@ -39,7 +39,7 @@ class Job:
         if front_end == "backend":
             return self.groups[rank].begin(tensor, average=False)
         spec = spec_of(f"ddp0/{length}", tensor, Policy())
-        return begin_sum(None, self.clients[rank], tensor, spec, average=False, urgency=0)
+        return begin_sum(None, self.clients[rank], tensor, spec, average=False, priority=0)
 
     def step(self, lengths, front_end="backend"):
         for each in [self.begin(rank, n, front_end) for rank in range(2) for n in lengths]:

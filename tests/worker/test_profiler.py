@@ -8,11 +8,11 @@ from torch.profiler import ProfilerActivity, profile
 
 from gradsum.config import load
 from gradsum.worker.session import global_session
-from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.training.optimizer.distributed import wrap
 
 
-@marked("gradsum::test")
+@profiled("gradsum::test")
 def double(number: int, *, more: int = 0) -> int:
     """Twice the number."""
     return 2 * number + more

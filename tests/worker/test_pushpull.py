@@ -15,7 +15,7 @@ from gradsum.errors import MismatchError, NotBuilt, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls import pushpull
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.pushpull import MOST_URGENT, PushPullHandle
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY, PushPullHandle
 from gradsum.worker.tensors.compression import Compression
 from tests.worker.naive import NaiveCluster, settled
 
@@ -281,7 +281,7 @@ def test_priority_is_larger_first_outside_and_smaller_first_inside() -> None:
             start(client, torch.zeros(1), name, priority=priority).wait()
 
     cluster.run(work)
-    assert [given[3] for given in cluster.handed] == [MOST_URGENT, -7, 7]
+    assert [given[3] for given in cluster.handed] == [HIGHEST_PRIORITY, -7, 7]
 
 
 def test_a_declared_policy_must_be_built_and_stay() -> None:

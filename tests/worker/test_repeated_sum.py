@@ -47,7 +47,7 @@ def test_repeated_calls_skip_the_general_path(client, monkeypatch):
     (result,) = api.push_pull_inplace([tensor], name="list")
     assert result is tensor
     handed = client.session.cluster.handed
-    assert handed[2:] == [(0, "t", 2, -3), (0, "list.0", 2, pushpull.MOST_URGENT)]
+    assert handed[2:] == [(0, "t", 2, -3), (0, "list.0", 2, pushpull.HIGHEST_PRIORITY)]
     assert not client.memory.in_use()
 
 

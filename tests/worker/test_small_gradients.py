@@ -14,9 +14,9 @@ from gradsum.config import load
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
-from gradsum.worker.tensors.packed import Part
+from gradsum.worker.tensors.packed import TensorPush
 from gradsum.worker.tensors.wire_bytes import spec_of
-from gradsum.worker.training.optimizer.small_gradients import Small, SmallGradients
+from gradsum.worker.training.optimizer.small_gradients import SmallGradient, SmallGradients
 from tests.worker.lanes import Lane, LateLanes, everywhere
 from tests.worker.models import assert_equal, data, seeded, train_with, weights
 
@@ -36,8 +36,8 @@ def test_a_bucket_waits_for_the_streams_of_all_its_gradients(
         gradient = torch.zeros(2)
         lanes.stream = Lane(3, threading.RLock())
         lanes.stream.start(lambda g=gradient, n=number: g.fill_(n + 1.0), ())  # type: ignore[misc]
-        part = Part(gradient, spec_of(f"t{number}", gradient, Policy()), gradient)
-        assert small.take(Small(number, 1, part), 100, submit)
+        part = TensorPush(gradient, spec_of(f"t{number}", gradient, Policy()), gradient)
+        assert small.add_gradient(SmallGradient(number, 1, part), 100, submit)
     small.flush(submit)
     assert sent == [[1, 1], [2, 2], [3, 3]]
 
@@ -49,7 +49,7 @@ class FullLanes(LateLanes):
         super().__init__()
         self.copies_left: int | None = None
 
-    def leave(
+    def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Any]
     ) -> Any:
         if self.copies_left == 0:
@@ -57,7 +57,7 @@ class FullLanes(LateLanes):
             raise torch.cuda.OutOfMemoryError("CUDA out of memory")
         if self.copies_left is not None:
             self.copies_left -= 1
-        return super().leave(work, uses, after)
+        return super().run_outbound(work, uses, after)
 
 
 def layers() -> nn.Sequential:

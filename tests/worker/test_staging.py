@@ -16,7 +16,7 @@ from gradsum.worker.protocol.rounds import Op
 from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.sinks import BitSink, TensorSink
-from gradsum.worker.tensors.staging import Leaving, exchange
+from gradsum.worker.tensors.staging import PushSource, stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of, wire_bytes
 from tests.sim.build import OneWorker, array, spec, values
 from tests.worker.lanes import GARBAGE, LateLanes, everywhere
@@ -28,8 +28,10 @@ def lanes(monkeypatch: pytest.MonkeyPatch) -> LateLanes:
     return everywhere(monkeypatch)
 
 
-def leaving(tensor: torch.Tensor, wire: str | None = None) -> Leaving:
-    return exchange(tensor, spec_of("x", tensor, Policy(), wire=wire), tensor, True, Staging())[1]
+def leaving(tensor: torch.Tensor, wire: str | None = None) -> PushSource:
+    return stage_tensor(tensor, spec_of("x", tensor, Policy(), wire=wire), tensor, True, Staging())[
+        1
+    ]
 
 
 def read(memory: memoryview | None, dtype: torch.dtype = torch.float32) -> list[float]:
@@ -88,7 +90,7 @@ def test_a_sum_arrives_where_the_push_lay_and_the_next_push_waits_for_its_copy(
     spec = spec_of("x", tensor, Policy(), wire=wire)
     for turn in range(1, 4):
         target = torch.zeros(2)
-        sink, out = exchange(tensor, spec, target, False, staging)
+        sink, out = stage_tensor(tensor, spec, target, False, staging)
         assert out.memory is not None
         assert out.ready is not None
         out.ready.wait()
@@ -108,7 +110,7 @@ def test_a_sum_arrives_where_the_push_lay_and_the_next_push_waits_for_its_copy(
 def test_rounds_of_one_name_that_overlap_have_memory_of_their_own(lanes: LateLanes) -> None:
     tensors, staging = [torch.full((2,), float(i)) for i in range(3)], Staging()
     spec = spec_of("x", tensors[0], Policy())
-    rounds = [exchange(tensor, spec, tensor, False, staging) for tensor in tensors]
+    rounds = [stage_tensor(tensor, spec, tensor, False, staging) for tensor in tensors]
     for _, out in rounds:
         assert out.ready is not None
         out.ready.wait()

@@ -8,11 +8,11 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.tensors.wire_bytes import (
-    SUMMED,
-    Watch,
+    SUMMABLE,
+    VersionGuard,
     host_copy,
-    in_place,
     is_expanded,
+    is_zero_copy,
     require_writable,
     source_bytes,
     spec_of,
@@ -22,7 +22,7 @@ from gradsum.worker.tensors.wire_bytes import (
 SUM = Policy()
 
 
-@pytest.mark.parametrize("dtype", SUMMED, ids=str)
+@pytest.mark.parametrize("dtype", SUMMABLE, ids=str)
 def test_every_dtype_has_a_spec_and_its_own_memory(dtype: torch.dtype) -> None:
     tensor = torch.arange(6).reshape(2, 3).to(dtype)
     spec = spec_of("t", tensor, SUM)
@@ -56,7 +56,7 @@ def test_c67_conjugate_and_negative_views_send_their_values() -> None:
 def test_c71_channels_last_travels_in_logical_order() -> None:
     plain = torch.arange(144.0).view(4, 4, 3, 3)
     other = plain.to(memory_format=torch.channels_last)
-    assert other.stride() == (36, 1, 12, 4) and not in_place(other)
+    assert other.stride() == (36, 1, 12, 4) and not is_zero_copy(other)
     assert source_bytes(other, spec_of("t", other, SUM)) == wire_bytes(plain)
 
 
@@ -74,7 +74,7 @@ def test_an_extent_of_one_may_have_any_stride() -> None:
 
 def test_writing_the_wire_bytes_is_no_change_by_the_user() -> None:
     tensor = torch.zeros(4)
-    watch = Watch(tensor)
+    watch = VersionGuard(tensor)
     wire_bytes(tensor)[:] = bytes(range(16))
     watch.require_same(tensor, "t")
     tensor.add_(1)
@@ -85,9 +85,9 @@ def test_writing_the_wire_bytes_is_no_change_by_the_user() -> None:
 def test_another_tensor_in_its_place_is_a_change() -> None:
     tensor = torch.zeros(4)
     with pytest.raises(UsageError):
-        Watch(tensor).require_same(tensor.clone(), "t")
+        VersionGuard(tensor).require_same(tensor.clone(), "t")
     with pytest.raises(UsageError):
-        Watch(tensor).require_same(None, "t")
+        VersionGuard(tensor).require_same(None, "t")
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ _LEAST: Final = 1024
 """Bytes of the smallest buffer."""
 
 
-class Gathering:
+class AllGatherHandle:
     """An allgather in flight."""
 
     def __init__(
@@ -31,7 +31,7 @@ class Gathering:
         like: torch.Tensor,
         rows: list[int],
         rooms: list[torch.Tensor],
-        flights: list[broadcast.Flight],
+        flights: list[broadcast.BroadcastHandle],
         own: slice,
     ) -> None:
         self._like = like
@@ -61,7 +61,7 @@ class Gathering:
         return self._result
 
 
-def begin(client: Client, tensor: torch.Tensor, name: str) -> Gathering:
+def begin(client: Client, tensor: torch.Tensor, name: str) -> AllGatherHandle:
     """Start an allgather. All ranks call it with the same name. A scalar counts as one row."""
     mine = host_copy(require_dense(tensor, name).detach())
     mine = mine.reshape(1) if mine.dim() == 0 else mine
@@ -88,7 +88,7 @@ def begin(client: Client, tensor: torch.Tensor, name: str) -> Gathering:
         flights.append(broadcast.begin(client, [pair], rank))
     before = sum(count for rank, count in rows.items() if rank < client.session.rank)
     own = slice(before, before + rows[client.session.rank])
-    return Gathering(tensor, list(rows.values()), rooms, flights, own)
+    return AllGatherHandle(tensor, list(rows.values()), rooms, flights, own)
 
 
 def _described(tensor: torch.Tensor) -> list[Any]:

@@ -34,13 +34,13 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pools import pool_of
-from gradsum.worker.calls.pushpull import MOST_URGENT
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.interfaces import Handle, Session
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.tensors.staging import own_lane
+from gradsum.worker.tensors.profiler import profiled
+from gradsum.worker.tensors.staging import inbound_stream
 from gradsum.worker.tensors.wire_bytes import (
-    SUMMED,
+    SUMMABLE,
     dtype_name,
     require_dense,
     require_writable,
@@ -49,7 +49,7 @@ from gradsum.worker.tensors.wire_bytes import (
 
 log = logging.getLogger(__name__)
 
-AT_ONCE: Final = 4
+MAX_IN_FLIGHT: Final = 4
 """Calls of the same dtype and size that can be in flight at once."""
 
 NAMES: Final = 4096
@@ -90,12 +90,12 @@ class AllReduce:
         self._names = 0
         self._ignores_compression = client.session.settings.compression != "none"
 
-    def takes(self, tensor: torch.Tensor) -> bool:
+    def supports(self, tensor: torch.Tensor) -> bool:
         """Whether the service can sum this tensor. The answer is the same on all ranks."""
-        if tensor.dtype not in SUMMED or tensor.layout != torch.strided or not tensor.numel():
+        if tensor.dtype not in SUMMABLE or tensor.layout != torch.strided or not tensor.numel():
             return False
         calls = self._calls.get((tensor.dtype, tensor.numel()), 0)
-        return calls >= AT_ONCE or self._names < NAMES
+        return calls >= MAX_IN_FLIGHT or self._names < NAMES
 
     def has_failed(self) -> bool:
         """Return whether the job has ended before this rank has left it."""
@@ -116,7 +116,7 @@ class AllReduce:
         label = f"{kind} of {len(chosen)}: {_short(chosen)}"
         return cls(client, f"{label} #{client.turn(label)}", chosen)
 
-    @marked("gradsum::push")
+    @profiled("gradsum::push")
     def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None) -> Sum:
         """Start one call. The tensor must not be read or written before the handle is done.
 
@@ -157,7 +157,7 @@ class AllReduce:
             tensor,
             tensor,
             average=average,
-            urgency=MOST_URGENT,
+            priority=HIGHEST_PRIORITY,
             staging=staging,
         )
         pool.track(spec, started.handle)
@@ -166,8 +166,8 @@ class AllReduce:
     def _spec(self, tensor: torch.Tensor) -> TensorSpec:
         kind = (tensor.dtype, tensor.numel())
         calls = self._calls[kind] = self._calls.get(kind, 0) + 1
-        self._names += calls <= AT_ONCE
-        name = f"{self._group}/{dtype_name(tensor.dtype)}x{tensor.numel()}.{calls % AT_ONCE}"
+        self._names += calls <= MAX_IN_FLIGHT
+        name = f"{self._group}/{dtype_name(tensor.dtype)}x{tensor.numel()}.{calls % MAX_IN_FLIGHT}"
         spec = spec_of(name, require_dense(tensor, name), self._policy)
         return spec._replace(shape=(tensor.numel(),))
 
@@ -196,7 +196,7 @@ def future_of_all(
         try:
             for handle in handles:
                 handle.wait(0.0)
-            with own_lane(devices[0]):
+            with inbound_stream(devices[0]):
                 raw.set_result(result())
         except Exception as error:
             raw.set_exception(error)

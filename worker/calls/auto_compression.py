@@ -18,7 +18,7 @@ from gradsum.proto.shm.segment import machine
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.pushpull import MOST_URGENT
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, require_compressor
 
 CHOICE: Final = "int8"
@@ -33,7 +33,7 @@ ROUNDS: Final = 3  # the fastest counts
 _log = logging.getLogger("gradsum.worker")
 
 
-def settled(
+def resolve_compression(
     client: Client, compression: Compressor | str | None, default: str = "none"
 ) -> Compressor:
     """The compressor of an argument, for ``auto`` the one that fits this job. default: for None.
@@ -79,6 +79,8 @@ def _seconds(client: Client, nbytes: int) -> float:
     for _ in range(ROUNDS):
         tensor.fill_(1)  # zeros would not travel
         start = time.perf_counter()
-        entry.sum(client.session, tensor, tensor, average=True, urgency=MOST_URGENT).handle.wait()
+        entry.sum(
+            client.session, tensor, tensor, average=True, priority=HIGHEST_PRIORITY
+        ).handle.wait()
         found.append(time.perf_counter() - start)
     return min(found)

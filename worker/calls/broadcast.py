@@ -25,8 +25,8 @@ from gradsum.integers import require_int
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.pushpull import MOST_URGENT
-from gradsum.worker.calls.same_names import Entry, entries, require_same, require_same_once
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
+from gradsum.worker.calls.same_names import Signature, entries, require_same, require_same_once
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
@@ -52,7 +52,7 @@ BUFFERS: Final = 2
 def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Parameter.") -> None:
     """Overwrite tensors, in place, with those of the root; see ``api.broadcast_parameters``."""
     client.session.check()
-    client.settle()
+    client.apply_delayed_steps()
     if client.session.outside:
         return  # a rank that joins a running job receives them with its State
     root = require_rank(client, root)
@@ -70,7 +70,7 @@ def tensors(
     begin(client, pairs, root, ranks).wait()
 
 
-class Flight:
+class BroadcastHandle:
     """The broadcasts of one call. ``wait`` starts the batches after the first ``BUFFERS``."""
 
     def __init__(
@@ -79,7 +79,7 @@ class Flight:
         self._session = client.session
         self._is_root = client.session.rank == policy.root
         specs = [client.fitting(spec_of(name, tensor, policy)) for name, tensor in pairs]
-        self._entries = enumerate(client.enter(specs), MOST_URGENT)
+        self._entries = enumerate(client.enter(specs), HIGHEST_PRIORITY)
         self._pending = deque(split_batches([tensor for _, tensor in pairs]))
         self._reuses_buffers = len(self._pending) > BUFFERS
         self._started: deque[tuple[Batch, list[Handle]]] = deque()
@@ -128,17 +128,17 @@ class Flight:
         self, source: memoryview | None, sink: Sink | None, ready: Ready | None = None
     ) -> Handle:
         """Start the round of the next tensor."""
-        urgency, entry = next(self._entries)
-        return entry.submit(self._session, source, sink, urgency, ready)
+        priority, entry = next(self._entries)
+        return entry.submit(self._session, source, sink, priority, ready)
 
 
 def begin(
     client: Client, pairs: list[tuple[str, torch.Tensor]], root: int, ranks: tuple[int, ...] = ()
-) -> Flight:
+) -> BroadcastHandle:
     """Start to broadcast named tensors."""
     policy = Policy(kind=BROADCAST, root=root, ranks=tuple(sorted(ranks)))
     place = _place(root, *ranks)
-    return Flight(client, [(f"{place}/{name}", tensor) for name, tensor in pairs], policy)
+    return BroadcastHandle(client, [(f"{place}/{name}", tensor) for name, tensor in pairs], policy)
 
 
 def _place(*ranks: int) -> str:
@@ -248,7 +248,7 @@ def _lower(plan: Any, found: Any) -> Any:
     return children if tag == "list" else tuple(children)
 
 
-def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Entry]:
+def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Signature]:
     """The parameters by position, since an optimizer's state has no names."""
     for number, group in enumerate(optimizer.param_groups):
         for place, parameter in enumerate(group["params"]):

@@ -33,7 +33,7 @@ class Client:
     def __init__(self, session: Session) -> None:
         self.session = session
         self._optimizers: list[weakref.ref[Any]] = []
-        self.holders: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.gradient_keys: weakref.WeakSet[Any] = weakref.WeakSet()
         """The GradientKeys of all wrapped optimizers; several may hold the same parameter."""
         self.parallel_models: weakref.WeakSet[Any] = weakref.WeakSet()
         """The models whose gradients the service sums unless they are inside ``no_sync()``."""
@@ -75,14 +75,14 @@ class Client:
                     hint="declare a name once, before its first use",
                 )
 
-    def keep(self, optimizer: object) -> None:
+    def register_optimizer(self, optimizer: object) -> None:
         """Remember a wrapped optimizer by a weak reference."""
         self._optimizers.append(weakref.ref(optimizer))
 
     def close(self) -> None:
         """Make all delayed steps, and leave the job."""
         try:
-            self.settle()
+            self.apply_delayed_steps()
             self.session.check()
             for each in list(self.closing):
                 each.close()
@@ -91,7 +91,7 @@ class Client:
                 each.abort()
         self.session.close()
 
-    def settle(self) -> None:
+    def apply_delayed_steps(self) -> None:
         """Make all steps that ``cross_barrier`` has delayed."""
         for optimizer in self.optimizers():
             optimizer.settle()
@@ -105,9 +105,9 @@ class Client:
 
     def suspend_sums(self, parameters: Iterable[torch.Tensor]) -> None:
         """Stop the wrapped optimizers of these parameters from pushing until their next step."""
-        self.settle()
+        self.apply_delayed_steps()
         keys = {id(parameter) for parameter in parameters}
-        for holder in list(self.holders):
+        for holder in list(self.gradient_keys):
             if holder.holds(keys):
                 holder.give_way(frozenset())
 
@@ -115,7 +115,7 @@ class Client:
         """This rank has joined a running job: continue with the version numbers of the others."""
         for entry in self._entries.values():
             entry.catch_up(self.session.begun(entry.key))
-        for gradients in list(self.holders):
+        for gradients in list(self.gradient_keys):
             gradients.catch_up()
 
     def optimizers(self) -> list[Any]:

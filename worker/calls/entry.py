@@ -14,7 +14,7 @@ from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.coder import coder_of
 from gradsum.worker.tensors.places import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.staging import exchange
+from gradsum.worker.tensors.staging import stage_tensor
 
 Through: TypeAlias = Callable[[TensorSink], Sink]
 
@@ -61,7 +61,7 @@ class Entry:
         target: torch.Tensor,
         *,
         average: bool,
-        urgency: int,
+        priority: int,
         staging: Staging | None = None,
         through: Through | None = None,
     ) -> Sum:
@@ -70,7 +70,7 @@ class Entry:
         staging: pinned memory to use; None for that of the name. through: makes a sink that passes
         the sum on to the given one.
         """
-        sink, (source, ready) = exchange(
+        sink, (source, ready) = stage_tensor(
             tensor,
             self.spec,
             target,
@@ -81,7 +81,7 @@ class Entry:
             relayed=self.coder is not None and session.relayed,
         )
         taker = sink if through is None else through(sink)
-        return Sum(target, sink, self.submit(session, source, taker, urgency, ready))
+        return Sum(target, sink, self.submit(session, source, taker, priority, ready))
 
     def submit(
         self,

@@ -23,7 +23,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.interfaces import Session
-from gradsum.worker.tensors.wire_bytes import SUMMED
+from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
     from gradsum.worker.calls.client import Client
@@ -104,7 +104,7 @@ class FusedTensor:
         session: Session,
         tensors: list[torch.Tensor],
         average: bool,
-        urgency: int,
+        priority: int,
         inplace: bool,
     ) -> FusedRound:
         """Copy the tensors into a buffer and push it."""
@@ -113,7 +113,7 @@ class FusedTensor:
         entry, flat = self._entry, buffer.flat
         with torch.no_grad():
             torch._foreach_copy_(buffer.pieces, tensors)
-        found = entry.sum(session, flat, flat, average=average, urgency=urgency)
+        found = entry.sum(session, flat, flat, average=average, priority=priority)
         return FusedRound(self, buffer, tensors, found, inplace)
 
     def _take(self, session: Session) -> Buffer:
@@ -163,7 +163,7 @@ class Fusion:
         groups: dict[tuple[str, str, Policy], list[int]] = {}
         for place, (spec, tensor) in enumerate(zip(specs, tensors, strict=True)):
             small = 0 < spec.nbytes < limit
-            if small and tensor.dtype in SUMMED and not tensor.is_complex():
+            if small and tensor.dtype in SUMMABLE and not tensor.is_complex():
                 groups.setdefault((spec.dtype, spec.wire, spec.policy), []).append(place)
         kept = {kind: places for kind, places in groups.items() if len(places) > 1}
         buffers = [

@@ -81,7 +81,7 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
     own batches. Such differences are logged.
     """
     client.session.check()
-    client.settle()
+    client.apply_delayed_steps()
     named = _common(client, _tensors("", state))
     digests = [_digest(name, tensor) for name, tensor in named]
     total = hashlib.blake2b(b"".join(digests), digest_size=16).digest()

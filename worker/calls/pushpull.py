@@ -26,10 +26,10 @@ from gradsum.worker.calls.fusion import FusedRound, Fusion
 from gradsum.worker.calls.repeated_sum import RepeatedSum, is_repeatable
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.tensors.wire_bytes import Watch, require_dense, require_writable, spec_of
+from gradsum.worker.tensors.profiler import profiled
+from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, require_writable, spec_of
 
-MOST_URGENT: Final = -(2**31)
+HIGHEST_PRIORITY: Final = -(2**31)
 """The default priority of a push_pull: before all gradients, since the caller waits for it."""
 
 Tensors: TypeAlias = torch.Tensor | Sequence[torch.Tensor]
@@ -42,7 +42,7 @@ class _Part(NamedTuple):
 
     place: int
     tensor: torch.Tensor
-    watch: Watch
+    watch: VersionGuard
     sum: Sum
 
 
@@ -79,7 +79,7 @@ class PushPullHandle:
     def _handles(self) -> list[Handle]:
         return [part.sum.handle for part in self._parts] + [fused.handle for fused in self._fused]
 
-    @marked("gradsum::wait")
+    @profiled("gradsum::wait")
     def _finish(self, timeout: float | None) -> list[torch.Tensor]:
         deadline = None if timeout is None else time.monotonic() + timeout
         for handle in self._handles():
@@ -95,7 +95,7 @@ class PushPullHandle:
         return [results[place] for place in sorted(results)]
 
 
-@marked("gradsum::push")
+@profiled("gradsum::push")
 def start(
     client: Client,
     tensors: Tensors,
@@ -122,8 +122,8 @@ def start(
         client.session.check()
     if inplace:
         require_writable(tensors, name or "")
-    urgency = MOST_URGENT if priority is None else -require_int(priority, "priority")
-    call = _Call(client, average, urgency, inplace)
+    priority = HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
+    call = _Call(client, average, priority, inplace)
     if not isinstance(tensors, list | tuple):
         pairs = _named(tensors, name)
         client.memory.require_free(pairs, inplace)
@@ -159,7 +159,7 @@ class _Call(NamedTuple):
 
     client: Client
     average: bool
-    urgency: int
+    priority: int
     inplace: bool
 
     def alone(self, place: int, entry: Entry, tensor: torch.Tensor) -> _Part:
@@ -169,9 +169,9 @@ class _Call(NamedTuple):
             if self.inplace
             else torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
         )
-        watch = Watch(tensor)
+        watch = VersionGuard(tensor)
         found = entry.sum(
-            self.client.session, tensor, target, average=self.average, urgency=self.urgency
+            self.client.session, tensor, target, average=self.average, priority=self.priority
         )
         self.client.memory.add(entry.spec.name, tensor, self.inplace, found.handle)
         return _Part(place, tensor, watch, found)
@@ -183,7 +183,7 @@ class _Call(NamedTuple):
         for fused in fusion.fused:
             members = [tensors[place] for place in fused.places]
             round_ = fused.begin(
-                self.client.session, members, self.average, self.urgency, self.inplace
+                self.client.session, members, self.average, self.priority, self.inplace
             )
             if self.inplace:
                 self.client.memory.add_all(round_.handle, members)

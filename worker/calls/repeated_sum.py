@@ -48,7 +48,7 @@ class RepeatedSum:
         self._dtype = np.dtype(entry.spec.dtype)
         self._shape = entry.spec.shape
 
-    def run(self, tensor: Any, average: bool, urgency: int, inplace: bool) -> Any:
+    def run(self, tensor: Any, average: bool, priority: int, inplace: bool) -> Any:
         """Sum the tensor and return the result, or return None if it needs the general path."""
         if self._listed:
             if type(tensor) not in (list, tuple) or len(tensor) != 1:
@@ -73,7 +73,7 @@ class RepeatedSum:
             result = torch.empty_like(tensor, memory_format=torch.contiguous_format)
             array = result.numpy()
         sink = ArraySink(array.ravel(), average)
-        handle = self._entry.submit(session, source.cast("B"), sink, urgency)
+        handle = self._entry.submit(session, source.cast("B"), sink, priority)
         memory.blocking[handle] = (tensor, inplace)
         outcome = handle.wait()
         memory.blocking.pop(handle, None)  # not after a timeout: the round is still open then

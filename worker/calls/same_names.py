@@ -28,19 +28,19 @@ from gradsum.worker.tensors.wire_bytes import dtype_name
 MOMENT: Final = 5.0
 """Seconds to wait for the other ranks' answers before the call continues without them."""
 
-Entry: TypeAlias = tuple[str, str]
+Signature: TypeAlias = tuple[str, str]
 """A tensor's name, and a text (dtype and shape) that must be the same on all ranks."""
 
 _HINT: Final = "build the same model on every rank before this call, and pass the same part of it"
 
 
-def entries(pairs: Iterable[tuple[str, torch.Tensor]], place: str = "") -> list[Entry]:
+def entries(pairs: Iterable[tuple[str, torch.Tensor]], place: str = "") -> list[Signature]:
     """The entries of named tensors. place: put before each name."""
     return [(f"{place}{name}", f"{dtype_name(t.dtype)}{list(t.shape)}") for name, t in pairs]
 
 
 def require_same(
-    client: Client, call: str, named: Iterable[Entry], root: int, *, wait: bool = True
+    client: Client, call: str, named: Iterable[Signature], root: int, *, wait: bool = True
 ) -> None:
     """Raise MismatchError unless all ranks pass the same root and tensors, in any order.
 
@@ -69,7 +69,7 @@ def require_same(
 
 
 def require_same_once(
-    client: Client, call: str, named: Iterable[Entry], root: int, *, wait: bool = True
+    client: Client, call: str, named: Iterable[Signature], root: int, *, wait: bool = True
 ) -> None:
     """``require_same`` for calls that are made in every step: only the first one with the same
     arguments is compared. Elastic jobs are not checked, since workers that join make their first
@@ -79,18 +79,18 @@ def require_same_once(
         require_same(client, call, named, root, wait=wait)
 
 
-def same_settings(client: Client, what: str, mine: str) -> None:
+def require_same_settings(client: Client, what: str, mine: str) -> None:
     """Raise MismatchError on all ranks unless each passes the same text; blocks until all have."""
     seen = client.session.gather(f"settings of {what}", mine)
     if len(set(seen.values())) > 1:
         raise MismatchError(
-            f"ranks call {what} with different settings: {sides(seen)}",
+            f"ranks call {what} with different settings: {format_by_rank(seen)}",
             hint="pass the same arguments on every rank",
         )
 
 
 def _look_later(
-    session: Session, call: str, mine: list[Entry], answer: Callable[[float], dict[int, Any]]
+    session: Session, call: str, mine: list[Signature], answer: Callable[[float], dict[int, Any]]
 ) -> None:
     try:
         _compare(session, call, mine, answer(session.settings.stall_timeout))
@@ -100,15 +100,17 @@ def _look_later(
         return  # the job has ended, or the others never made the call
 
 
-def _compare(session: Session, call: str, mine: list[Entry], seen: Mapping[int, Any]) -> None:
+def _compare(session: Session, call: str, mine: list[Signature], seen: Mapping[int, Any]) -> None:
     if len({tuple(value) for value in seen.values()}) == 1:
         return
     roots = {rank: f"rank {value[0]}" for rank, value in seen.items()}
     if len(set(roots.values())) > 1:
         hint = "if the root is computed, all ranks must get the same result: use broadcast_object()"
-        raise MismatchError(f"ranks name different roots in {call}: {sides(roots)}", hint=hint)
+        raise MismatchError(
+            f"ranks name different roots in {call}: {format_by_rank(roots)}", hint=hint
+        )
     counts = {rank: f"{value[1]} tensors" for rank, value in seen.items()}
-    text = f"ranks name different tensors in {call}: {sides(counts)}"
+    text = f"ranks name different tensors in {call}: {format_by_rank(counts)}"
     name = None
     try:
         most = max(value[1] for value in seen.values())
@@ -121,11 +123,13 @@ def _compare(session: Session, call: str, mine: list[Entry], seen: Mapping[int, 
             rank: entry[1] if entry and entry[0] == name else "missing"
             for rank, entry in first.items()
         }
-        text += f"; the first that differs is {name!r}, {sides(found)}"
+        text += f"; the first that differs is {name!r}, {format_by_rank(found)}"
     raise MismatchError(text, tensor=name, hint=_HINT)
 
 
-def _first_difference(session: Session, tag: str, mine: list[Entry], most: int) -> dict[int, Any]:
+def _first_difference(
+    session: Session, tag: str, mine: list[Signature], most: int
+) -> dict[int, Any]:
     """Each rank's entry at the first place where the sorted lists differ. A binary search over
     hashes of prefixes, so that little is sent for lists of any length."""
     same, other = 0, most  # lengths of a prefix that is equal, and of one that is not
@@ -139,7 +143,7 @@ def _first_difference(session: Session, tag: str, mine: list[Entry], most: int) 
     return session.gather(tag, mine[same] if same < len(mine) else ())
 
 
-def sides(by_rank: Mapping[int, str]) -> str:
+def format_by_rank(by_rank: Mapping[int, str]) -> str:
     """``4 tensors on rank 0, 6 tensors on ranks 1-3``."""
     found: dict[str, set[int]] = {}
     for rank, text in sorted(by_rank.items()):
@@ -150,5 +154,5 @@ def sides(by_rank: Mapping[int, str]) -> str:
     )
 
 
-def _digest(named: list[Entry]) -> bytes:
+def _digest(named: list[Signature]) -> bytes:
     return hashlib.blake2b(pack(named), digest_size=16).digest()

@@ -80,9 +80,9 @@ class Batch:
 
         def work() -> None:
             for view, source in zip(self._views.values(), sources, strict=True):
-                lanes.cross(view, source.resolve_conj().resolve_neg())
+                lanes.copy(view, source.resolve_conj().resolve_neg())
 
-        return lanes.leave(work, sources, [lanes.mark()])
+        return lanes.run_outbound(work, sources, [lanes.record_event()])
 
     def create_sinks(self) -> list[Sink]:
         """On other ranks: return a sink for each tensor."""
@@ -107,12 +107,12 @@ class Batch:
 
         def work() -> None:
             for target, view in copies:
-                lanes.cross(target, view)
+                lanes.copy(target, view)
 
         targets = [target for target, _ in copies]
-        end = self._pinned.landed = lanes.land(work, targets, [lanes.mark()])
+        end = self._pinned.landed = lanes.run_inbound(work, targets, [lanes.record_event()])
         for target in targets:
-            lanes.lead(end, target)
+            lanes.wait_event(end, target)
 
     def release_buffer(self, *, wait: bool) -> None:
         """Return the buffer to the pool. wait: first block until the device has read it."""

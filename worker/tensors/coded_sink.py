@@ -80,7 +80,7 @@ class CodedSink(TensorSink):
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         if payload:
             reply = self._coding.split_reply(np.frombuffer(payload, np.uint8).copy())
-            start = offset // self._coding.room * self._coding.block
+            start = offset // self._coding.block_bytes * self._coding.block
             self._pieces[start] = _Piece(start, members if self.average else 1, reply)
 
     def whole(self) -> None:
@@ -88,7 +88,7 @@ class CodedSink(TensorSink):
 
     def finish(self) -> torch.Tensor:
         target, end = self._land()
-        self._lanes.lead(end, target)
+        self._lanes.wait_event(end, target)
         return target
 
     def _land(self) -> tuple[torch.Tensor, Ready]:
@@ -107,10 +107,12 @@ class CodedSink(TensorSink):
         ]
         for batch, host in staged:
             batch.move_to(host)
-        with lanes.inside():
+        with lanes.inbound_stream():
             target = self._make_target()
         data = target.data
-        pinned.landed = end = lanes.land(lambda: self._decode(staged, data), [data], self._after)
+        pinned.landed = end = lanes.run_inbound(
+            lambda: self._decode(staged, data), [data], self._after
+        )
         self._staging.give(pinned)
         self._landing = target, end
         return self._landing
@@ -133,7 +135,7 @@ class CodedSink(TensorSink):
             flat.zero_()  # no rank has pushed some of the slices
         for batch, host in staged:
             coded = target.new_empty(batch.nbytes, dtype=torch.uint8)
-            self._lanes.cross(coded, host)
+            self._lanes.copy(coded, host)
             fields = [coded[span] for span in batch.spans]
             values = device_codings.decode_reply(self._coding, batch.layout, fields)
             if batch.divisor != 1:

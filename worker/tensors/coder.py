@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from gradsum.proto.codings.names import Form, form_of
+from gradsum.proto.codings.names import CodingSpec, form_of
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
@@ -44,7 +44,7 @@ class _Push(NamedTuple):
 class Coder:
     """The encoder of one tensor name on one rank."""
 
-    def __init__(self, form: Form, name: str) -> None:
+    def __init__(self, form: CodingSpec, name: str) -> None:
         self.form = form
         self.stateful = bool(form.feedback or form.momentum)
         self.deferred = False
@@ -148,7 +148,7 @@ class Coder:
         return push
 
     def _count_bytes(self, tensor: torch.Tensor) -> int:
-        return -(-tensor.numel() // self.form.coding.block) * self.form.coding.room
+        return -(-tensor.numel() // self.form.coding.block) * self.form.coding.block_bytes
 
     def _select_ops(self, tensor: torch.Tensor) -> tuple[torch.Tensor, Ops]:
         """Return the tensor to read and its operations. Devices without lanes use the host."""
@@ -179,13 +179,13 @@ class Coder:
         after: Ready | None = None,
     ) -> Task:
         lanes = ops.lanes
-        points = [] if lanes is None else [lanes.mark()]
+        points = [] if lanes is None else [lanes.record_event()]
         if after is not None:
             points.append(after)
 
         def run() -> Ready | None:
             if lanes is not None:
-                return lanes.leave(work, [each for each in uses if each is not None], points)
+                return lanes.run_outbound(work, [each for each in uses if each is not None], points)
             with np.errstate(all="ignore"):
                 work()
             return None
@@ -203,7 +203,7 @@ class Coder:
 class _Pass:
     """One pass over a tensor, chunk by chunk, on the coding thread."""
 
-    def __init__(self, form: Form, ops: Ops, inputs: Sequence[torch.Tensor | None]) -> None:
+    def __init__(self, form: CodingSpec, ops: Ops, inputs: Sequence[torch.Tensor | None]) -> None:
         self._form = form
         self._ops = ops
         arrays = [None if each is None else ops.flatten(each) for each in inputs]
@@ -243,7 +243,7 @@ class _Pass:
     def _split(self, count: int) -> Iterator[tuple[slice, slice]]:
         """Yield the elements of each chunk, and its bytes in the push."""
         chunk, coding = self._ops.chunk, self._form.coding
-        nbytes = chunk // coding.block * coding.room
+        nbytes = chunk // coding.block * coding.block_bytes
         for i in range(-(-count // chunk)):
             yield slice(i * chunk, (i + 1) * chunk), slice(i * nbytes, (i + 1) * nbytes)
 

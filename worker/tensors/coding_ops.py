@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 
-from gradsum.proto.codings.coding import AT_ONCE, Array, Coding
+from gradsum.proto.codings.coding import CHUNK_ELEMENTS, Array, Coding
 from gradsum.proto.codings.topk import TopK
 from gradsum.worker.tensors import device_codings
 from gradsum.worker.tensors.lanes import Lanes
@@ -23,7 +23,7 @@ class HostOps:
     """Operations on CPU tensors. chunk: the number of elements to process at once."""
 
     lanes = None
-    chunk = AT_ONCE
+    chunk = CHUNK_ELEMENTS
 
     def __init__(self, coding: Coding) -> None:
         self._coding = coding
@@ -43,7 +43,7 @@ class HostOps:
         if values.dtype == np.int16:
             return np.left_shift(values.view("u2"), 16, dtype="u4").view("f4")
         if values.dtype == np.float16:  # numpy's cast is slow; small parts keep torch serial
-            parts = torch.from_numpy(values).split(AT_ONCE // 2)
+            parts = torch.from_numpy(values).split(CHUNK_ELEMENTS // 2)
             return np.concatenate([part.float().numpy() for part in parts])
         return values.astype("f4", copy=False)
 
@@ -66,7 +66,7 @@ class HostOps:
 
         Momentum and loss scale may be None.
         """
-        rows = coded.reshape(-1, self._coding.room)
+        rows = coded.reshape(-1, self._coding.block_bytes)
         if isinstance(self._coding, TopK):
             indices, sent = self._coding.unpack(rows)
             indices, sent = indices[sent != 0], sent[sent != 0]  # also drops the padding
@@ -120,7 +120,7 @@ class DeviceOps:
     def subtract_sent(
         self, coded: Values, residual: Values, momentum: Values, scale: Values
     ) -> None:
-        rows = coded.view(-1, self._coding.room)
+        rows = coded.view(-1, self._coding.block_bytes)
         sent = device_codings.decode_blocks(self._coding, rows).view(-1)[: len(residual)]
         if momentum is not None and self._coding.chooses:
             momentum.masked_fill_(sent != 0, 0)
@@ -131,7 +131,7 @@ class DeviceOps:
 
     def copy_to_host(self, host: torch.Tensor, start: int, values: torch.Tensor) -> None:
         source = values.view(-1).view(torch.uint8)
-        self.lanes.cross(host[start : start + len(source)], source)
+        self.lanes.copy(host[start : start + len(source)], source)
 
 
 Ops: TypeAlias = HostOps | DeviceOps

@@ -68,7 +68,7 @@ class Task:
         end = self._join()
         if end is not None and self._lanes is not None:
             for tensor in tensors:
-                self._lanes.lead(end, tensor)
+                self._lanes.wait_event(end, tensor)
 
     def _join(self) -> Ready | None:
         if not self._launched.wait(TIMEOUT):

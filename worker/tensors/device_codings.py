@@ -15,7 +15,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from gradsum.proto.codings.coding import GOLDEN, TINY, Coding, Layout
+from gradsum.proto.codings.coding import GOLDEN, TINY, Coding, ReplyLayout
 from gradsum.proto.codings.dithering import MANTISSA, MIXERS, Dithering
 from gradsum.proto.codings.fp8 import TOP, Fp8
 from gradsum.proto.codings.int8 import Int8
@@ -74,12 +74,12 @@ def decode_blocks(coding: Coding, coded: Tensor) -> Tensor:
     return levels.mul_(_reinterpret(head, torch.float32))
 
 
-def decode_reply(coding: Coding, layout: Layout, fields: Sequence[Tensor]) -> Tensor:
+def decode_reply(coding: Coding, layout: ReplyLayout, fields: Sequence[Tensor]) -> Tensor:
     """Decode the aligned fields of a ``Reply`` to flat float32, like ``Coding.read``."""
-    if layout is Layout.BLOCKS:
+    if layout is ReplyLayout.BLOCKS:
         coding = coding.reply_coding
-        return decode_blocks(coding, fields[0].view(-1, coding.room)).view(-1)
-    if layout is Layout.DENSE:
+        return decode_blocks(coding, fields[0].view(-1, coding.block_bytes)).view(-1)
+    if layout is ReplyLayout.DENSE:
         return fields[0].view(torch.float32)
     counts = fields[0].view(torch.int16).long()
     total = counts.new_zeros(len(counts) * coding.block, dtype=torch.float32)

@@ -160,10 +160,10 @@ class DeviceTransfer:
             flat = create(buffer.numel, dtype=host.dtype, device=buffer.device)
             views = buffer.split(flat)
             torch._foreach_copy_([views[place] for place in self._places], self._tensors)
-            self._lanes.cross(host, flat)
+            self._lanes.copy(host, flat)
 
         after = self._computed if landed is None else [*self._computed, landed]
-        self.ready = self._lanes.leave(work, self._tensors, after)
+        self.ready = self._lanes.run_outbound(work, self._tensors, after)
         self.source = wire_bytes(host)
 
     @property
@@ -187,20 +187,20 @@ class DeviceTransfer:
 
         def work() -> None:
             flat = torch.empty(buffer.numel, dtype=buffer.dtype, device=buffer.device)
-            self._lanes.cross(flat, host)
+            self._lanes.copy(flat, host)
             views = buffer.split(flat)
             torch._foreach_copy_(targets, [views[place] for place in places])
 
-        self._landed = self._pinned.landed = self._lanes.land(work, targets, after)
+        self._landed = self._pinned.landed = self._lanes.run_inbound(work, targets, after)
 
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
         """Start to copy sums to ``others``, and free the memory. Call it once, after the round."""
         if others:
             targets = [tensor.data for tensor in others.values()]
-            self._copy_to_device(list(others), targets, [self._lanes.mark()])
+            self._copy_to_device(list(others), targets, [self._lanes.record_event()])
         self._buffer.staging.give(self._pinned)
 
     def await_copy(self, tensor: torch.Tensor) -> None:
         """Make the calling thread's stream wait until the tensor has its sum."""
         if self._landed is not None:
-            self._lanes.lead(self._landed, tensor)
+            self._lanes.wait_event(self._landed, tensor)

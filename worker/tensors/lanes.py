@@ -34,13 +34,13 @@ RELAXED: Final = 2
 class Lanes(Protocol):
     """The copies between one device and the host, which run beside the device's computation."""
 
-    def host(self, nbytes: int) -> torch.Tensor:
+    def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         """Bytes of host memory from and to which copies are asynchronous, not initialised."""
 
-    def mark(self) -> Ready:
+    def record_event(self) -> Ready:
         """The end of all work that the calling thread has started on the device so far."""
 
-    def leave(
+    def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> Ready:
         """Run ``work`` on the lane out, behind the points in ``after``; returns its end.
@@ -48,18 +48,18 @@ class Lanes(Protocol):
         uses: tensors on the device that the work reads or writes.
         """
 
-    def land(
+    def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> Ready:
         """The same on the lane in."""
 
-    def cross(self, target: torch.Tensor, source: torch.Tensor) -> None:
+    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         """Copy between host and device. To be called by ``work``."""
 
-    def inside(self) -> AbstractContextManager[Any]:
+    def inbound_stream(self) -> AbstractContextManager[Any]:
         """Work that the calling thread starts inside the block runs on the lane in."""
 
-    def lead(self, end: Ready, tensor: torch.Tensor) -> None:
+    def wait_event(self, end: Ready, tensor: torch.Tensor) -> None:
         """Later work of the calling thread, which uses the tensor, waits for a point on a lane."""
 
 
@@ -100,18 +100,18 @@ class CudaLanes:
         self._out = torch.cuda.Stream(device)
         self._in = torch.cuda.Stream(device)
 
-    def host(self, nbytes: int) -> torch.Tensor:
+    def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
-    def mark(self) -> CudaPoint:
+    def record_event(self) -> CudaPoint:
         return CudaPoint(self._device, torch.cuda.current_stream(self._device).record_event())
 
-    def leave(
+    def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> CudaPoint:
         return self._run(self._out, work, uses, after)
 
-    def land(
+    def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> CudaPoint:
         return self._run(self._in, work, uses, after)
@@ -132,10 +132,10 @@ class CudaLanes:
                 tensor.record_stream(stream)
             return CudaPoint(self._device, stream.record_event(), stream)
 
-    def cross(self, target: torch.Tensor, source: torch.Tensor) -> None:
+    def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source, non_blocking=True)
 
-    def inside(self) -> AbstractContextManager[Any]:
+    def inbound_stream(self) -> AbstractContextManager[Any]:
         return self._on(self._in)
 
     @contextlib.contextmanager
@@ -145,7 +145,7 @@ class CudaLanes:
         with torch.cuda.device(self._device), torch.cuda.stream(stream):
             yield
 
-    def lead(self, end: Ready, tensor: torch.Tensor) -> None:
+    def wait_event(self, end: Ready, tensor: torch.Tensor) -> None:
         caller = torch.cuda.current_stream(self._device)
         _follow(caller, end)
         tensor.record_stream(caller)

@@ -18,11 +18,11 @@ from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.places import Staging, align_size, typed
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.staging import Leaving, Target, wire_type
+from gradsum.worker.tensors.staging import PushSource, Target, wire_type
 from gradsum.worker.tensors.wire_bytes import wire_bytes
 
 
-class Part(NamedTuple):
+class TensorPush(NamedTuple):
     """One tensor to push, and where its sum or mean goes."""
 
     tensor: torch.Tensor
@@ -30,9 +30,13 @@ class Part(NamedTuple):
     target: Target
 
 
-def exchange_packed(
-    lanes: Lanes, parts: Sequence[Part], average: bool, staging: Staging, computed: Sequence[Ready]
-) -> list[tuple[TensorSink, Leaving]]:
+def stage_packed(
+    lanes: Lanes,
+    parts: Sequence[TensorPush],
+    average: bool,
+    staging: Staging,
+    computed: Sequence[Ready],
+) -> list[tuple[TensorSink, PushSource]]:
     """What ``staging.exchange`` returns, for each of some tensors of one device. computed: marks
     behind the kernels that compute them, which may run on several streams."""
     round_ = _Round(lanes, parts, staging, computed)
@@ -40,7 +44,7 @@ def exchange_packed(
     return [
         (
             TensorSink(_Place(round_, number), part.spec.wire, average),
-            Leaving(wire_bytes(round_.pushed[number]), ready),
+            PushSource(wire_bytes(round_.pushed[number]), ready),
         )
         for number, part in enumerate(parts)
     ]
@@ -50,7 +54,7 @@ class _Round:
     """One round of some tensors that share pinned memory."""
 
     def __init__(
-        self, lanes: Lanes, parts: Sequence[Part], staging: Staging, computed: Sequence[Ready]
+        self, lanes: Lanes, parts: Sequence[TensorPush], staging: Staging, computed: Sequence[Ready]
     ) -> None:
         self._lanes = lanes
         self._staging = staging
@@ -84,10 +88,10 @@ class _Round:
             flat = torch.empty(self._out, dtype=torch.uint8, device=device)
             views = [typed(flat[at:], like, cast) for at, like, cast in self._pieces]
             torch._foreach_copy_(views, self._sources)
-            self._lanes.cross(self._pinned.host[: self._out], flat)
+            self._lanes.copy(self._pinned.host[: self._out], flat)
 
         after = self._computed if landed is None else [*self._computed, landed]
-        return self._lanes.leave(work, self._sources, after)
+        return self._lanes.run_outbound(work, self._sources, after)
 
     def arrived(self, number: int) -> None:
         """The sum of a tensor is in. The last one starts the copy to the device."""
@@ -108,19 +112,19 @@ class _Round:
 
         def work() -> None:
             if len(numbers) == 1:
-                self._lanes.cross(targets[0], self.sums[numbers[0]])
+                self._lanes.copy(targets[0], self.sums[numbers[0]])
                 return
             flat = torch.empty(memory.shape, dtype=torch.uint8, device=targets[0].device)
-            self._lanes.cross(flat, memory)
+            self._lanes.copy(flat, memory)
             torch._foreach_copy_(targets, views(flat, numbers))
 
-        end = self._pinned.landed = self._lanes.land(work, targets, self._computed)
+        end = self._pinned.landed = self._lanes.run_inbound(work, targets, self._computed)
         self._ends.update(dict.fromkeys(numbers, end))
 
     def _target(self, number: int) -> torch.Tensor:
         target = self._targets[number]
         if not isinstance(target, torch.Tensor):
-            with self._lanes.inside():
+            with self._lanes.inbound_stream():
                 target = self._targets[number] = target()
         return target
 
@@ -130,7 +134,7 @@ class _Round:
             if number not in self._ends:
                 self._land([number])
         target = self._target(number)
-        self._lanes.lead(self._ends[number], target)
+        self._lanes.wait_event(self._ends[number], target)
         return target
 
 

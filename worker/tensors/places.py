@@ -26,7 +26,7 @@ import torch
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.wire_bytes import in_place
+from gradsum.worker.tensors.wire_bytes import is_zero_copy
 
 ALIGNED: Final = 16
 """Alignment of tensors in a buffer, in bytes: the size of the largest element type."""
@@ -56,13 +56,13 @@ class HostPlace:
         data = target.data
         self._target = target
         self.dense = (
-            data if in_place(data) else torch.zeros(data.shape, dtype=data.dtype, device="cpu")
+            data if is_zero_copy(data) else torch.zeros(data.shape, dtype=data.dtype, device="cpu")
         )
 
     def whole(self) -> None: ...
 
     def settle(self) -> torch.Tensor:
-        if not in_place(self._target.data):
+        if not is_zero_copy(self._target.data):
             with torch.inference_mode():
                 self._target.copy_(self.dense)
         return self._target
@@ -85,7 +85,7 @@ class Pinned:
 
     def __init__(self, lanes: Lanes, nbytes: int) -> None:
         self.lanes = lanes
-        self.host = lanes.host(block_size(nbytes))
+        self.host = lanes.allocate_pinned(block_size(nbytes))
         self.landed: Ready | None = None
 
     def is_idle(self) -> bool:
@@ -217,10 +217,10 @@ class DevicePlace:
             return self._landing
         lanes, dense, pinned, target = self._lanes, self.dense, self._pinned, self._target
         if not isinstance(target, torch.Tensor):
-            with lanes.inside():
+            with lanes.inbound_stream():
                 target = target()
         data = target.data
-        end = lanes.land(lambda: lanes.cross(data, dense), [data], self._after)
+        end = lanes.run_inbound(lambda: lanes.copy(data, dense), [data], self._after)
         if pinned is not None:
             pinned.landed = end
             self._staging.give(pinned)
@@ -229,7 +229,7 @@ class DevicePlace:
 
     def settle(self) -> torch.Tensor:
         target, end = self._land()
-        self._lanes.lead(end, target)
+        self._lanes.wait_event(end, target)
         return target
 
 
@@ -238,7 +238,7 @@ def place_of(target: torch.Tensor) -> Place:
     lanes = devices.lanes_of(target.device)
     if lanes is None:
         return HostPlace(target)
-    return DevicePlace(lanes, target, target, shared_staging(), [lanes.mark()])
+    return DevicePlace(lanes, target, target, shared_staging(), [lanes.record_event()])
 
 
 class LaterPlace:

@@ -16,7 +16,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def marked(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def profiled(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorator: show calls of the function as ``name`` in profiles."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:

@@ -35,7 +35,7 @@ class Discard:
     def whole(self) -> None: ...
 
 
-class Kept:
+class IdentitySink:
     """For a process that trains alone: the tensor holds its sum already, on whatever device."""
 
     average = True

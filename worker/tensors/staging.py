@@ -25,12 +25,12 @@ from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.places import ALIGNED, DevicePlace, Pinned, Staging, typed
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.wire_bytes import WIRE, in_place, source_bytes, wire_bytes
+from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
 
 Target: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
 
 
-class Leaving(NamedTuple):
+class PushSource(NamedTuple):
     """The bytes of a tensor to push. memory: None if there is nothing to push. ready: tells when
     the bytes are valid; None if they are already."""
 
@@ -38,12 +38,12 @@ class Leaving(NamedTuple):
     ready: Ready | None
 
 
-NOTHING: Final = Leaving(None, None)
-KEPT: Final = Leaving(memoryview(b""), None)
+NO_SOURCE: Final = PushSource(None, None)
+LOCAL_SOURCE: Final = PushSource(memoryview(b""), None)
 """A tensor that need not be sent, as nobody else takes part."""
 
 
-def exchange(
+def stage_tensor(
     tensor: torch.Tensor,
     spec: TensorSpec,
     target: Target,
@@ -53,7 +53,7 @@ def exchange(
     version: int = 0,
     *,
     relayed: bool = False,
-) -> tuple[TensorSink, Leaving]:
+) -> tuple[TensorSink, PushSource]:
     """Return the sink and the bytes of a tensor, which must not change until its round has ended.
 
     target: receives the sum or mean. staging, coder: the pinned memory and encoder of this name.
@@ -63,12 +63,12 @@ def exchange(
         return _exchange_coded(tensor, spec, target, average, staging, coder, version, relayed)
     lanes = devices.lanes_of(tensor.device)
     if lanes is None:
-        return TensorSink(target, spec.wire, average), Leaving(source_bytes(tensor, spec), None)
+        return TensorSink(target, spec.wire, average), PushSource(source_bytes(tensor, spec), None)
     source = tensor.detach()
     cast = wire_type(source, spec)
     offset = 0 if cast is None else -(-spec.nbytes // ALIGNED) * ALIGNED
     pinned = staging.take(lanes, offset + source.numel() * source.element_size())
-    start = lanes.mark()
+    start = lanes.record_event()
     leaving = _leave(lanes, source, cast, pinned, start)
     place = DevicePlace(lanes, source, target, staging, [start], (pinned, offset))
     return TensorSink(place, spec.wire, average), leaving
@@ -83,17 +83,17 @@ def _exchange_coded(
     coder: Coder,
     version: int,
     relayed: bool,
-) -> tuple[TensorSink, Leaving]:
+) -> tuple[TensorSink, PushSource]:
     nbytes = dtypes.dense(spec.wire, spec.nbytes) if relayed else spec.nbytes
     lanes = devices.lanes_of(tensor.device)
     if lanes is None:
         sink = TensorSink(target, spec.wire, average)
         if (
             relayed
-            and in_place(tensor)
+            and is_zero_copy(tensor)
             and (tensor.dtype, tensor.nbytes) == (torch.float32, nbytes)
         ):
-            return sink, Leaving(wire_bytes(tensor), None)
+            return sink, PushSource(wire_bytes(tensor), None)
         host, free = torch.from_numpy(np.empty(nbytes, np.uint8)), None
     else:
         pinned = staging.take(lanes, nbytes)
@@ -105,26 +105,26 @@ def _exchange_coded(
             coding=coder.form.coding,
             lanes=lanes,
             staging=staging,
-            after=[lanes.mark()],
+            after=[lanes.record_event()],
             pushed=pinned,
         )
     if relayed:
-        return sink, Leaving(host.numpy().data, coder.start_padding(tensor, host, free))
-    return sink, Leaving(host.numpy().data, coder.start_encoding(tensor, version, host, free))
+        return sink, PushSource(host.numpy().data, coder.start_padding(tensor, host, free))
+    return sink, PushSource(host.numpy().data, coder.start_encoding(tensor, version, host, free))
 
 
 def _leave(
     lanes: Lanes, source: torch.Tensor, cast: torch.dtype | None, pinned: Pinned, start: Ready
-) -> Leaving:
+) -> PushSource:
     """Start to copy a tensor to the host."""
     host = typed(pinned.host, source, cast)
 
     def work() -> None:
         dense = source.resolve_conj().resolve_neg()
-        lanes.cross(host, dense if cast is None else dense.to(cast))
+        lanes.copy(host, dense if cast is None else dense.to(cast))
 
     after = [start] if pinned.landed is None else [start, pinned.landed]
-    return Leaving(wire_bytes(host), lanes.leave(work, [source], after))
+    return PushSource(wire_bytes(host), lanes.run_outbound(work, [source], after))
 
 
 def wire_type(tensor: torch.Tensor, spec: TensorSpec) -> torch.dtype | None:
@@ -134,7 +134,7 @@ def wire_type(tensor: torch.Tensor, spec: TensorSpec) -> torch.dtype | None:
     return WIRE[spec.wire]
 
 
-def absent(
+def create_absent_sink(
     like: torch.Tensor,
     spec: TensorSpec,
     target: Callable[[], torch.Tensor],
@@ -153,8 +153,8 @@ def absent(
     return TensorSink(DevicePlace(lanes, like, target, staging), spec.wire, average)
 
 
-def own_lane(device: torch.device) -> AbstractContextManager[Any]:
+def inbound_stream(device: torch.device) -> AbstractContextManager[Any]:
     """For gradsum's own threads: run work on the lane in, so that it does not delay the user's
     computation."""
     lanes = devices.lanes_of(device)
-    return contextlib.nullcontext() if lanes is None else lanes.inside()
+    return contextlib.nullcontext() if lanes is None else lanes.inbound_stream()

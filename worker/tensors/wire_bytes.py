@@ -22,7 +22,7 @@ from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
 from gradsum.scheduler.plan.table import TensorSpec
 
-SUMMED: Final[Mapping[torch.dtype, tuple[str, str]]] = {
+SUMMABLE: Final[Mapping[torch.dtype, tuple[str, str]]] = {
     torch.float64: ("float64", "float64"),
     torch.float32: ("float32", "float32"),
     torch.float16: ("float16", "float16"),
@@ -39,7 +39,7 @@ SUMMED: Final[Mapping[torch.dtype, tuple[str, str]]] = {
 """Dtypes that can be summed -> (name in the tensor table, element type that is sent)."""
 
 WIRE: Final[Mapping[str, torch.dtype]] = {
-    name: dtype for dtype, (name, wire) in SUMMED.items() if name == wire
+    name: dtype for dtype, (name, wire) in SUMMABLE.items() if name == wire
 }
 """Element type that is sent -> torch dtype."""
 
@@ -102,8 +102,8 @@ def spec_of(
     """
     require_dense(tensor, name)
     shape = tuple(tensor.shape)
-    if tensor.dtype in SUMMED:
-        own, natural = SUMMED[tensor.dtype]
+    if tensor.dtype in SUMMABLE:
+        own, natural = SUMMABLE[tensor.dtype]
         return TensorSpec(name, own, wire or natural, shape, policy, first)
     if policy.kind == BROADCAST:
         return TensorSpec(
@@ -116,7 +116,7 @@ def spec_of(
     )
 
 
-def in_place(tensor: torch.Tensor) -> bool:
+def is_zero_copy(tensor: torch.Tensor) -> bool:
     """Whether the tensor's own memory can be sent and written to without a copy."""
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
@@ -127,7 +127,7 @@ def host_copy(tensor: torch.Tensor) -> torch.Tensor:
     For a CUDA tensor this blocks. Gradients and sums are copied by staging.py instead.
     """
     source = tensor.data
-    if in_place(source):
+    if is_zero_copy(source):
         return source
     return torch.empty(source.shape, dtype=source.dtype, device="cpu").copy_(source)
 
@@ -152,7 +152,7 @@ def source_bytes(tensor: torch.Tensor, spec: TensorSpec) -> memoryview:
     return wire_bytes(dense)
 
 
-class Watch:
+class VersionGuard:
     """Remembers a tensor whose bytes are in flight, to detect changes by the user (V4)."""
 
     __slots__ = ("_tensor", "_version")

@@ -12,7 +12,7 @@ from torch import nn
 
 import gradsum
 import gradsum.horovod as hvd
-from gradsum.worker.tensors.wire_bytes import SUMMED
+from gradsum.worker.tensors.wire_bytes import SUMMABLE
 from tests.e2e.models import batch, mean_gradients, parameter, push, seeded, sgd, wrapped
 from tests.e2e.stage import Stage, close, equal, scenario, within
 
@@ -48,7 +48,7 @@ def half_types_whose_sum_overflows_keep_their_mean(stage: Stage) -> None:
 @scenario(ranks=(2, 3))
 @scenario(ranks=(3,), services=("relay",))
 def every_dtype_is_summed_and_averaged(stage: Stage) -> None:
-    for dtype in SUMMED:
+    for dtype in SUMMABLE:
         own = [torch.tensor([r + 1, -7 * r, 40 - r, 2]).to(dtype) for r in range(stage.size)]
         if dtype == torch.uint8:
             own = [torch.tensor([r + 1, 7 * r, 80 - r, 2], dtype=dtype) for r in range(stage.size)]
@@ -115,7 +115,7 @@ def the_mean_of_equal_halves_is_the_value(stage: Stage) -> None:
 @scenario()
 def sums_in_every_mode_of_torch(stage: Stage) -> None:
     """The same names in and outside each mode: what is kept between calls fits both."""
-    dtypes = [dtype for dtype in SUMMED if dtype != torch.complex32]  # torch cannot compare these
+    dtypes = [dtype for dtype in SUMMABLE if dtype != torch.complex32]  # torch cannot compare these
     rows = [torch.tensor([1, 2, 3]).to(dtype) for dtype in dtypes] * 2
     modes: dict[str, Any] = {
         "inference": torch.inference_mode(),

@@ -186,7 +186,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         sums, average = self._sums, op == ReduceOp.AVG
         if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
             return None
-        if not all(t.device.type in self._summed_devices and sums.takes(t) for t in tensors):
+        if not all(t.device.type in self._summed_devices and sums.supports(t) for t in tensors):
             return None
         if timeout is None or timeout <= timedelta(0):
             timeout = self._timeout

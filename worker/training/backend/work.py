@@ -131,13 +131,13 @@ class _Outputs:
                 if lanes is None:
                     each.finish()
                     continue
-                with lanes.inside():
+                with lanes.inbound_stream():
                     each.finish()
-                    self._copies.append((lanes, lanes.mark(), each.tensor))
+                    self._copies.append((lanes, lanes.record_event(), each.tensor))
             self._pending = []
         self._on_finish()
         for lanes, end, tensor in self._copies:
-            lanes.lead(end, tensor)
+            lanes.wait_event(end, tensor)
         return self._tensors
 
     def are_written(self) -> bool:

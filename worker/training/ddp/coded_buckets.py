@@ -154,7 +154,7 @@ class CodedBuckets:
             tensor,
             spec,
             average=True,
-            urgency=urgency,
+            priority=urgency,
             prepare=prepare,
         )
 

@@ -32,8 +32,8 @@ from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import plain_name
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
+from gradsum.worker.tensors.profiler import profiled
+from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.ddp.coded_buckets import CodedBuckets
 from gradsum.worker.training.hierarchical.two_level_sums import begin_sum, sums_by_machine
 
@@ -95,7 +95,7 @@ class BucketSums:
         if self._machine is not None:
             self._machine.collect()
 
-    @marked("gradsum::push")
+    @profiled("gradsum::push")
     def _begin_sums(
         self, bucket: GradBucket, buffer: torch.Tensor
     ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
@@ -111,7 +111,7 @@ class BucketSums:
             buffer,
             spec_of(name, buffer, Policy(), 1, cast),
             average=True,
-            urgency=-index,
+            priority=-index,
             staging=self._staging[index],
         )
         return [started], started.finish
@@ -166,7 +166,7 @@ def _require_attachable(client: Client, model: DistributedDataParallel) -> None:
     refused = [
         plain_name(name)
         for name, p in model.module.named_parameters()
-        if p.requires_grad and p.dtype not in SUMMED
+        if p.requires_grad and p.dtype not in SUMMABLE
     ]
     if refused:
         raise TypeError(f"parameters of a dtype that cannot be summed: {', '.join(refused[:5])}")

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.same_names import sides
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.tensors.saved_state import with_residuals, without_local
 from gradsum.worker.training.elastic.checkpoint import (
     SHARD_HINT,
@@ -115,7 +115,7 @@ class State:
 
         Inside a loop, the running iteration counts as complete once an optimizer has stepped in it.
         """
-        self._client.settle()
+        self._client.apply_delayed_steps()
         parts = dict(self._parts())
         parts["step"] += self._step.done
         parts["epoch"] += self._epoch.done and not self._step.running
@@ -205,7 +205,7 @@ class State:
         SystemExit(0) if this process was asked to leave, or if the job ended before it could join.
         """
         client, session = self._client, self._client.session
-        client.settle()
+        client.apply_delayed_steps()
         begins = self._fence < 0
         joins = begins and session.outside
         if joins:
@@ -233,7 +233,7 @@ class State:
         loaded = {rank: where for rank, where in resumed.items() if where is not None}
         if len(set(loaded.values())) > 1:
             raise MismatchError(
-                f"ranks have loaded different checkpoints: {sides(loaded)}",
+                f"ranks have loaded different checkpoints: {format_by_rank(loaded)}",
                 hint="load the newest one that all ranks have saved, or one rank's on all of them",
             )
         if len(loaded) < len(resumed):

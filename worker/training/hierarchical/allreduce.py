@@ -8,7 +8,7 @@ from torch._C._distributed_c10d import Store
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.calls.pushpull import MOST_URGENT
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.training.hierarchical.ranks import MachineRanks
 from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, begin_sum, sums_of
@@ -31,7 +31,13 @@ class MachineAllReduce(AllReduce):
             sums = sums_of(self._client, self._ranks, tensor.device, self._store)
             self._machine[tensor.device] = sums
         found = begin_sum(
-            sums, self._client, tensor, spec, average=average, urgency=MOST_URGENT, staging=staging
+            sums,
+            self._client,
+            tensor,
+            spec,
+            average=average,
+            priority=HIGHEST_PRIORITY,
+            staging=staging,
         )
         sums.collect()
         return found

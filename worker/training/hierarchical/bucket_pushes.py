@@ -28,7 +28,7 @@ from gradsum.worker.training.hierarchical.buckets import (
     BucketRound,
     GradientInBucket,
     MachineBucket,
-    divide,
+    assign_buckets,
 )
 from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, sums_by_machine
 from gradsum.worker.training.optimizer.gradient_pushes import Pushes
@@ -74,7 +74,7 @@ class BucketPushes(Pushes):
         self._begun = 0
 
     def _in_bucket(self, parameter: torch.Tensor) -> bool:
-        return parameter.requires_grad and self._sums.takes(parameter)
+        return parameter.requires_grad and self._sums.supports(parameter)
 
     def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
         """Parameters in buckets have a name of their own only so that ranks can compare them. It is
@@ -91,7 +91,7 @@ class BucketPushes(Pushes):
             for index, tracked in enumerate(self._tracked[first:], first)
             if self._in_bucket(tracked.parameter)
         ]
-        for bucket in divide(fresh, group, len(self._buckets)):
+        for bucket in assign_buckets(fresh, group, len(self._buckets)):
             for place, piece in enumerate(bucket.pieces):
                 self._places[piece.parameter] = (len(self._buckets), place)
             self._buckets.append(bucket)
@@ -133,8 +133,8 @@ class BucketPushes(Pushes):
         number, place = self._places[index]
         target = tracked.empty_grad if grad is None or self._rivals else grad
         part = GradientInBucket(tracked.spec.name, self._rounds[number], place, target)
-        urgency = self._urgency.get(index, index)
-        self._open_rounds.append(Round(tracked, part, part if wanted else None, grad, urgency))
+        priority = self._urgency.get(index, index)
+        self._open_rounds.append(Round(tracked, part, part if wanted else None, grad, priority))
 
     def _begin_complete(self) -> None:
         """Begin the next buckets, as long as they are complete."""
@@ -146,9 +146,9 @@ class BucketPushes(Pushes):
 
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
-        urgency = min(self._urgency.get(p.parameter, p.parameter) for p in round_.bucket.pieces)
+        priority = min(self._urgency.get(p.parameter, p.parameter) for p in round_.bucket.pieces)
         prepare = partial(self._prepare_coder, round_.bucket)
-        round_.begin(self._sums, average=self._average, urgency=urgency, prepare=prepare)
+        round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
         self._begun += 1
 
     def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:

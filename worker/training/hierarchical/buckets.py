@@ -24,7 +24,7 @@ BUCKET_BYTES: Final = 25 << 20
 """A bucket is full with this size, which is also the default of torch's DistributedDataParallel."""
 
 
-class Piece(NamedTuple):
+class BucketEntry(NamedTuple):
     """A gradient's place in its bucket. parameter: its index in registration order."""
 
     parameter: int
@@ -38,13 +38,15 @@ class MachineBucket(NamedTuple):
     name: str
     dtype: torch.dtype
     wire: str
-    pieces: tuple[Piece, ...]
+    pieces: tuple[BucketEntry, ...]
     values: int
     """Elements of all gradients. The numbers that say who has them follow, or travel alone if
     coding would change them."""
 
 
-def divide(tracked: Iterable[tuple[int, Tracked]], group: str, first: int) -> list[MachineBucket]:
+def assign_buckets(
+    tracked: Iterable[tuple[int, Tracked]], group: str, first: int
+) -> list[MachineBucket]:
     """Deal parameters to buckets, the last registered first, as backward passes reach them.
 
     Ranks may hold parameters in different orders, but give them the same keys. group: the name of
@@ -64,7 +66,7 @@ def divide(tracked: Iterable[tuple[int, Tracked]], group: str, first: int) -> li
 def _bucket(name: str, row: list[tuple[int, Tracked]]) -> MachineBucket:
     pieces, offset = [], 0
     for index, each in row:
-        pieces.append(Piece(index, offset, each.parameter.shape))
+        pieces.append(BucketEntry(index, offset, each.parameter.shape))
         offset += each.parameter.numel()
     tracked = row[0][1]
     return MachineBucket(name, tracked.parameter.dtype, tracked.spec.wire, tuple(pieces), offset)
@@ -93,17 +95,17 @@ class BucketRound:
         self.given[parameter] = gradient
         lanes = devices.lanes_of(gradient.device)
         if lanes is not None:
-            self._computed.append((lanes, lanes.mark(), gradient))
+            self._computed.append((lanes, lanes.record_event(), gradient))
 
     def begin(
-        self, sums: TwoLevelSums, *, average: bool, urgency: int, prepare: Prepare | None = None
+        self, sums: TwoLevelSums, *, average: bool, priority: int, prepare: Prepare | None = None
     ) -> None:
         """Start the sum. Gradients that were not given are zeros."""
         bucket = self.bucket
         together = numbers_of(bucket.wire) == 1
         length = bucket.values + len(bucket.pieces)
         for lanes, computed, gradient in self._computed:
-            lanes.lead(computed, gradient)
+            lanes.wait_event(computed, gradient)
         with torch.no_grad():  # and without values from the host, for which it would have to wait
             whole = sums.blank(length, bucket.dtype)
             whole[bucket.values : length].fill_(1)
@@ -124,7 +126,7 @@ class BucketRound:
                 len(bucket.pieces),
                 f"{bucket.name} counts",
                 average=average,
-                urgency=urgency,
+                priority=priority,
                 wire="float32",
             )
         self.sum = sums.begin(
@@ -132,7 +134,7 @@ class BucketRound:
             length,
             bucket.name,
             average=average,
-            urgency=urgency,
+            priority=priority,
             wire=bucket.wire,
             prepare=prepare,
         )
@@ -146,7 +148,7 @@ class BucketRound:
         return self._counts[place] > 0
 
 
-def _view(whole: torch.Tensor, piece: Piece) -> torch.Tensor:
+def _view(whole: torch.Tensor, piece: BucketEntry) -> torch.Tensor:
     return whole[piece.offset : piece.offset + piece.shape.numel()].view(piece.shape)
 
 

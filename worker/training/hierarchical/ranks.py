@@ -25,7 +25,7 @@ from gradsum.worker.interfaces import Session
 _REMEDY = "set GRADSUM_LOCAL=relay, or off, for all workers"
 
 
-class Home(NamedTuple):
+class RankLocation(NamedTuple):
     """Where a rank runs. gpu: an id of its GPU, "" without one or without NCCL. ready: whether
     torch.distributed has the job's ranks. token: a random text."""
 
@@ -64,13 +64,13 @@ class MachineRanks(NamedTuple):
         return self._replace(rows=left) if even else None
 
 
-def home(device: torch.device, ready: bool) -> Home:
+def home(device: torch.device, ready: bool) -> RankLocation:
     """Where this process runs, with tensors on ``device``."""
     gpu = ""
     if device.type == "cuda" and dist.is_nccl_available():
         found = torch.cuda.get_device_properties(device)
         gpu = str(getattr(found, "uuid", device.index))
-    return Home(machine(), socket.gethostname(), gpu, ready, secrets.token_hex(8))
+    return RankLocation(machine(), socket.gethostname(), gpu, ready, secrets.token_hex(8))
 
 
 def find(
@@ -95,12 +95,12 @@ def find(
             and ((dist.get_rank(), dist.get_world_size()) == (session.rank, session.size))
         )
     seen = session.gather("machines", list(home(device, ready)))
-    homes = {rank: Home(*seen[rank]) for rank in sorted(seen)}
+    homes = {rank: RankLocation(*seen[rank]) for rank in sorted(seen)}
     found = arrange(homes, session.rank)
     return found if len(found.here) > 1 else None
 
 
-def arrange(homes: Mapping[int, Home], rank: int) -> MachineRanks:
+def arrange(homes: Mapping[int, RankLocation], rank: int) -> MachineRanks:
     """Arrange the ranks by machine. UsageError if they lack what sums inside a machine need."""
     lacking = [each for each, its in homes.items() if not its.ready]
     if lacking:
@@ -132,5 +132,5 @@ def arrange(homes: Mapping[int, Home], rank: int) -> MachineRanks:
     return MachineRanks(tuple(map(tuple, rows.values())), rank, homes[min(homes)].token)
 
 
-def _described(homes: Mapping[int, Home], row: list[int]) -> str:
+def _described(homes: Mapping[int, RankLocation], row: list[int]) -> str:
     return f"{homes[row[0]].host} has {len(row)} (rank {format_ranges(row)})"

@@ -34,7 +34,7 @@ class SumInFlight:
         length: int,
         entry: Entry | None,
         average: bool,
-        urgency: int,
+        priority: int,
         exponent: int,
     ) -> None:
         """whole: flat memory; its first ``length`` elements are the tensor. entry: the name of this
@@ -44,7 +44,7 @@ class SumInFlight:
         self.whole = whole
         self.entry = entry
         self.average = average
-        self.urgency = urgency
+        self.priority = priority
         self.exponent = exponent
         self.target: torch.Tensor | None = None
         """The tensor to copy the result to; None if it stays in ``whole``."""

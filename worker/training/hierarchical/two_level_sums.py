@@ -32,8 +32,8 @@ from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.staging import own_lane
-from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
+from gradsum.worker.tensors.staging import inbound_stream
+from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.hierarchical.ranks import MachineRanks, find
 from gradsum.worker.training.hierarchical.sum_in_flight import Share, SumInFlight
 from gradsum.worker.training.hierarchical.turns import Turns
@@ -76,20 +76,20 @@ def begin_sum(
     spec: TensorSpec,
     *,
     average: bool,
-    urgency: int,
+    priority: int,
     staging: Staging | None = None,
     prepare: Prepare | None = None,
 ) -> Sum:
     """Start to sum a dense tensor in place: in two levels if ``sums`` takes it, which must then be
     told to ``collect``. It must not be read or written before ``finish``."""
-    if sums is not None and sums.takes(tensor):
-        return sums.sum_in_place(tensor, spec, average=average, urgency=urgency, prepare=prepare)
+    if sums is not None and sums.supports(tensor):
+        return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
     pool = pool_of(client, spec)
     entry = pool.enter(spec)
     if prepare is not None and entry.coder is not None:
         prepare(entry.coder, 0)
     started = entry.sum(
-        client.session, tensor, tensor, average=average, urgency=urgency, staging=staging
+        client.session, tensor, tensor, average=average, priority=priority, staging=staging
     )
     pool.track(spec, started.handle)
     return started
@@ -116,11 +116,11 @@ class TwoLevelSums:
         """This rank's index on its machine."""
         return self._machine.place
 
-    def takes(self, tensor: torch.Tensor) -> bool:
+    def supports(self, tensor: torch.Tensor) -> bool:
         """Whether a tensor can be summed in two levels. Integers and complex numbers are not: their
         means have rules of their own."""
         here = tensor.device == self._machine.device and tensor.numel() > 0
-        return here and tensor.is_floating_point() and tensor.dtype in SUMMED
+        return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
 
     def sum_in_place(
         self,
@@ -128,11 +128,11 @@ class TwoLevelSums:
         spec: TensorSpec,
         *,
         average: bool,
-        urgency: int,
+        priority: int,
         prepare: Prepare | None = None,
     ) -> Sum:
         """``begin`` for any dense tensor."""
-        length, own = tensor.numel(), SUMMED[tensor.dtype][1]
+        length, own = tensor.numel(), SUMMABLE[tensor.dtype][1]
         even = length % self._machine.size == 0
         if even and tensor.is_contiguous() and not (own in HALVES or tensor.is_inference()):
             whole = tensor.detach().view(-1)
@@ -144,7 +144,7 @@ class TwoLevelSums:
             length,
             spec.name,
             average=average,
-            urgency=urgency,
+            priority=priority,
             wire=spec.wire,
             prepare=prepare,
         )
@@ -153,7 +153,7 @@ class TwoLevelSums:
 
     def blank(self, length: int, dtype: torch.dtype) -> torch.Tensor:
         """Flat memory for ``begin``, with zeros after the first ``length`` elements."""
-        wide = torch.float32 if SUMMED[dtype][1] in HALVES else dtype
+        wide = torch.float32 if SUMMABLE[dtype][1] in HALVES else dtype
         room = -(-length // self._machine.size) * self._machine.size
         with torch.inference_mode(False), torch.no_grad():  # other threads write to it
             whole = torch.empty(room, dtype=wide, device=self._machine.device)
@@ -174,7 +174,7 @@ class TwoLevelSums:
         name: str,
         *,
         average: bool,
-        urgency: int,
+        priority: int,
         wire: str,
         prepare: Prepare | None = None,
     ) -> SumInFlight:
@@ -194,7 +194,7 @@ class TwoLevelSums:
         if exponent:
             with torch.inference_mode():
                 whole.mul_(2.0**-exponent)
-        each = SumInFlight(session, name, whole, length, entry, average, urgency, exponent)
+        each = SumInFlight(session, name, whole, length, entry, average, priority, exponent)
         if entry is not None:
             pool_of(self._client, entry.spec).track(entry.spec, each)
         each.reduction = self._machine.reduce(whole)
@@ -241,7 +241,7 @@ class TwoLevelSums:
             part,
             part,
             average=each.average,
-            urgency=each.urgency,
+            priority=each.priority,
             through=lambda sink: Share(sink, self._machine.size, each.exponent),
         )
         found.handle.tell(lambda: self._arrived(each, found.handle))
@@ -263,7 +263,7 @@ class TwoLevelSums:
 
     def _gather(self, each: SumInFlight) -> None:
         """The sum of all machines is there: collect the parts."""
-        with own_lane(self._machine.device):
+        with inbound_stream(self._machine.device):
             if each.part is not None:
                 each.part.finish()
             elif each.reduced is not None:  # there is no other machine, or nothing but padding

@@ -154,7 +154,7 @@ class Fragment:
                 round_.deltas.update(deltas)
             if entry.coder is not None:
                 entry.coder.seed = make_seed(f"fragment {self._number}", self._sent)
-            started = entry.sum(self._group.session, flat, mean, average=True, urgency=self._sent)
+            started = entry.sum(self._group.session, flat, mean, average=True, priority=self._sent)
             round_.sums.append((started, entry, deltas))
         self.rounds.append(round_)
         self.trained = set()

@@ -13,9 +13,9 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
 from gradsum.proto.codings.names import parse
-from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
-from gradsum.worker.calls.same_names import entries, require_same, same_settings
+from gradsum.worker.calls.same_names import entries, require_same, require_same_settings
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames, plain_name
 from gradsum.worker.tensors.wire_bytes import require_dense
@@ -80,7 +80,9 @@ class LocalSteps:
         if self._synchronizer is not None:
             raise UsageError("this block is in use", hint="leave it before you enter it again")
         client, model = self._client, self._model
-        compressor = settled(client, self._compression, client.session.settings.compression)
+        compressor = resolve_compression(
+            client, self._compression, client.session.settings.compression
+        )
         named, tensors = _name_parameters(model, self._optimizer), _name_tensors(model)
         settings = self._describe(compressor.name)
         if self._outer is not None and compressor.coding and client.session.rank == 0:
@@ -189,7 +191,7 @@ def wrap_stale(
     """Make ``optimizer`` a Stale one, in place. Collective. slack: None for no bound."""
     client.session.check()
     _require_unwrapped(client, optimizer)
-    compressor = settled(client, compression, client.session.settings.compression)
+    compressor = resolve_compression(client, compression, client.session.settings.compression)
     if slack is None and compression is not None and compressor.name != "none":
         raise UsageError(
             f"slack=None with compression={compressor.name}",
@@ -222,7 +224,7 @@ def _create_group(
     for name, tensor in tensors:
         require_dense(to_local(tensor), name)
     if not client.session.outside:
-        same_settings(client, call, settings)
+        require_same_settings(client, call, settings)
         trainable = [(name, p) for name, p in parameters if p.requires_grad]
         require_same(client, call, entries(tensors) + entries(trainable, "~trainable/"), 0)
     return ReplicaGroup(client, [tensor for _, tensor in tensors])

@@ -14,7 +14,7 @@ from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.allreduce import require_fixed
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
-from gradsum.worker.calls.same_names import sides
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.tensors.wire_bytes import spec_of
 from gradsum.worker.training.steps.weights import to_local
 
@@ -36,7 +36,7 @@ class ReplicaGroup:
             require_fixed(session, "FSDP")
             seen = session.gather("meshes of sites", (shapes, self.shard))
             if any(other != shapes for other, _ in seen.values()):
-                found = sides({rank: each[0] for rank, each in seen.items()})
+                found = format_by_rank({rank: each[0] for rank, each in seen.items()})
                 raise MismatchError(
                     f"sites shard the model over different meshes: {found}",
                     hint="use the same number of ranks in each site",

@@ -16,7 +16,7 @@ import torch
 from gradsum.errors import MismatchError
 from gradsum.scheduler.plan.policy import STATE
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.calls.same_names import sides
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.tensors.saved_state import SavedState
 from gradsum.worker.training.local_sgd.replicas import (
     ReplicaGroup,
@@ -50,7 +50,7 @@ class RunningValue:
 
     def _push(self, flat: torch.Tensor) -> Sum:
         reply = torch.empty_like(flat)
-        return self._entry.sum(self._group.session, flat, reply, average=False, urgency=0)
+        return self._entry.sum(self._group.session, flat, reply, average=False, priority=0)
 
     def push_delta(self) -> None:
         """Add this rank's delta, divided by the number of replicas."""
@@ -176,7 +176,8 @@ class RunningSynchronizer(Synchronizer):
         seen = session.gather("generations of local steps", own)
         if len(set(seen.values())) > 1:
             raise MismatchError(
-                f"with slack=None, ranks have loaded or added different weights: {sides(seen)}",
+                "with slack=None, ranks have loaded or added different weights: "
+                f"{format_by_rank(seen)}",
                 hint="load weights and add parameters on all ranks, or broadcast_parameters()",
             )
         for _ in range(2):  # the second exchange adds nothing, and reads the final values

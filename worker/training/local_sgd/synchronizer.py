@@ -67,7 +67,7 @@ class Synchronizer(StepListener, ABC):
         client, held = self.group.client, set(parameters_of(self.optimizer))
         others = {p for each in client.outer.values() for p in each.parameters.values()} - held
         try:
-            client.settle()
+            client.apply_delayed_steps()
             self.start([(name, tensor) for name, tensor in named if tensor not in others])
         except BaseException:
             self.close()

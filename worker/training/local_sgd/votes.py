@@ -16,7 +16,7 @@ import torch
 
 from gradsum.errors import MismatchError
 from gradsum.worker.calls.entry import Entry, Sum
-from gradsum.worker.calls.pushpull import MOST_URGENT
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup, copy_to_host, digest, widen
 from gradsum.worker.training.steps.weights import Load
@@ -109,7 +109,9 @@ class Votes:
         return (started.finish()[:-1] / flat[-1]).view(value.shape)
 
     def _start_sum(self, entry: Entry, tensor: torch.Tensor) -> Sum:
-        return entry.sum(self._group.session, tensor, tensor, average=False, urgency=MOST_URGENT)
+        return entry.sum(
+            self._group.session, tensor, tensor, average=False, priority=HIGHEST_PRIORITY
+        )
 
     def verify(self, step: int | None = None) -> None:
         """Wait for the votes up to ``step``, or all. Raises MismatchError if checksums differ."""

@@ -22,12 +22,12 @@ from typing import Any, cast
 import torch
 
 from gradsum.errors import UsageError
-from gradsum.worker.calls.auto_compression import settled
+from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced, untraced_frame
 from gradsum.worker.tensors.parameter_names import ParameterNames
-from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.training.added_class import add_class, own_class, reduced
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group, steps_per_parameter
@@ -133,7 +133,7 @@ class Distributed(torch.optim.Optimizer):
         """Wait until every gradient is the mean over the ranks. This ends the window."""
         self._synchronize(stepping=False)
 
-    @marked("gradsum::synchronize")
+    @profiled("gradsum::synchronize")
     def _synchronize(self, *, stepping: bool) -> None:
         self.settle()
         self._gradients.close(self.__dict__["param_groups"], stepping=stepping)
@@ -154,7 +154,7 @@ class Distributed(torch.optim.Optimizer):
     def move(self, client: Client) -> None:
         """Continue in another job (``gradsum.resume``)."""
         self._gradients = self._gradients.moved(client, self.__dict__["param_groups"])
-        client.keep(self)
+        client.register_optimizer(self)
 
     def catch_up(self) -> None:
         """Continue with the window number of the other ranks, after joining a running job."""
@@ -290,8 +290,8 @@ def wrap(
     if isinstance(optimizer, Distributed):
         raise UsageError("the optimizer is already wrapped", hint="wrap each optimizer once")
     require_wrappable(optimizer)
-    client.settle()  # another optimizer of these parameters may have delayed steps
-    compressor = settled(client, compression, client.session.settings.compression)
+    client.apply_delayed_steps()  # another optimizer of these parameters may have delayed steps
+    compressor = resolve_compression(client, compression, client.session.settings.compression)
     passes = require_passes(backward_passes_per_step)
     naming = ParameterNames(optimizer.param_groups, named_parameters, model)
     delayed: DelayedSteps | None = None
@@ -318,7 +318,7 @@ def wrap(
     wrapped._told = False
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_sparse_again)
-    client.keep(wrapped)
+    client.register_optimizer(wrapped)
     if given is not optimizer:
         _extend_proxy(given, wrapped)
     return cast(Distributed, given)

@@ -24,7 +24,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
-from gradsum.worker.tensors.wire_bytes import SUMMED, spec_of
+from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.hierarchical.bucket_pushes import pushes_for
 from gradsum.worker.training.optimizer.parameters import Tracked
@@ -52,17 +52,17 @@ class GradientKeys:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._index: dict[str, int] = {}
-        self._holders = client.holders
+        self._holders = client.gradient_keys
         self._rivals: weakref.WeakSet[Self] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
         self._compression = compression
         self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average, compression)
-        client.holders.add(self)
+        client.gradient_keys.add(self)
 
     def adopt(self, groups: list[dict[str, Any]]) -> None:
         """Register parameters that are new in ``groups``; hook those that require a gradient."""
-        fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMED]
+        fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMABLE]
         if fresh:
             self._register(fresh)
         myself = weakref.ref(self)
@@ -98,7 +98,7 @@ class GradientKeys:
         self._meet({id(parameter) for _, parameter in fresh})
 
     def _replace(self, tracked: Tracked, parameter: torch.Tensor, shape: tuple[int, ...]) -> None:
-        if shape != tracked.spec.shape or SUMMED[parameter.dtype][0] != tracked.spec.dtype:
+        if shape != tracked.spec.shape or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype:
             raise UsageError(
                 f"parameter {tracked.spec.name!r} was replaced by one of another shape or dtype",
                 tensor=tracked.spec.name,

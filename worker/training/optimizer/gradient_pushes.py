@@ -15,15 +15,21 @@ from gradsum.errors import GradsumError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.rounds import Sink
-from gradsum.worker.tensors.packed import Part
-from gradsum.worker.tensors.profiler import marked
-from gradsum.worker.tensors.sinks import Discard, Kept, TensorSink
-from gradsum.worker.tensors.staging import KEPT, NOTHING, Leaving, absent, exchange
+from gradsum.worker.tensors.packed import TensorPush
+from gradsum.worker.tensors.profiler import profiled
+from gradsum.worker.tensors.sinks import Discard, IdentitySink, TensorSink
+from gradsum.worker.tensors.staging import (
+    LOCAL_SOURCE,
+    NO_SOURCE,
+    PushSource,
+    create_absent_sink,
+    stage_tensor,
+)
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.packed_gradients import PackedGradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 from gradsum.worker.training.optimizer.parameters import GradientRound, Round, Tracked
-from gradsum.worker.training.optimizer.small_gradients import Small, SmallGradients
+from gradsum.worker.training.optimizer.small_gradients import SmallGradient, SmallGradients
 from gradsum.worker.training.optimizer.window import WindowEnd
 
 
@@ -76,7 +82,7 @@ class Pushes:
         if packed.version != version:
             self._open_window(version)
         grad = self._tracked[index].dense_grad()
-        if index not in packed.places or not packed.add_gradient(index, grad):
+        if index not in packed.positions or not packed.add_gradient(index, grad):
             self._push_alone(index, version, grad)
 
     def _open_window(self, version: int) -> None:
@@ -87,7 +93,7 @@ class Pushes:
             self._open_window(version)
         self._packed.submit_rest(wanted=wanted)
 
-    @marked("gradsum::push")
+    @profiled("gradsum::push")
     def _push_alone(self, index: int, version: int, grad: torch.Tensor) -> None:
         tracked = self._tracked[index]
         session = self._session
@@ -100,16 +106,24 @@ class Pushes:
         ):
             grad = tracked.shared_grad(session.buffer)
         if session.alone and tracked.spec.wire == tracked.spec.dtype:
-            self._submit(index, version, KEPT, Kept(grad.clone() if self._rivals else grad), grad)
+            self._submit(
+                index,
+                version,
+                LOCAL_SOURCE,
+                IdentitySink(grad.clone() if self._rivals else grad),
+                grad,
+            )
             return
         target = tracked.empty_grad if self._rivals else grad
-        small = Small(index, version, Part(grad, tracked.spec, target))
+        small = SmallGradient(index, version, TensorPush(grad, tracked.spec, target))
         coder = tracked.coder
         if coder is not None:
             self._compression.prepare_push(tracked.segment.name, coder, [tracked.segment])
             self._compression.keep_local(tracked.parameter, coder)
-        if coder is not None or not self._small.take(small, session.pack_bytes, self._submit):
-            sink, source = exchange(
+        if coder is not None or not self._small.add_gradient(
+            small, session.pack_bytes, self._submit
+        ):
+            sink, source = stage_tensor(
                 grad,
                 tracked.spec,
                 target,
@@ -144,7 +158,7 @@ class Pushes:
     def drop(self, end: WindowEnd) -> list[GradientRound]:
         """End a window whose sums are not wanted. Its rounds have ended, too, if this rank has
         pushed a gradient for them."""
-        absent = end.absent + self._small.take_back()
+        absent = end.absent + self._small.cancel_pending()
         self._submit_buffers(end.version, wanted=False)
         self._declare_absent(end._replace(absent=absent), wanted=False)
         rounds = self._take_rounds()
@@ -155,20 +169,20 @@ class Pushes:
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         for index in end.absent:
-            if index in self._packed.places:
+            if index in self._packed.positions:
                 continue
             tracked = self._tracked[index]
-            sink = absent(
+            sink = create_absent_sink(
                 tracked.parameter, tracked.spec, tracked.empty_grad, self._average, tracked.staging
             )
-            self._submit(index, end.version, NOTHING, sink if wanted else None, None)
+            self._submit(index, end.version, NO_SOURCE, sink if wanted else None, None)
 
     def _submit(
         self,
         index: int,
         version: int,
-        source: Leaving,
-        sink: TensorSink | Kept | None,
+        source: PushSource,
+        sink: TensorSink | IdentitySink | None,
         grad: torch.Tensor | None,
     ) -> None:
         tracked = self._tracked[index]

@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 
 from gradsum.errors import GradsumError, StallTimeout
-from gradsum.worker.calls.same_names import sides
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.interfaces import Session
 
 OFTEN: Final = 1024
@@ -61,7 +61,7 @@ class LearningRates:
                 "learning rates of %s differ, so weights drift apart: %s; give schedulers values "
                 "that are equal on all ranks, such as push_pull(loss, name='loss')",
                 self._group,
-                sides(rates),
+                format_by_rank(rates),
             )
 
 

@@ -19,7 +19,7 @@ from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.flat_buffer import DeviceTransfer, FlatBuffer, HostTransfer
-from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import WIRE, changed_error
 from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked
@@ -61,20 +61,20 @@ class PackedGradients:
         self,
         session: Session,
         tracked: Sequence[Tracked],
-        urgency: Mapping[int, int],
+        priority: Mapping[int, int],
         rounds: list[GradientRound],
         average: bool,
     ) -> None:
         self._session = session
         self._tracked = tracked
-        self._urgency = urgency
+        self._urgency = priority
         self._rounds = rounds
         self._average = average
         self._layout: Layout | None = None
         self._buffers: list[GradientBuffer] = []
         self.version = 0
         """The open window."""
-        self.places: dict[int, tuple[GradientBuffer, int]] = {}
+        self.positions: dict[int, tuple[GradientBuffer, int]] = {}
         """The buffer of each gradient that has one, and its place there."""
 
     def open_window(self, version: int, layout: Layout | None) -> None:
@@ -82,7 +82,7 @@ class PackedGradients:
         self.version = version
         if layout is not None and layout is self._layout:
             return
-        self._layout, self._buffers, self.places = layout, [], {}
+        self._layout, self._buffers, self.positions = layout, [], {}
         if layout is None:
             return
         index_of = {tracked.key: index for index, tracked in enumerate(self._tracked)}
@@ -95,18 +95,18 @@ class PackedGradients:
             if _can_share_buffer(tracked):
                 buffer = GradientBuffer(unit.members, indices, tracked, self._average)
                 self._buffers.append(buffer)
-                self.places.update((index, (buffer, at)) for at, index in enumerate(indices))
+                self.positions.update((index, (buffer, at)) for at, index in enumerate(indices))
 
     def add_gradient(self, index: int, grad: torch.Tensor) -> bool:
         """Record a gradient of ``places``, and submit its buffer if that is complete. Return False
         if the gradient must be submitted alone, because its parameter was converted or moved."""
-        buffer, place = self.places[index]
+        buffer, place = self.positions[index]
         flat = buffer.flat
         if (grad.dtype, grad.shape, grad.device) != (flat.dtype, flat.shapes[place], flat.device):
             self.dissolve_buffers()
             return False
         if buffer.lanes is not None:
-            buffer.computed.append(buffer.lanes.mark())
+            buffer.computed.append(buffer.lanes.record_event())
         buffer.versions[place] = grad._version
         buffer.grads[place] = grad
         if len(buffer.grads) == len(buffer.members):
@@ -134,20 +134,22 @@ class PackedGradients:
             if buffer.grads:
                 self._submit(buffer, sorted(buffer.grads))
             for index in self._buffers.pop().indices:
-                del self.places[index]
+                del self.positions[index]
 
-    @marked("gradsum::push")
-    def _submit(self, buffer: GradientBuffer, places: Sequence[int], wanted: bool = True) -> None:
+    @profiled("gradsum::push")
+    def _submit(
+        self, buffer: GradientBuffer, positions: Sequence[int], wanted: bool = True
+    ) -> None:
         grads, members = buffer.grads, buffer.members
         transfer = (
             HostTransfer(buffer.flat, grads, self._session)
             if buffer.lanes is None
             else DeviceTransfer(buffer.flat, grads, buffer.lanes, buffer.computed)
         )
-        if len(places) < len(members):
-            members = tuple(members[place] for place in places)
-        pushed = (1 << len(places)) - 1
-        if len(grads) < len(places):
+        if len(positions) < len(members):
+            members = tuple(members[place] for place in positions)
+        pushed = (1 << len(positions)) - 1
+        if len(grads) < len(positions):
             pushed = sum(1 << place for place in grads)
         urgencies = list(map(self._urgency.get, buffer.indices, buffer.indices))
         handle = self._session.submit_packed(
@@ -160,7 +162,7 @@ class PackedGradients:
             transfer.ready,
         )
         round_ = BufferRound(buffer, handle, transfer, pushed)
-        self._rounds += [PackedRound(round_, buffer, at, urgencies[at]) for at in places]
+        self._rounds += [PackedRound(round_, buffer, at, urgencies[at]) for at in positions]
         buffer.submitted = self.version
         buffer.clear()
 
@@ -199,7 +201,7 @@ class BufferRound:
         self.foreign: int | None = None
         self.means: dict[int, torch.Tensor] | None = None
 
-    @marked("gradsum::wait")
+    @profiled("gradsum::wait")
     def wait(self) -> int:
         """Wait for the sums, and return ``foreign``."""
         self.handle.wait()
@@ -227,11 +229,11 @@ class PackedRound:
     __slots__ = ("_place", "_round", "_version", "grad", "tracked", "urgency")
 
     def __init__(
-        self, round_: BufferRound, buffer: GradientBuffer, place: int, urgency: int
+        self, round_: BufferRound, buffer: GradientBuffer, place: int, priority: int
     ) -> None:
         self.tracked = buffer.tracked[place]
         self.grad = buffer.grads.get(place)
-        self.urgency = urgency
+        self.urgency = priority
         self._round = round_
         self._place = place
         self._version = buffer.versions.get(place)

@@ -17,9 +17,9 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result
 from gradsum.worker.tensors.coder import coder_of
 from gradsum.worker.tensors.places import Staging
-from gradsum.worker.tensors.profiler import marked
+from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.wire_bytes import Watch, in_place, is_expanded
+from gradsum.worker.tensors.wire_bytes import VersionGuard, is_expanded, is_zero_copy
 from gradsum.worker.training.compression_state import Segment
 
 
@@ -111,7 +111,7 @@ class Tracked:
         It remains there as long as the user does not replace it between steps.
         """
         grad = self.dense_grad()
-        if grad is self._shared or not in_place(grad.data) or self.spec.wire != self.spec.dtype:
+        if grad is self._shared or not is_zero_copy(grad.data) or self.spec.wire != self.spec.dtype:
             return grad
         if self._shared is None:
             memory = allocate(self.spec.nbytes)
@@ -195,13 +195,13 @@ class Round:
         self.urgency = urgency
         self._handle = handle
         self._sink = sink
-        self._watch = None if grad is None else Watch(grad)
+        self._watch = None if grad is None else VersionGuard(grad)
 
     @property
     def done(self) -> bool:
         return self._handle.done()
 
-    @marked("gradsum::wait")
+    @profiled("gradsum::wait")
     def wait(self) -> bool:
         return self._handle.wait().present
 

@@ -18,21 +18,21 @@ import torch
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.packed import Part, exchange_packed
+from gradsum.worker.tensors.packed import TensorPush, stage_packed
 from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.sinks import TensorSink
-from gradsum.worker.tensors.staging import Leaving
+from gradsum.worker.tensors.staging import PushSource
 
 
-class Small(NamedTuple):
+class SmallGradient(NamedTuple):
     """A gradient that is ready: its number in the optimizer, and that of the window."""
 
     number: int
     version: int
-    part: Part
+    part: TensorPush
 
 
-Submit: TypeAlias = Callable[[int, int, Leaving, TensorSink, torch.Tensor], None]
+Submit: TypeAlias = Callable[[int, int, PushSource, TensorSink, torch.Tensor], None]
 """Called for each gradient when its bucket leaves."""
 
 
@@ -47,7 +47,7 @@ class Bucket:
         self.nbytes = 0
         self.complete = False
         """Whether it takes no further members."""
-        self.ready: list[Small] = []
+        self.ready: list[SmallGradient] = []
         self.computed: list[Ready] = []
         """When the device has computed each of them."""
         self.staging = Staging()
@@ -62,7 +62,7 @@ class SmallGradients:
         self._bucket_of: dict[tuple[torch.device, int], Bucket] = {}
         self._task = -1
 
-    def take(self, small: Small, limit: int, submit: Submit) -> bool:
+    def add_gradient(self, small: SmallGradient, limit: int, submit: Submit) -> bool:
         """Take a gradient of a device, if it is smaller than ``limit``, the size of a bucket."""
         tensor, spec, _ = small.part
         device = tensor.device
@@ -74,7 +74,7 @@ class SmallGradients:
         bucket = self._bucket_of.get((device, small.number))
         if bucket is None:
             bucket = self._join(lanes, small, limit, submit)
-        bucket.computed.append(lanes.mark())
+        bucket.computed.append(lanes.record_event())
         bucket.ready.append(small)
         if not bucket.complete or len(bucket.ready) < len(bucket.members):
             self._leave_after_backward(submit)
@@ -86,7 +86,7 @@ class SmallGradients:
             raise
         return True
 
-    def _join(self, lanes: Lanes, small: Small, limit: int, submit: Submit) -> Bucket:
+    def _join(self, lanes: Lanes, small: SmallGradient, limit: int, submit: Submit) -> Bucket:
         """The last bucket of the device, or a new one if that is full."""
         device = small.part.tensor.device
         nbytes = small.part.spec.nbytes
@@ -119,7 +119,7 @@ class SmallGradients:
                 if bucket.ready:
                     self._close(bucket, submit)
 
-    def take_back(self) -> list[int]:
+    def cancel_pending(self) -> list[int]:
         """The numbers of gradients that have not left, and will not."""
         found = []
         for bucket in itertools.chain.from_iterable(self._buckets.values()):
@@ -130,9 +130,7 @@ class SmallGradients:
     def _leave(self, bucket: Bucket, submit: Submit) -> None:
         ready = bucket.ready
         parts = [small.part for small in ready]
-        rounds = exchange_packed(
-            bucket.lanes, parts, self._average, bucket.staging, bucket.computed
-        )
+        rounds = stage_packed(bucket.lanes, parts, self._average, bucket.staging, bucket.computed)
         bucket.ready, bucket.computed = [], []  # not before: the device may lack memory
         for small, (sink, source) in zip(ready, rounds, strict=True):
             submit(small.number, small.version, source, sink, small.part.tensor)
