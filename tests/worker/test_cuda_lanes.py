@@ -19,7 +19,7 @@ import torch
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.tensors import lanes
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.staging import stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of
 

@@ -16,7 +16,7 @@ from gradsum.worker.tensors import device_codings
 from gradsum.worker.tensors.coder import Coder, CoderState, coder_of
 from gradsum.worker.tensors.coding_thread import Task, submit_task
 from gradsum.worker.tensors.device_codings import decode_blocks, decode_reply, encode_blocks
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.staging import create_absent_sink, stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of
 from tests.worker.lanes import Lane, everywhere

@@ -22,8 +22,7 @@ from gradsum.worker.training.hierarchical import buckets
 from gradsum.worker.training.hierarchical.bucket_pushes import BucketPushes
 from gradsum.worker.training.hierarchical.buckets import BucketRound, assign_buckets
 from gradsum.worker.training.hierarchical.collectives import Collectives
-from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
-from gradsum.worker.training.hierarchical.turns import Turns
+from gradsum.worker.training.hierarchical.two_level_sums import SumInFlight, Turns
 from gradsum.worker.training.optimizer.parameters import Tracked
 from gradsum.worker.training.optimizer.window import WindowEnd
 from tests.worker.lanes import Lane, everywhere

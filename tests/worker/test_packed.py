@@ -15,8 +15,8 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.tensors.compression import Compression
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.packed import TensorPush, stage_packed
-from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.wire_bytes import spec_of, wire_bytes
 from tests.worker.lanes import LateLanes, everywhere
 from tests.worker.models import assert_close, assert_equal, data, seeded, train_with, weights

@@ -12,7 +12,7 @@ from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.network.server_io import StagedOps
 from gradsum.worker.tensors import broadcast_batches
 from gradsum.worker.tensors import lanes as devices
-from gradsum.worker.tensors.places import SharedStaging
+from gradsum.worker.tensors.host_buffers import SharedStaging
 from tests.worker.lanes import LateLanes, everywhere
 from tests.worker.naive import NaiveCluster
 

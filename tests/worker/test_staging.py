@@ -14,7 +14,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.rounds import Op
 from gradsum.worker.tensors.compression import Compression
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.sinks import BitSink, TensorSink
 from gradsum.worker.tensors.staging import PushSource, stage_tensor
 from gradsum.worker.tensors.wire_bytes import spec_of, wire_bytes

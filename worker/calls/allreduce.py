@@ -31,12 +31,11 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.client import Client, pool_of
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.interfaces import Handle, Session
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.staging import inbound_stream
 from gradsum.worker.tensors.wire_bytes import (

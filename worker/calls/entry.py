@@ -12,7 +12,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result, Session
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.coder import coder_of
-from gradsum.worker.tensors.places import Staging, shared_staging
+from gradsum.worker.tensors.host_buffers import Staging, shared_staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import stage_tensor
 

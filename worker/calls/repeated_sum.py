@@ -17,7 +17,7 @@ from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors import lanes as devices
-from gradsum.worker.tensors.array_sink import ARRAY_DTYPES, ArraySink
+from gradsum.worker.tensors.sinks import ARRAY_DTYPES, ArraySink
 from gradsum.worker.tensors.wire_bytes import changed_error
 
 

@@ -13,8 +13,14 @@ import torch
 
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.host_buffers import (
+    Pinned,
+    align_size,
+    block_size,
+    shared_staging,
+    typed,
+)
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.places import Pinned, align_size, block_size, shared_staging, typed
 from gradsum.worker.tensors.sinks import BitSink
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 

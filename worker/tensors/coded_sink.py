@@ -16,8 +16,8 @@ import torch
 from gradsum.proto.codings.coding import Coding, Reply
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import device_codings
+from gradsum.worker.tensors.host_buffers import Pinned, Staging, align_size
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.places import Pinned, Staging, align_size
 from gradsum.worker.tensors.sinks import TensorSink
 
 

@@ -11,17 +11,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from functools import cache
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from gradsum.proto import kernels
+from gradsum.proto.codings.coding import Coding
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.dtypes import HALVES, size_of
-from gradsum.worker.tensors.division import write_coded, write_halves, write_plain, write_widened
-from gradsum.worker.tensors.places import LaterPlace, Place, place_of
+from gradsum.worker.tensors.host_buffers import LaterPlace, Place, place_of
 from gradsum.worker.tensors.wire_bytes import WIRE, reals, wire_bytes
 
 
@@ -159,3 +160,93 @@ class BitSink:
     def finish(self) -> torch.Tensor:
         """The tensor with the root's values."""
         return self._place.settle()
+
+
+ARRAY_DTYPES: Final = frozenset(
+    {torch.float32, torch.float64, torch.int8, torch.uint8, torch.int16, torch.int32, torch.int64}
+)
+"""The dtypes that an ArraySink supports, if they are sent uncompressed."""
+
+
+class ArraySink:
+    """flat: a one-dimensional array. average: divide by the number of ranks."""
+
+    __slots__ = ("_flat", "average")
+
+    def __init__(self, flat: np.ndarray[Any, Any], average: bool) -> None:
+        self._flat = flat
+        self.average = average
+
+    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
+        """Write the piece of the sum that starts at byte ``offset``."""
+        flat, native, divisor = self._flat, kernels.native, members if self.average else 1
+        if native is not None and divisor == 1:
+            native.copy(flat, offset, payload)
+        elif native is not None and flat.dtype == np.float32:
+            native.divide(flat, offset, payload, kernels.FLOAT32, divisor)
+        else:
+            size = flat.itemsize
+            write_plain(flat[offset // size : (offset + len(payload)) // size], payload, divisor)
+
+    def whole(self) -> None: ...
+
+
+def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) -> None:
+    """Write a payload of the array's own type in one pass. Half types need a divisor of 1."""
+    source = np.frombuffer(payload, dtype=out.dtype)
+    if divisor == 1:
+        out[...] = source
+    elif out.dtype.kind == "f":
+        np.divide(source, divisor, out=out)
+    else:
+        out[...] = np.floor_divide(source, np.int64(divisor))
+
+
+@cache
+def _float16_table() -> np.ndarray[Any, Any]:
+    """Every float16 as float32. The product makes NaNs quiet, as the processor's cast does."""
+    with np.errstate(invalid="ignore"):
+        return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(1)
+
+
+def write_widened(out: np.ndarray[Any, Any], payload: memoryview, wire: str, divisor: int) -> None:
+    """Write 16-bit floats to a float32 array, with the same bits as the C kernel."""
+    bits = np.frombuffer(payload, np.uint16)
+    if wire == "bfloat16":
+        np.left_shift(bits, 16, out=out.view(np.uint32), dtype=np.uint32)
+    else:
+        np.take(_float16_table(), bits, out=out, mode="clip")
+    if divisor != 1:
+        np.divide(out, divisor, out=out)
+
+
+def write_halves(
+    piece: torch.Tensor, payload: memoryview, wire: str, divisor: int, exponent: int
+) -> None:
+    """16-bit floats: value * 2**exponent / divisor, computed in a wider type and rounded once."""
+    raw = torch.empty(piece.shape, dtype=WIRE[wire], device="cpu")
+    wire_bytes(raw)[:] = payload
+    if divisor == 1 and not exponent:
+        piece.copy_(raw)
+        return
+    large = exponent or piece.dtype == torch.float64  # a sum of bfloat16 may be beyond float32
+    wide = raw.to(torch.float64 if large else torch.float32)
+    piece.copy_(wide.mul_(2.0**exponent).div_(divisor))
+
+
+def write_coded(out: torch.Tensor, payload: memoryview, coding: Coding, divisor: int) -> None:
+    """Decode a sum to the start of a flat CPU tensor, which may end within the last block."""
+    reply = np.frombuffer(payload, np.uint8)
+    if out.dtype is torch.float32:
+        elements = coding.split_reply(reply).elements
+        if elements <= out.numel():
+            alias = torch.asarray(to_dlpack(out), device="cpu")  # numpy() would forbid resizing
+            array = alias.numpy()[:elements]
+            coding.read(reply, array)
+            if divisor != 1:
+                array /= np.float32(divisor)
+            return
+    values = coding.read(reply).reshape(-1)[: out.numel()]
+    if divisor != 1:
+        values /= np.float32(divisor)
+    out[: values.size].copy_(torch.from_numpy(values))

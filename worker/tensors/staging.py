@@ -22,8 +22,8 @@ from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder
+from gradsum.worker.tensors.host_buffers import ALIGNED, DevicePlace, Pinned, Staging, typed
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.places import ALIGNED, DevicePlace, Pinned, Staging, typed
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
 

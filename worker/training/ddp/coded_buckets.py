@@ -15,9 +15,8 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.client import Client, pool_of
 from gradsum.worker.calls.entry import Sum
-from gradsum.worker.calls.pools import pool_of
 from gradsum.worker.tensors.coder import Coder
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced

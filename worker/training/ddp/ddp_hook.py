@@ -30,8 +30,8 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.parameter_names import plain_name
-from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.ddp.coded_buckets import CodedBuckets

@@ -25,7 +25,7 @@ from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.tensors.dynamo import untraced
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule

@@ -9,7 +9,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.allreduce import AllReduce
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.training.hierarchical.ranks import MachineRanks
 from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, begin_sum, sums_of
 

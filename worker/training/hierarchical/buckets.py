@@ -16,8 +16,7 @@ from gradsum.proto.dtypes import numbers_of
 from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.training.hierarchical.sum_in_flight import SumInFlight
-from gradsum.worker.training.hierarchical.two_level_sums import Prepare, TwoLevelSums
+from gradsum.worker.training.hierarchical.two_level_sums import Prepare, SumInFlight, TwoLevelSums
 from gradsum.worker.training.optimizer.parameters import Tracked
 
 BUCKET_BYTES: Final = 25 << 20

@@ -18,7 +18,7 @@ from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
-from gradsum.worker.tensors.flat_buffer import DeviceTransfer, FlatBuffer, HostTransfer
+from gradsum.worker.tensors.packed import DeviceTransfer, FlatBuffer, HostTransfer
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import WIRE, changed_error

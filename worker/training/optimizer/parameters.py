@@ -16,7 +16,7 @@ from gradsum.errors import NonFinite, UsageError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result
 from gradsum.worker.tensors.coder import coder_of
-from gradsum.worker.tensors.places import Staging
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import VersionGuard, is_expanded, is_zero_copy

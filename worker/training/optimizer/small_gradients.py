@@ -17,9 +17,9 @@ import torch
 
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.packed import TensorPush, stage_packed
-from gradsum.worker.tensors.places import Staging
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.staging import PushSource
 
