@@ -245,14 +245,14 @@ def test_exit_code_by_kind_of_error(
     assert code in MEANINGS
 
 
-def test_c35_bad_setting_is_named_with_its_flag(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_setting_is_named_with_its_flag(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["doctor", "--slice-bytes", "abc"]) == 2
     err = capsys.readouterr().err
     assert "--slice-bytes" in err
     assert "'abc'" in err
 
 
-def test_c101_missing_coordinator_is_said_with_all_ways_to_set_it(
+def test_missing_coordinator_is_said_with_all_ways_to_set_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert cli.main(["server"]) == 2
@@ -261,7 +261,7 @@ def test_c101_missing_coordinator_is_said_with_all_ways_to_set_it(
     assert "GRADSUM_COORDINATOR" in err
 
 
-def test_c91_listening_beyond_loopback_needs_to_be_asked_for(
+def test_listening_beyond_loopback_needs_to_be_asked_for(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     words = ["coordinator", "--workers", "1", "--servers", "1", "--bind"]

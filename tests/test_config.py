@@ -68,14 +68,14 @@ def test_file_is_named_by_flag_variable_or_argument(tmp_path: Path) -> None:
         ("1e18", 10**18),
     ],
 )
-def test_c35_sizes_are_read_exactly(text: str, value: int) -> None:
+def test_sizes_are_read_exactly(text: str, value: int) -> None:
     assert load({}, {"GRADSUM_SLICE_BYTES": text}).slice_bytes == value
 
 
 @pytest.mark.parametrize(
     "text", ["0", "-1", "abc", "4.5", "0x10", "nan", "inf", "1e99", "1KB", "1 000", "²"]
 )
-def test_c35_bad_sizes_are_refused_with_the_variables_name(text: str) -> None:
+def test_bad_sizes_are_refused_with_the_variables_name(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load({}, {"GRADSUM_SLICE_BYTES": text})
     assert "GRADSUM_SLICE_BYTES" in str(caught.value)
@@ -83,7 +83,7 @@ def test_c35_bad_sizes_are_refused_with_the_variables_name(text: str) -> None:
     assert "number of bytes from 1" in (caught.value.hint or "")
 
 
-def test_c61_credit_zero_is_refused_from_every_source(tmp_path: Path) -> None:
+def test_credit_zero_is_refused_from_every_source(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text("credit_bytes = 0")
     cases: list[tuple[dict[str, str], dict[str, str], Path | None, str]] = [
         ({"credit_bytes": "0"}, {}, None, "--credit-bytes"),
@@ -95,7 +95,7 @@ def test_c61_credit_zero_is_refused_from_every_source(tmp_path: Path) -> None:
             load(flags, env, file)
 
 
-def test_c61_credit_below_a_slice_and_huge_are_both_accepted() -> None:
+def test_credit_below_a_slice_and_huge_are_both_accepted() -> None:
     small = load({"credit_bytes": "1K", "slice_bytes": "64K"}, {})
     assert (small.credit_bytes, small.slice_bytes) == (1024, 65_536)
     assert load({}, {"GRADSUM_CREDIT_BYTES": "1e18"}).credit_bytes == 10**18
@@ -231,7 +231,7 @@ def test_times_that_contradict_each_other() -> None:
         load({"suspect": 20}, {})
 
 
-def test_c101_missing_settings_are_listed_all_at_once() -> None:
+def test_missing_settings_are_listed_all_at_once() -> None:
     with pytest.raises(ConfigError) as caught:
         load({}, {"RANK": "0"}).require("coordinator", "rank", "world_size")
     text = str(caught.value)

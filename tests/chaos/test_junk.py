@@ -1,4 +1,4 @@
-"""C97 for longer: messages without end, and millions that make no sense."""
+"""Long runs of invalid input: messages without end, and millions that make no sense."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def pour(port: tuple[str, int], greeting: bytes, most: int) -> int:
 
 
 @pytest.mark.slow
-def test_c97_strangers_without_keys_cannot_send_a_message_without_end(tmp_path: Path) -> None:
+def test_strangers_without_keys_cannot_send_a_message_without_end(tmp_path: Path) -> None:
     generate(tmp_path / "keys")
     env = {"GRADSUM_KEYS": str(tmp_path / "keys"), "GRADSUM_TRANSPORT": "tcp"}
     with running(tmp_path, workers=2, servers=1, env=env) as daemons:
@@ -96,7 +96,7 @@ def flood(daemons: Daemons, job: list[Plain], frames: int) -> int:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_c97_two_million_frames_of_junk(tmp_path: Path) -> None:
+def test_two_million_frames_of_junk(tmp_path: Path) -> None:
     with running(tmp_path, workers=2, servers=1) as daemons:
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
             turns, stop = itertools.count(1), threading.Event()
@@ -186,7 +186,7 @@ def timed(job: list[Plain], values: list[np.ndarray[Any, Any]]) -> float:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_c97_a_thousand_messages_of_junk_a_second_slow_sums_by_less_than_a_twentieth(
+def test_a_thousand_messages_of_junk_a_second_slow_sums_by_less_than_a_twentieth(
     tmp_path: Path,
 ) -> None:
     """Each stretch with junk is compared with those before and after it."""

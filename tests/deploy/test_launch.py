@@ -95,7 +95,7 @@ def test_bytes_that_are_no_text_pass_through(bench: Bench) -> None:
         assert raw.read() == b"[w0] \xff\xfe\n"
 
 
-def test_c92_values_arguments_and_interpreter_arrive_unchanged(bench: Bench) -> None:
+def test_values_arguments_and_interpreter_arrive_unchanged(bench: Bench) -> None:
     code = (
         "import json, os, sys\n"
         "e = {k: os.environ.get(k) for k in ('FOO.BAR', 'MSG')}\n"
@@ -114,7 +114,7 @@ def test_c92_values_arguments_and_interpreter_arrive_unchanged(bench: Bench) -> 
     ]
 
 
-def test_c92_rank_variables_win_over_inherited_ones(bench: Bench) -> None:
+def test_rank_variables_win_over_inherited_ones(bench: Bench) -> None:
     names = (
         "RANK",
         "WORLD_SIZE",
@@ -143,7 +143,7 @@ def test_threads_are_limited_only_for_several_workers(
 
 
 @pytest.mark.slow
-def test_c19_first_failing_rank_gives_the_code_and_ends_the_others(bench: Bench) -> None:
+def test_first_failing_rank_gives_the_code_and_ends_the_others(bench: Bench) -> None:
     code = (
         "import os, sys, time\nif os.environ['RANK'] == '1': raise SystemExit(7)\ntime.sleep(600)"
     )
@@ -156,7 +156,7 @@ def test_c19_first_failing_rank_gives_the_code_and_ends_the_others(bench: Bench)
 
 
 @pytest.mark.slow
-def test_c19_exception_is_named_and_its_traceback_shown_once(bench: Bench) -> None:
+def test_exception_is_named_and_its_traceback_shown_once(bench: Bench) -> None:
     code = (
         "import os, time\nif os.environ['RANK'] == '1': raise ValueError('boom')\ntime.sleep(600)"
     )
@@ -169,7 +169,7 @@ def test_c19_exception_is_named_and_its_traceback_shown_once(bench: Bench) -> No
 
 
 @pytest.mark.slow
-def test_c19_killed_rank_gives_137(bench: Bench) -> None:
+def test_killed_rank_gives_137(bench: Bench) -> None:
     code = (
         "import os, signal, time\n"
         "if os.environ['RANK'] == '1': os.kill(os.getpid(), signal.SIGKILL)\n"
@@ -181,7 +181,7 @@ def test_c19_killed_rank_gives_137(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_c19_crashed_server_ends_the_job_and_is_named(bench: Bench) -> None:
+def test_crashed_server_ends_the_job_and_is_named(bench: Bench) -> None:
     code = (
         "import os, pathlib, time\n"
         "pathlib.Path(os.environ['STUB_FOLDER'], 'crash').touch()\n"
@@ -194,7 +194,7 @@ def test_c19_crashed_server_ends_the_job_and_is_named(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_c19_a_victim_that_ends_first_is_not_blamed(bench: Bench) -> None:
+def test_a_victim_that_ends_first_is_not_blamed(bench: Bench) -> None:
     code = (
         "import os, pathlib, sys, time\n"
         "flag = pathlib.Path(os.environ['STUB_FOLDER'], 'flag')\n"
@@ -227,7 +227,7 @@ def test_a_daemon_that_an_exception_has_ended_is_no_victim(
     assert child.victim is victim
 
 
-def test_c89_job_ends_with_zero_and_no_error_lines(bench: Bench) -> None:
+def test_job_ends_with_zero_and_no_error_lines(bench: Bench) -> None:
     code = END + "print('done')"
     status, out, err = bench.end(bench.python(code, workers=2, servers=2))
     assert status == 0
@@ -235,14 +235,14 @@ def test_c89_job_ends_with_zero_and_no_error_lines(bench: Bench) -> None:
     assert err == ""
 
 
-def test_c89_daemons_are_told_to_end_after_the_last_worker(bench: Bench) -> None:
+def test_daemons_are_told_to_end_after_the_last_worker(bench: Bench) -> None:
     start = time.monotonic()
     process = bench.python("pass", servers=1)
     assert bench.end(process)[0] == 0
     assert time.monotonic() - start < 10
 
 
-def test_c89_a_daemon_that_fails_fails_the_job(bench: Bench) -> None:
+def test_a_daemon_that_fails_fails_the_job(bench: Bench) -> None:
     code = END + "import time; time.sleep(60)"
     status, _, err = bench.end(bench.python(code, servers=1, STUB_SERVER="fail"))
     assert status == 1
@@ -251,7 +251,7 @@ def test_c89_a_daemon_that_fails_fails_the_job(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_c85_a_coordinator_that_cannot_bind_ends_the_launch_at_once(bench: Bench) -> None:
+def test_a_coordinator_that_cannot_bind_ends_the_launch_at_once(bench: Bench) -> None:
     start = time.monotonic()
     status, _, err = bench.end(bench.python(END, servers=1, STUB_COORDINATOR="busy"))
     assert status == 2
@@ -307,7 +307,7 @@ def _start_tree(bench: Bench, **options: Any) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_c34_a_signal_leaves_no_descendant(bench: Bench, number: int, code: int) -> None:
+def test_a_signal_leaves_no_descendant(bench: Bench, number: int, code: int) -> None:
     process = _start_tree(bench, grace=3.0)
     start = time.monotonic()
     process.send_signal(number)
@@ -465,7 +465,7 @@ def test_e6_a_worker_that_is_asked_to_end_keeps_its_children_until_it_has(
 
 
 @pytest.mark.slow
-def test_c34_a_second_interrupt_kills_at_once(bench: Bench) -> None:
+def test_a_second_interrupt_kills_at_once(bench: Bench) -> None:
     process = _start_tree(bench, grace=20.0, STUB_SERVER="deaf")
     process.send_signal(signal.SIGINT)
     assert process.stderr is not None
@@ -479,7 +479,7 @@ def test_c34_a_second_interrupt_kills_at_once(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_c34_an_interrupt_right_after_the_note_is_the_second(bench: Bench) -> None:
+def test_an_interrupt_right_after_the_note_is_the_second(bench: Bench) -> None:
     process = _start_tree(bench, grace=20.0, STUB_SERVER="deaf", STUB_AGAIN="1")
     start = time.monotonic()
     process.send_signal(signal.SIGINT)
@@ -489,9 +489,7 @@ def test_c34_an_interrupt_right_after_the_note_is_the_second(bench: Bench) -> No
 
 
 @pytest.mark.slow
-def test_c34_a_killed_launcher_takes_its_children_along(
-    bench: Bench, eventually: Eventually
-) -> None:
+def test_a_killed_launcher_takes_its_children_along(bench: Bench, eventually: Eventually) -> None:
     process = bench.python("import time; print('up'); time.sleep(600)", workers=2, servers=2)
     assert process.stdout is not None
     for _ in range(2):

@@ -48,7 +48,7 @@ def sums(out: str) -> set[str]:
     return {line.partition(" sum ")[2] for line in out.splitlines() if " sum " in line}
 
 
-def test_c89_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Processes) -> None:
+def test_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Processes) -> None:
     process = standalone(processes, "sum:a:3", "sum:b:2")
     status, out, err = processes.end(process)
     assert status == 0, err
@@ -59,14 +59,14 @@ def test_c89_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Proces
     assert "gradsum launch" not in err
 
 
-def test_c89_workers_that_end_apart(processes: Processes) -> None:
+def test_workers_that_end_apart(processes: Processes) -> None:
     process = standalone(processes, "sum:a:1", "exit:0:0", "print:late")
     status, out, err = processes.end(process)
     assert status == 0, err
     assert "[w1] late" in out
 
 
-def test_c89_daemons_by_hand_stay_and_end_with_0_on_sigterm(
+def test_daemons_by_hand_stay_and_end_with_0_on_sigterm(
     processes: Processes, eventually: Eventually
 ) -> None:
     address, coordinator, server = service(processes, eventually, workers=1)
@@ -90,7 +90,7 @@ def test_c89_daemons_by_hand_stay_and_end_with_0_on_sigterm(
         ("raise:1", 1, "rank 1 failed with exit code 1: ValueError: boom"),
     ],
 )
-def test_c19_the_failing_rank_is_named_and_gives_the_code(
+def test_the_failing_rank_is_named_and_gives_the_code(
     processes: Processes, act: str, code: int, said: str
 ) -> None:
     start = time.monotonic()
@@ -144,7 +144,7 @@ def test_a_worker_that_is_started_again_too_late_ends_in_peace(processes: Proces
     assert time.monotonic() - start < 20
 
 
-def test_c19_a_crashed_server_fails_the_job(processes: Processes, eventually: Eventually) -> None:
+def test_a_crashed_server_fails_the_job(processes: Processes, eventually: Eventually) -> None:
     process = standalone(processes, "sum:a:3", "touch:ready", "await:never", servers=1)
     eventually((processes.folder / "ready").exists, limit=20.0)
     (pid,) = processes.alive("gradsum server")
@@ -159,7 +159,7 @@ def test_c19_a_crashed_server_fails_the_job(processes: Processes, eventually: Ev
 @pytest.mark.parametrize(
     "number", [pytest.param(signal.SIGINT, marks=pytest.mark.long), signal.SIGTERM]
 )
-def test_c34_a_signal_ends_everything(
+def test_a_signal_ends_everything(
     processes: Processes, eventually: Eventually, number: signal.Signals
 ) -> None:
     process = standalone(processes, "touch:ready", "await:never")
@@ -171,7 +171,7 @@ def test_c34_a_signal_ends_everything(
     assert not processes.alive()
 
 
-def test_c34_a_killed_launcher_takes_everything_along(
+def test_a_killed_launcher_takes_everything_along(
     processes: Processes, eventually: Eventually
 ) -> None:
     process = standalone(processes, "touch:ready", "await:never")
@@ -180,7 +180,7 @@ def test_c34_a_killed_launcher_takes_everything_along(
     eventually(lambda: not processes.alive(), limit=10.0)
 
 
-def test_c85_a_port_that_is_taken_is_named(processes: Processes) -> None:
+def test_a_port_that_is_taken_is_named(processes: Processes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         words = ("coordinator", "--bind", address, "--workers", "1", "--servers", "1")
@@ -192,7 +192,7 @@ def test_c85_a_port_that_is_taken_is_named(processes: Processes) -> None:
     assert time.monotonic() - start < 5
 
 
-def test_c85_the_same_port_again_at_once(processes: Processes, eventually: Eventually) -> None:
+def test_the_same_port_again_at_once(processes: Processes, eventually: Eventually) -> None:
     port = 0
     for _ in range(2):
         address, coordinator, server = service(processes, eventually, workers=1, port=port)
@@ -206,7 +206,7 @@ def test_c85_the_same_port_again_at_once(processes: Processes, eventually: Event
 
 
 @pytest.mark.long
-def test_c85_twenty_launchers_at_once(processes: Processes) -> None:
+def test_twenty_launchers_at_once(processes: Processes) -> None:
     started = [standalone(processes, "sum:a:2", workers=1, servers=1) for _ in range(20)]
     for process in started:
         out, err = process.communicate(timeout=150)
@@ -214,9 +214,7 @@ def test_c85_twenty_launchers_at_once(processes: Processes) -> None:
         assert sums(out) == {"[1.0, 2.0]"}
 
 
-def test_c91_everything_listens_on_loopback_only(
-    processes: Processes, eventually: Eventually
-) -> None:
+def test_everything_listens_on_loopback_only(processes: Processes, eventually: Eventually) -> None:
     process = standalone(processes, "touch:ready", "await:go")
     eventually((processes.folder / "ready").exists, limit=20.0)
     addresses = [
@@ -273,7 +271,7 @@ print("seen:", seen)
 """
 
 
-def test_c101_one_worker_has_its_process_to_itself(processes: Processes) -> None:
+def test_one_worker_has_its_process_to_itself(processes: Processes) -> None:
     (processes.folder / "train.py").write_text(OWN)
     expected = "changed: []\n[w0] 0 1 [0.0, 1.0, 2.0, 3.0]\n[w0] seen: [<class 'ValueError'>]\n"
     alone = processes.gradsum("launch", "--", "python", "train.py")
@@ -282,7 +280,7 @@ def test_c101_one_worker_has_its_process_to_itself(processes: Processes) -> None
     assert processes.end(served)[:2] == (0, "[w0] " + expected)
 
 
-def test_c16_a_service_outlives_a_killed_job_and_forgets_it(
+def test_a_service_outlives_a_killed_job_and_forgets_it(
     processes: Processes, eventually: Eventually
 ) -> None:
     address, _, _ = service(processes, eventually, workers=2)
@@ -298,7 +296,7 @@ def test_c16_a_service_outlives_a_killed_job_and_forgets_it(
     assert time.monotonic() - start < 8
 
 
-def test_c16_a_second_job_meanwhile_is_refused_by_name(
+def test_a_second_job_meanwhile_is_refused_by_name(
     processes: Processes, eventually: Eventually
 ) -> None:
     address, _, _ = service(processes, eventually, workers=1)

@@ -39,7 +39,7 @@ class Worker(Process):
         self.progress = folder / f"progress.{rank}"
         env = environment({}) | {
             "RANK": str(rank),
-            "PYTHONHASHSEED": str(rank + 1),  # ranks must agree although hashes differ (C46)
+            "PYTHONHASHSEED": str(rank + 1),  # ranks must agree although hashes differ
             "OMP_NUM_THREADS": "1",
         }
         words = [sys.executable, str(PLAY), str(folder), str(os.getpid())]

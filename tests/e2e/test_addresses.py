@@ -20,7 +20,7 @@ WITHOUT = not socket.has_ipv6 or not Path("/proc/net/if_inet6").exists()
 
 @pytest.mark.slow
 @pytest.mark.skipif(WITHOUT, reason="needs IPv6")
-def test_c83_a_job_over_ipv6(tmp_path: Path) -> None:
+def test_a_job_over_ipv6(tmp_path: Path) -> None:
     daemons = Daemons(tmp_path, **QUICK)
     try:
         file = tmp_path / "address"
@@ -68,7 +68,7 @@ def test_a_server_whose_name_no_worker_knows_is_given_up_and_the_job_goes_on(
         daemons.close()
 
 
-def test_c83_a_name_of_both_kinds_means_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_of_both_kinds_means_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers bind one address: whoever asks for the same name must come to the same one."""
     six: Any = (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", 0, 0, 0))
     four: Any = (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 0))
@@ -78,7 +78,7 @@ def test_c83_a_name_of_both_kinds_means_ipv4(monkeypatch: pytest.MonkeyPatch) ->
     assert sockets.resolve("localhost") == "::1"
 
 
-def test_c83_an_address_that_this_machine_lacks_is_named() -> None:
+def test_an_address_that_this_machine_lacks_is_named() -> None:
     with sockets.new_context() as context:
         with pytest.raises(ConfigError, match=r"cannot listen on \[2001:db8::1\]:7700"):
             sockets.bind_router(context, "2001:db8::1", 7700, max_message=1000, insecure=True)

@@ -165,7 +165,7 @@ def test_two_processes_with_one_rank(service: Daemons) -> None:
         require_sums(job, "w")
 
 
-def test_c16_a_second_job_is_refused_by_name_and_the_next_one_starts_fresh(
+def test_a_second_job_is_refused_by_name_and_the_next_one_starts_fresh(
     service: Daemons,
 ) -> None:
     with pair(service, job="A") as job:
@@ -194,9 +194,7 @@ DISPUTES = [
 
 @pytest.mark.parametrize("waits", [True, False], ids=["it waits", "it pushes later"])
 @pytest.mark.parametrize("number", range(len(DISPUTES)), ids=[d[0].name for d in DISPUTES])
-def test_c32_a_disputed_tensor_fails_on_all_ranks(
-    service: Daemons, number: int, waits: bool
-) -> None:
+def test_a_disputed_tensor_fails_on_all_ranks(service: Daemons, number: int, waits: bool) -> None:
     one, two, left, right = DISPUTES[number]
     values = np.ones(one.shape, one.dtype)
     with pair(service) as (zero, other):
@@ -258,7 +256,7 @@ def test_a_policy_of_a_later_release_is_named(service: Daemons, field: str, valu
 # -- commands and calls ------------------------------------------------------------------------
 
 
-def test_c85_c91_addresses_that_cannot_be_bound(idle: Daemons) -> None:
+def test_addresses_that_cannot_be_bound(idle: Daemons) -> None:
     sizes = ("--workers", "1", "--servers", "1")
     cases = [
         (("coordinator", "--bind", idle.address, *sizes), (idle.address, "already in use")),
@@ -277,7 +275,7 @@ def test_a_script_that_does_not_exist(idle: Daemons) -> None:
     ended(job, 2, START, "script 'no_such.py' does not exist", "hint: looked in ")
 
 
-def test_c86_a_session_again_and_again(service: Daemons, no_leaks: None) -> None:
+def test_a_session_again_and_again(service: Daemons, no_leaks: None) -> None:
     def cycle(turn: int) -> float:
         start = time.monotonic()
         with pair(service) as job:

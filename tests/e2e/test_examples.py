@@ -135,7 +135,7 @@ def test_digits_comparison_sees_a_wrong_gradient_of_one_rank(
     assert "DIFFERENT" in result["weights"]
 
 
-@pytest.mark.long  # a job of one is test_c101's, too
+@pytest.mark.long  # test_standalone.py also runs a job of one worker
 def test_digits_alone_needs_no_launcher() -> None:
     done = run([sys.executable, DIGITS, "--compare", "--epochs", "6"])
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""C97: whatever comes in on the ports, daemons live, stay small and quiet, and sums stay right."""
+"""Whatever comes in on the ports, daemons live, stay small and quiet, and sums stay right."""
 
 from __future__ import annotations
 
@@ -162,14 +162,14 @@ def dealers(service: Daemons, plain: Plain, unread: int = 0) -> Iterator[list[zm
         yield [*found, to_data]
 
 
-def test_c91_all_ports_are_on_loopback(service: Daemons) -> None:
+def test_all_ports_are_on_loopback(service: Daemons) -> None:
     assert [len(process.ports) for process in service.all] == [1, 2]
     for process in service.all:
         assert {address for address, _ in process.ports} == {"127.0.0.1"}
     assert service.address == "{}:{}".format(*service.all[0].ports[0])
 
 
-def test_c97_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -> None:
+def test_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -> None:
     rng = random.Random(97)
     before = rejected(service)
     announced = GREETING + READY + LONG_FRAME
@@ -246,7 +246,7 @@ def bad_messages(rng: random.Random, job: list[Plain]) -> Iterator[Sequence[byte
         yield [rng.randbytes(rng.randrange(200)) for _ in range(rng.randrange(1, 4))]
 
 
-def test_c97_peers_that_talk_nonsense(service: Daemons, job: list[Plain]) -> None:
+def test_peers_that_talk_nonsense(service: Daemons, job: list[Plain]) -> None:
     rng = random.Random(97)
 
     def attack() -> None:
@@ -262,7 +262,7 @@ def test_c97_peers_that_talk_nonsense(service: Daemons, job: list[Plain]) -> Non
 
 
 @pytest.mark.parametrize("port", ["control", "data"])
-def test_c97_junk_from_a_member_resets_only_its_connection(
+def test_junk_from_a_member_resets_only_its_connection(
     service: Daemons, job: list[Plain], port: str
 ) -> None:
     await_connections(job)
@@ -286,7 +286,7 @@ def attack_twice(service: Daemons, job: list[Plain], attack: Callable[[], None])
         attack()
 
 
-def test_c97_a_stranger_that_never_reads_keeps_nobody_waiting(
+def test_a_stranger_that_never_reads_keeps_nobody_waiting(
     service: Daemons, job: list[Plain]
 ) -> None:
     """The control port answers each message, and the last answers fit no queue. The member whose
@@ -302,7 +302,7 @@ def test_c97_a_stranger_that_never_reads_keeps_nobody_waiting(
     assert [plain.connections[0]._channel for plain in job] == before
 
 
-def test_c97_a_stopped_flood_leaves_the_service_to_the_next_job(service: Daemons) -> None:
+def test_a_stopped_flood_leaves_the_service_to_the_next_job(service: Daemons) -> None:
     with members([service.settings(rank, 2) for rank in (0, 1)]) as job:
         with sums_meanwhile(job):
             pass

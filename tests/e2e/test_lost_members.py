@@ -77,7 +77,7 @@ def clock(line: str) -> float:
     return int(hours) * 3600 + int(minutes) * 60 + float(seconds)
 
 
-def test_c16_the_job_after_a_killed_one_starts_fresh_at_once(service: Daemons) -> None:
+def test_the_job_after_a_killed_one_starts_fresh_at_once(service: Daemons) -> None:
     ready = service.folder / "third round"
     acts = ("sum:w", "sum:w", "sum:w", f"only:0:touch:{ready}", "forever:w")
     killed = [service.worker(rank, 2, *acts) for rank in (0, 1)]
@@ -87,7 +87,7 @@ def test_c16_the_job_after_a_killed_one_starts_fresh_at_once(service: Daemons) -
     require_next_job(service)
 
 
-def test_c11_a_rank_that_comes_back_while_servers_are_busy_is_served(service: Daemons) -> None:
+def test_a_rank_that_comes_back_while_servers_are_busy_is_served(service: Daemons) -> None:
     """The new process of rank 1 gets sums of its own job only, whatever waits for the old one."""
     plain, other = join_beside(service, "forever:silence")
     push = plain.push("w", mine(0, 2))
@@ -108,7 +108,7 @@ def test_c11_a_rank_that_comes_back_while_servers_are_busy_is_served(service: Da
         timer.join()
 
 
-def test_c04_a_killed_worker_is_named_to_the_others(service: Daemons) -> None:
+def test_a_killed_worker_is_named_to_the_others(service: Daemons) -> None:
     plain, other = join_beside(service, "forever:silence")
     push = plain.push("w", mine(0, 2))
     os.kill(other.pid, signal.SIGKILL)
@@ -120,7 +120,7 @@ def test_c04_a_killed_worker_is_named_to_the_others(service: Daemons) -> None:
     require_next_job(service)
 
 
-def test_c19_a_worker_that_raises_is_named_with_its_error(service: Daemons) -> None:
+def test_a_worker_that_raises_is_named_with_its_error(service: Daemons) -> None:
     plain, other = join_beside(service, "raise:boom")
     start = time.monotonic()
     (found,) = outcomes(partial(plain.total, "w", mine(0, 2)))
@@ -133,7 +133,7 @@ def test_c19_a_worker_that_raises_is_named_with_its_error(service: Daemons) -> N
     require_next_job(service)
 
 
-def test_c04_a_silent_worker_is_named_after_the_lease(service: Daemons) -> None:
+def test_a_silent_worker_is_named_after_the_lease(service: Daemons) -> None:
     plain, other = join_beside(service, "forever:silence")
     os.kill(other.pid, signal.SIGSTOP)
     start = time.monotonic()
@@ -191,7 +191,7 @@ def test_a_server_that_is_busy_in_c_for_longer_than_the_lease_keeps_its_slices(
         assert "ended: " not in daemons.coordinator.err
 
 
-def test_c28_a_rank_that_leaves_early_is_named(service: Daemons) -> None:
+def test_a_rank_that_leaves_early_is_named(service: Daemons) -> None:
     with members([service.settings(rank, 2) for rank in (0, 1)]) as (stays, goes):
         both = [partial(p.total, "w", mine(r, 1)) for r, p in enumerate((stays, goes))]
         assert all(np.array_equal(got, expected(2, 1)) for got in outcomes(*both))
@@ -204,7 +204,7 @@ def test_c28_a_rank_that_leaves_early_is_named(service: Daemons) -> None:
         assert time.monotonic() - start < 3.0
 
 
-def test_c44_a_stall_says_what_and_who_is_missing_then_ends(service: Daemons) -> None:
+def test_a_stall_says_what_and_who_is_missing_then_ends(service: Daemons) -> None:
     limits = {"GRADSUM_STALL_WARNING": "1", "GRADSUM_STALL_TIMEOUT": "4"}
     here = service.worker(0, 2, "sum:w", "sum:fc.weight", **limits)
     there = service.worker(1, 2, "sum:w", "sum:_orig_mod.fc.weight", **limits)
@@ -223,7 +223,7 @@ def test_c44_a_stall_says_what_and_who_is_missing_then_ends(service: Daemons) ->
     assert "StallTimeout: tensor" in here.err + there.err
 
 
-def test_c44_a_barrier_that_stalls_says_who_is_missing(service: Daemons) -> None:
+def test_a_barrier_that_stalls_says_who_is_missing(service: Daemons) -> None:
     settings = [service.settings(rank, 2, stall_warning=1, stall_timeout=3) for rank in (0, 1)]
     with members(settings) as (here, _):
         (found,) = outcomes(here.session.barrier)
@@ -232,7 +232,7 @@ def test_c44_a_barrier_that_stalls_says_who_is_missing(service: Daemons) -> None
     assert "gather 'barrier' waits for rank 1" in service.coordinator.err
 
 
-def test_c20_others_take_over_from_a_killed_server_and_a_new_one_from_the_last(
+def test_others_take_over_from_a_killed_server_and_a_new_one_from_the_last(
     service: Daemons,
 ) -> None:
     """Every sum is right; what the killed servers had counted is pushed again (E4)."""
@@ -264,7 +264,7 @@ def test_c20_others_take_over_from_a_killed_server_and_a_new_one_from_the_last(
     require_next_job(service)
 
 
-def test_c20_c89_a_killed_coordinator_is_named_and_servers_end_when_told(tmp_path: Path) -> None:
+def test_a_killed_coordinator_is_named_and_servers_end_when_told(tmp_path: Path) -> None:
     """By what needs it; the rest goes on, see test_restarts."""
     with running(tmp_path, workers=2, servers=2, env=QUICK) as daemons:
         limit = {"request_timeout": LEASE}
@@ -290,7 +290,7 @@ def test_c20_c89_a_killed_coordinator_is_named_and_servers_end_when_told(tmp_pat
 
 
 @pytest.mark.parametrize("style", [pytest.param("hook", marks=pytest.mark.long), "backend"])
-def test_c04_a_killed_rank_ends_stock_ddp_by_name(service: Daemons, style: str) -> None:
+def test_a_killed_rank_ends_stock_ddp_by_name(service: Daemons, style: str) -> None:
     script = Path(__file__).with_name("torch_worker.py")
     words = [sys.executable, str(script), style, str(service.folder)]
     here, there = (
@@ -314,7 +314,7 @@ def test_c04_a_killed_rank_ends_stock_ddp_by_name(service: Daemons, style: str) 
     require_next_job(service)
 
 
-def test_c89_daemons_end_with_0_when_told_between_jobs(service: Daemons) -> None:
+def test_daemons_end_with_0_when_told_between_jobs(service: Daemons) -> None:
     """The last test of this file: the service has seen a dozen jobs, most of which failed."""
     require_next_job(service)
     start = time.monotonic()

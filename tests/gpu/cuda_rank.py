@@ -48,7 +48,7 @@ class SlowGradient(torch.autograd.Function):
 
 
 def late_gradients(side: bool) -> None:
-    """C17: what is pushed is what the kernel writes; what step() leaves is final."""
+    """What is pushed is what the kernel writes; what step() leaves is final."""
     rank, size = gradsum.rank(), gradsum.size()
     weight = nn.Parameter(torch.zeros(1 << 20, device=DEVICE))
     optimizer = gradsum.DistributedOptimizer(

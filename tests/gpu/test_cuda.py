@@ -28,7 +28,7 @@ def played(limit: float, script: str, *part: str) -> dict[str, Any]:
     return result_of(done)
 
 
-def test_c17_cuda_tensors_are_pushed_and_read_in_time_and_train_what_one_process_trains() -> None:
+def test_cuda_tensors_are_pushed_and_read_in_time_and_train_what_one_process_trains() -> None:
     differences = played(90, "cuda_rank.py")["differences"]
     assert set(differences) == {"optimizer", "cross-barrier", "ddp"}
     assert all(value <= 1e-5 for value in differences.values()), differences

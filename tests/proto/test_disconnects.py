@@ -108,7 +108,7 @@ def test_what_a_closed_connection_left_in_the_queue_does_not_bring_it_back(
     assert disconnects.take() == []
 
 
-def test_c97_a_message_without_a_known_connection_is_junk(bound: Bound) -> None:
+def test_a_message_without_a_known_connection_is_junk(bound: Bound) -> None:
     """ZMTP 1.0 needs no handshake that we could refuse: an identity frame, then the message."""
     _, router, address, disconnects = bound
     with socket.create_connection((address.host, address.port), 5.0) as raw:

@@ -63,7 +63,7 @@ def test_a_child_of_a_worker_that_wants_its_place_hears_whose_it_is() -> None:
     assert cast.last(b"y", Refusal).hint == "give every process its own RANK"
 
 
-def test_c16_a_second_job_is_refused_while_the_first_runs() -> None:
+def test_a_second_job_is_refused_while_the_first_runs() -> None:
     cast = Cast(workers=2, servers=1)
     cast.start()
     cast.send(b"x", hello("worker", 0, job="other", pid=999))
@@ -75,7 +75,7 @@ def test_c16_a_second_job_is_refused_while_the_first_runs() -> None:
     assert "job 'job' already has 2 workers" in cast.last(b"y", Refusal).message
 
 
-def test_c16_a_job_that_comes_right_after_a_killed_one_waits_for_its_end() -> None:
+def test_a_job_that_comes_right_after_a_killed_one_waits_for_its_end() -> None:
     cast = Cast(workers=1, servers=1)
     cast.start()
     cast.close(b"w0")  # killed: nobody said goodbye
@@ -88,7 +88,7 @@ def test_c16_a_job_that_comes_right_after_a_killed_one_waits_for_its_end() -> No
 
 
 @pytest.mark.parametrize("job", ["job", "next"])
-def test_c16_a_hello_that_overtakes_the_news_of_a_death_is_not_refused(job: str) -> None:
+def test_a_hello_that_overtakes_the_news_of_a_death_is_not_refused(job: str) -> None:
     cast = Cast(workers=1, servers=1)
     cast.start()
     cast.send(b"x", hello("worker", 0, job=job, pid=999))
@@ -100,7 +100,7 @@ def test_c16_a_hello_that_overtakes_the_news_of_a_death_is_not_refused(job: str)
 
 
 @pytest.mark.parametrize("job", ["job", "next"])
-def test_c86_a_process_that_begins_again_waits_until_the_others_have_left(job: str) -> None:
+def test_a_process_that_begins_again_waits_until_the_others_have_left(job: str) -> None:
     cast = Cast(workers=2, servers=1)
     cast.start()
     cast.send(b"w0", Leave("done"))
@@ -217,7 +217,7 @@ def test_a_member_lost_before_the_servers_acknowledged_takes_the_plan_back() -> 
     assert dict(plan.members)[1] == cast.last(b"y", Welcome).incarnation
 
 
-def test_c76_late_messages_of_a_dead_process_do_not_revive_it() -> None:
+def test_late_messages_of_a_dead_process_do_not_revive_it() -> None:
     """Rank 1 dies before the job runs, another process takes its place, then the dead one's
     messages come, by its own connection and by a new one."""
     cast = Cast(workers=2, servers=1)

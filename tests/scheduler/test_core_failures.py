@@ -132,7 +132,7 @@ def test_a_coordinator_that_was_stopped_itself_judges_nobody_before_it_has_liste
 
 
 @pytest.mark.parametrize("how", ["close", "silence", "leave", "abort"])
-def test_c20_a_lost_server_is_named_with_its_address(how: str) -> None:
+def test_a_lost_server_is_named_with_its_address(how: str) -> None:
     cast = Cast(workers=2, servers=1)
     cast.start()
     if how == "close":
@@ -158,7 +158,7 @@ def test_c20_a_lost_server_is_named_with_its_address(how: str) -> None:
     assert cast.last(b"t", PlanMessage).job == "next"
 
 
-def test_c32_a_mismatch_reaches_every_rank_that_named_the_tensor_and_the_job_goes_on() -> None:
+def test_a_mismatch_reaches_every_rank_that_named_the_tensor_and_the_job_goes_on() -> None:
     cast = Cast(workers=3, servers=1)
     cast.start()
     cast.register(b"w0", 1, spec("x", 2, 3))
@@ -201,7 +201,7 @@ def test_different_numbers_of_backward_passes_end_the_job() -> None:
     assert "backward_passes_per_step" in error.hint
 
 
-def test_c28_gathers_after_somebody_left_fail_and_joins_do_not() -> None:
+def test_gathers_after_somebody_left_fail_and_joins_do_not() -> None:
     cast = Cast(workers=3, servers=1)
     cast.start()
     cast.send(b"w0", Gather(1, "barrier", 1, b""))
@@ -286,7 +286,7 @@ def test_fetch_plan_brings_plan_and_table_from_a_place_on() -> None:
     assert len(cast.last(b"s0", TableMessage).specs) == 3
 
 
-def test_c97_messages_of_strangers_and_of_the_wrong_kind_are_junk() -> None:
+def test_messages_of_strangers_and_of_the_wrong_kind_are_junk() -> None:
     cast = Cast(workers=1, servers=1)
     cast.start()
     cast.send(b"stranger", Gather(1, "t", 1, b""), PlanAck(1), JobEnd("job", True))

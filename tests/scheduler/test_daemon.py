@@ -203,7 +203,7 @@ def test_an_event_that_brings_out_a_bug_is_passed_over_and_the_job_goes_on(start
 
 
 @pytest.mark.slow
-def test_c97_junk_and_other_protocols_harm_nobody(start: Any) -> None:
+def test_junk_and_other_protocols_harm_nobody(start: Any) -> None:
     coordinator = start(2, 1)
     server, workers = begin(coordinator)
     stranger = coordinator.peer()
@@ -265,7 +265,7 @@ def test_heartbeats_are_answered_while_members_wait(start: Any) -> None:
 
 
 @pytest.mark.slow
-def test_c77_bursts_of_messages_are_all_answered(start: Any) -> None:
+def test_bursts_of_messages_are_all_answered(start: Any) -> None:
     coordinator = start(2, 1)
     peers = [coordinator.peer() for _ in range(2)]
     for burst in (1, 7, 500, 1000):
@@ -276,7 +276,7 @@ def test_c77_bursts_of_messages_are_all_answered(start: Any) -> None:
             assert [peer.want(StatusReply).req for _ in range(burst)] == list(range(burst))
 
 
-def test_c85_port_in_use_is_named() -> None:
+def test_port_in_use_is_named() -> None:
     context = new_context()
     try:
         router, address = bind_router(context, "127.0.0.1", 0, max_message=CONTROL_LIMIT)

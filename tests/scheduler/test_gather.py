@@ -51,7 +51,7 @@ def test_turns_of_a_tag_do_not_mix() -> None:
     assert gathers.waiting({0, 1}) == {}
 
 
-def test_c28_a_rank_that_left_fails_the_gather_and_is_named() -> None:
+def test_a_rank_that_left_fails_the_gather_and_is_named() -> None:
     gathers = Gathers()
     gathers.add(0, value(0), {0, 1, 2}, NOBODY)
     gathers.add(2, value(2), {0, 1, 2}, NOBODY)
@@ -136,7 +136,7 @@ def test_joins_name_the_last_to_join() -> None:
     ]
 
 
-def test_c44_those_who_wait_are_told_for_whom_and_again_after_the_same_time() -> None:
+def test_those_who_wait_are_told_for_whom_and_again_after_the_same_time() -> None:
     gathers = Gathers()
     gathers.add(2, value(2, 1), {0, 1, 2}, NOBODY)
     assert gathers.stalled({0, 1, 2}, 100.0, 5.0) == []

@@ -42,7 +42,7 @@ def test_none_against_some_is_legal_and_merged(table: Table) -> None:
     assert again == Firings("opt0", {0: 2, 1: 2, 2: 0})
 
 
-def test_c29_two_different_counts_are_an_error_with_the_numbers_of_each_rank(table: Table) -> None:
+def test_two_different_counts_are_an_error_with_the_numbers_of_each_rank(table: Table) -> None:
     windows = HookReports(table)
     windows.add(0, WindowReport("opt0", {0: 2, 1: 1}, (0, 1)))
     windows.add(1, WindowReport("opt0", {0: 2, 1: 3}, (0, 1)))

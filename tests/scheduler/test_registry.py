@@ -49,7 +49,7 @@ def test_equal_specs_share_a_key_in_the_order_of_the_request() -> None:
         (spec("x", 6), spec("x", 6, pack="opt0"), ("pack=''", "pack='opt0'")),
     ],
 )
-def test_c32_a_mismatch_names_the_tensor_and_both_sides(
+def test_a_mismatch_names_the_tensor_and_both_sides(
     mine: TensorSpec, theirs: TensorSpec, sides: tuple[str, str]
 ) -> None:
     registry = Registry(MANY, 0)
@@ -75,7 +75,7 @@ def test_a_mismatch_lists_all_ranks_of_each_side() -> None:
     assert result.others == (0, 1, 2, 3)
 
 
-def test_c32_a_dispute_reaches_ranks_that_come_later_and_has_no_way_back() -> None:
+def test_a_dispute_reaches_ranks_that_come_later_and_has_no_way_back() -> None:
     registry = Registry(MANY, 0)
     accepted(registry.register(0, "", [spec("x", 2)]))
     rejected(registry.register(1, "", [spec("x", 5)]))
@@ -135,7 +135,7 @@ def test_sets_that_differ_are_shown_by_name_on_both_sides() -> None:
     )
 
 
-def test_c40_sets_are_compared_turn_by_turn() -> None:
+def test_sets_are_compared_turn_by_turn() -> None:
     registry = Registry(MANY, 0)
     accepted(registry.register(0, "opt0", [spec("a")]))
     accepted(registry.register(0, "opt0", [spec("b")]))

@@ -13,7 +13,7 @@ BYTES = 3 * 2**30 + 4
 
 
 @pytest.mark.parametrize("slice_bytes", [1 << 20, 10**18])
-def test_c73_slices_of_three_gibibytes_cover_every_byte_once(slice_bytes: int) -> None:
+def test_slices_of_three_gibibytes_cover_every_byte_once(slice_bytes: int) -> None:
     table = Table()
     table.append(TensorSpec("large", "float32", "float32", (BYTES // 4,), Policy(), 1))
     layout = Layout(table, slice_bytes=slice_bytes, weights=(1.0, 1.0))

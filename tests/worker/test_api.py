@@ -110,7 +110,7 @@ def test_before_init_and_after_shutdown() -> None:
         gradsum.shutdown()
 
 
-def test_c101_a_laptop_run_equals_plain_torch() -> None:
+def test_a_laptop_run_equals_plain_torch() -> None:
     gradsum.init()
     assert (gradsum.rank(), gradsum.size(), gradsum.local_rank(), gradsum.local_size()) == (
         0,
@@ -176,14 +176,14 @@ def test_init_again() -> None:
     assert default.client is not client
 
 
-def test_c86_cycles() -> None:
+def test_cycles() -> None:
     for i in range(100):
         gradsum.init()
         assert gradsum.push_pull(torch.tensor(float(i)), name="x").item() == i
         gradsum.shutdown()
 
 
-def test_c101_missing_variables_are_listed_together() -> None:
+def test_missing_variables_are_listed_together() -> None:
     with pytest.raises(ConfigError, match=r"(?s)coordinator, rank.*GRADSUM_COORDINATOR.*RANK"):
         gradsum.init(world_size=2)
     with pytest.raises(UsageError, match="not both"):

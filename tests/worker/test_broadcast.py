@@ -63,7 +63,7 @@ def test_forms_of_naming(form: str) -> None:
         rank = client.session.rank
         model = model_of(rank)
         pairs = list(model.named_parameters())
-        if form == "compiled" and rank == 1:  # C44
+        if form == "compiled" and rank == 1:
             pairs = [(f"_orig_mod.{name}", p) for name, p in pairs]
         given: dict[str, Any] = {
             "state_dict": model.state_dict(),
@@ -129,7 +129,7 @@ def test_repeated_broadcasts_count_versions() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c08_two_models_with_the_same_names() -> None:
+def test_two_models_with_the_same_names() -> None:
     def work(client: Client) -> None:
         rank = client.session.rank
         for size in (2, 3, 2, 4):
@@ -279,7 +279,7 @@ def test_bad_arguments() -> None:
 
 @both
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_c26_optimizer_state(late: bool, wrapped: bool) -> None:
+def test_optimizer_state(late: bool, wrapped: bool) -> None:
     def work(client: Client) -> dict[str, Any]:
         rank = client.session.rank
         model = model_of(rank)
@@ -309,7 +309,7 @@ def test_c26_optimizer_state(late: bool, wrapped: bool) -> None:
             assert torch.equal(tensor, right["state"][index][name]), (index, name)
 
 
-def test_c26_stateless_optimizers_and_int_parameters() -> None:
+def test_stateless_optimizers_and_int_parameters() -> None:
     def work(client: Client) -> None:
         p = nn.Parameter(torch.ones(2))
         flags = nn.Parameter(torch.tensor([1, 2]), requires_grad=False)

@@ -41,7 +41,7 @@ def test_pushes_start_during_backward_from_window_two_on() -> None:
 
 @both
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_c25_discarded_gradients_never_reach_an_update(late: bool, set_to_none: bool) -> None:
+def test_discarded_gradients_never_reach_an_update(late: bool, set_to_none: bool) -> None:
     def work(client: Client) -> float:
         rank, p = client.session.rank, one()
         optimizer = sgd(client, ("p", p), lr=1.0)
@@ -58,7 +58,7 @@ def test_c25_discarded_gradients_never_reach_an_update(late: bool, set_to_none: 
 
 
 @both
-def test_c29_accumulation_windows(late: bool) -> None:
+def test_accumulation_windows(late: bool) -> None:
     def work(client: Client) -> list[float]:
         p = one()
         optimizer = sgd(client, ("p", p), lr=0.01, backward_passes_per_step=2)
@@ -149,7 +149,7 @@ def test_clipping_after_synchronize(late: bool) -> None:
 
 
 @both
-def test_c64_no_sync(late: bool) -> None:
+def test_no_sync(late: bool) -> None:
     def work(client: Client) -> None:
         p = one()
         optimizer = sgd(client, ("p", p), lr=1.0)
@@ -177,7 +177,7 @@ def test_c64_no_sync(late: bool) -> None:
 
 
 @both
-def test_c95_step_with_a_closure(late: bool) -> None:
+def test_step_with_a_closure(late: bool) -> None:
     def work(client: Client) -> None:
         p = one(1.0)
         optimizer = sgd(client, ("p", p))
@@ -199,7 +199,7 @@ def test_c95_step_with_a_closure(late: bool) -> None:
         NaiveCluster(1).run(lambda c: wrap(c, torch.optim.LBFGS([one()])))
 
 
-def test_c100_nothing_to_train() -> None:
+def test_nothing_to_train() -> None:
     def work(client: Client) -> None:
         model = net().requires_grad_(False)
         optimizer = train_with(client, model, 0.1)

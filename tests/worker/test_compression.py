@@ -51,7 +51,7 @@ def test_means_that_fit_do_not_overflow_as_sums(kind: Compressor) -> None:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 @pytest.mark.parametrize("dtype", [torch.int64, torch.float16, torch.bfloat16, torch.complex64])
-def test_c49_other_types_travel_as_they_are(kind: Compressor, dtype: torch.dtype) -> None:
+def test_other_types_travel_as_they_are(kind: Compressor, dtype: torch.dtype) -> None:
     cluster = NaiveCluster(2)
     rows = [torch.tensor([1 + 2j]), torch.tensor([3 - 4j])]
     if not dtype.is_complex:

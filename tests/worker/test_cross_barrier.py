@@ -259,7 +259,7 @@ def test_options_are_those_at_step() -> None:
         assert_equal(results(True, True, **how), results(True, False, **how))
 
 
-def test_c05_a_scheduler_sees_its_step() -> None:
+def test_a_scheduler_sees_its_step() -> None:
     def work(client: Client) -> list[float]:
         optimizer, model = train(client, True)
         schedule = StepLR(optimizer, 1, gamma=0.5)

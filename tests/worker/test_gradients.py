@@ -30,7 +30,7 @@ from tests.worker.naive import NaiveCluster, settled
 
 
 @both
-def test_c01_bfloat16_model(late: bool) -> None:
+def test_bfloat16_model(late: bool) -> None:
     def work(client: Client) -> list[torch.Tensor]:
         model = seeded(lambda: nn.Linear(2, 2)).bfloat16()
         before = weights(model)
@@ -72,7 +72,7 @@ def amp_steps(
 
 @both
 @pytest.mark.parametrize("explicit", [False, True])
-def test_c02_ranks_agree_about_skipping(late: bool, explicit: bool) -> None:
+def test_ranks_agree_about_skipping(late: bool, explicit: bool) -> None:
     for p1, scale, p2 in NaiveCluster(2, late=late).run(
         lambda client: amp_steps(client, (2.0, float("inf")), explicit)
     ):
@@ -80,7 +80,7 @@ def test_c02_ranks_agree_about_skipping(late: bool, explicit: bool) -> None:
 
 
 @both
-def test_c41_a_skipped_step_leaves_nothing_in_flight(late: bool) -> None:
+def test_a_skipped_step_leaves_nothing_in_flight(late: bool) -> None:
     def work(client: Client) -> tuple[float, float, float]:
         result = amp_steps(client, (float("inf"), float("inf")), explicit=False)
         assert settled(client)
@@ -93,7 +93,7 @@ def test_c41_a_skipped_step_leaves_nothing_in_flight(late: bool) -> None:
 
 
 @both
-def test_c22_unused_parameters_do_not_move(late: bool) -> None:
+def test_unused_parameters_do_not_move(late: bool) -> None:
     def decay(client: Client) -> None:
         p, q = one(1.0), one(1.0)
         optimizer = sgd(client, ("p", p), ("q", q), weight_decay=0.1)
@@ -133,7 +133,7 @@ def test_v5_a_parameter_used_on_one_rank_is_divided_by_all(late: bool) -> None:
 
 
 @both
-def test_c49_complex_parameters(late: bool) -> None:
+def test_complex_parameters(late: bool) -> None:
     def work(client: Client) -> None:
         p = nn.Parameter(torch.zeros(1, dtype=torch.complex64))
         optimizer = sgd(client, ("p", p), compression=Compression.fp16)
@@ -146,7 +146,7 @@ def test_c49_complex_parameters(late: bool) -> None:
 
 @both
 @pytest.mark.parametrize("reentrant", [None, False, True])
-def test_c50_activation_checkpointing_of_a_shared_layer(late: bool, reentrant: bool | None) -> None:
+def test_activation_checkpointing_of_a_shared_layer(late: bool, reentrant: bool | None) -> None:
     def inputs(rank: int, step: int) -> torch.Tensor:
         return data(rank, step)[:, :3].clone().requires_grad_()
 
@@ -179,7 +179,7 @@ def test_c50_activation_checkpointing_of_a_shared_layer(late: bool, reentrant: b
 
 
 @both
-def test_c71_gradients_in_other_layouts(late: bool) -> None:
+def test_gradients_in_other_layouts(late: bool) -> None:
     def work(client: Client) -> None:
         conv: Any = nn.Conv2d(4, 4, 3, bias=False)
         if client.session.rank == 0:

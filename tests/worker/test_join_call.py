@@ -19,7 +19,7 @@ from tests.worker.naive import NaiveCluster, NaiveSession
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("explicit", [False, True])
-def test_c28_uneven_batches(late: bool, explicit: bool) -> None:
+def test_uneven_batches(late: bool, explicit: bool) -> None:
     def work(client: Client) -> tuple[int, float, float]:
         w = nn.Parameter(torch.tensor([0.0]))
         optimizer = wrap(client, torch.optim.SGD([w], lr=0.1), [("w", w)])

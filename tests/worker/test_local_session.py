@@ -33,7 +33,7 @@ def session() -> LocalSession:
     return LocalSession(load({}, {}))
 
 
-def test_c101_the_sum_of_one_rank_is_there_at_once(session: LocalSession) -> None:
+def test_the_sum_of_one_rank_is_there_at_once(session: LocalSession) -> None:
     whole: Session = session  # the face, checked by mypy
     assert (whole.rank, whole.size, whole.local_rank, whole.local_size) == (0, 1, 0, 1)
     (key,) = whole.register([spec("x")])

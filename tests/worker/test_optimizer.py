@@ -64,7 +64,7 @@ def test_training_equals_a_single_process(late: bool, ranks: int, with_model: bo
 
 
 @pytest.mark.parametrize("before", [False, True], ids=["after wrapping", "before wrapping"])
-def test_c05_schedulers_and_isinstance(before: bool) -> None:
+def test_schedulers_and_isinstance(before: bool) -> None:
     def work(client: Client) -> list[float]:
         p = one()
         inner = torch.optim.SGD([p], lr=1.0)
@@ -92,7 +92,7 @@ def test_c05_schedulers_and_isinstance(before: bool) -> None:
             assert moves == pytest.approx([1.0, 0.1, 0.01], abs=1e-6)
 
 
-def test_c08_two_optimizers_with_the_same_names() -> None:
+def test_two_optimizers_with_the_same_names() -> None:
     def gan(ranks: int, rank: int, client: Client | None) -> list[torch.Tensor]:
         g = seeded(lambda: nn.Sequential(nn.Linear(2, 3)))
         d = seeded(lambda: nn.Sequential(nn.Linear(3, 1)))
@@ -105,7 +105,7 @@ def test_c08_two_optimizers_with_the_same_names() -> None:
         for step in range(5):
             noise = {r: data(r, step)[:, :2] for r in everyone}
             opt_d.zero_grad()
-            for r in everyone:  # not detached: reaches the generator too (C25)
+            for r in everyone:  # not detached: reaches the generator too
                 (d(g(noise[r])).square().sum() / len(everyone)).backward()
             opt_d.step()
             opt_g.zero_grad(set_to_none=step % 2 == 0)
@@ -120,7 +120,7 @@ def test_c08_two_optimizers_with_the_same_names() -> None:
         assert_close(results[0], gan(2, 0, None))
 
 
-def test_c56_checkpoint_round_trip() -> None:
+def test_checkpoint_round_trip() -> None:
     def steps(client: Client, model: nn.Module, optimizer: Distributed, some: range) -> None:
         for step in some:
             optimizer.zero_grad()

@@ -24,7 +24,7 @@ from tests.worker.naive import NaiveCluster
 
 
 @both
-def test_c40_unfrozen_and_added_parameters(late: bool) -> None:
+def test_unfrozen_and_added_parameters(late: bool) -> None:
     def model_and_groups() -> tuple[nn.Sequential, torch.optim.Optimizer]:
         model = net()
         model[0].requires_grad_(False)
@@ -66,7 +66,7 @@ def test_parameters_frozen_at_wrap_time_are_hooked_when_they_thaw() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c44_compiled_names_are_plain_names() -> None:
+def test_compiled_names_are_plain_names() -> None:
     def work(client: Client) -> None:
         p = one()
         name = "_orig_mod.fc.p" if client.session.rank else "fc.p"
@@ -78,7 +78,7 @@ def test_c44_compiled_names_are_plain_names() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c68_replaced_parameters_are_named() -> None:
+def test_replaced_parameters_are_named() -> None:
     def work(client: Client) -> None:
         model = net()
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -92,7 +92,7 @@ def test_c68_replaced_parameters_are_named() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c68_a_parameter_in_anothers_place_is_picked_up() -> None:
+def test_a_parameter_in_anothers_place_is_picked_up() -> None:
     def work(client: Client) -> None:
         p = one()
         optimizer = wrap(client, torch.optim.SGD([p], lr=1.0))
@@ -109,7 +109,7 @@ def test_c68_a_parameter_in_anothers_place_is_picked_up() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c79_parameters_without_elements() -> None:
+def test_parameters_without_elements() -> None:
     def work(client: Client) -> None:
         body, head = nn.Linear(4, 4), nn.Linear(4, 0)
         named = [(f"b.{n}", p) for n, p in body.named_parameters()]

@@ -40,27 +40,27 @@ def each(rows: list[torch.Tensor], late: bool = False, **how: Any) -> list[torch
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_c01_bfloat16_means_are_exact(late: bool) -> None:
+def test_bfloat16_means_are_exact(late: bool) -> None:
     rows = [torch.tensor([1.5, -3.0]).bfloat16(), torch.tensor([2.5, 5.0]).bfloat16()]
     for got in each(rows, late):
         assert got.dtype == torch.bfloat16 and got.tolist() == [2.0, 1.0]
 
 
-def test_c49_complex_means_keep_the_imaginary_part() -> None:
+def test_complex_means_keep_the_imaginary_part() -> None:
     for dtype in (torch.complex64, torch.complex128, torch.complex32):
         rows = [torch.tensor([1 + 2j]).to(dtype), torch.tensor([3 - 4j]).to(dtype)]
         for got in each(rows):
             assert got.dtype == dtype and got.to(torch.complex64).tolist() == [2 - 1j]
 
 
-def test_c67_conjugated_and_negated_views() -> None:
+def test_conjugated_and_negated_views() -> None:
     for got in each([torch.tensor([1 + 2j]).conj(), torch.tensor([3 + 4j])], average=False):
         assert got.tolist() == [4 + 2j]
     for got in each([torch.tensor([1 + 2j]).conj().imag, torch.tensor([5.0])], average=False):
         assert got.tolist() == [3.0]
 
 
-def test_c71_layouts_may_differ_between_ranks() -> None:
+def test_layouts_may_differ_between_ranks() -> None:
     rows = [torch.arange(144.0).view(4, 4, 3, 3), torch.arange(144.0).view(4, 4, 3, 3) * 3]
     rows[0] = rows[0].to(memory_format=torch.channels_last)
     for row, got in zip(rows, each(rows, inplace=True), strict=True):
@@ -68,12 +68,12 @@ def test_c71_layouts_may_differ_between_ranks() -> None:
     assert rows[0].stride() == (36, 1, 12, 4)
 
 
-def test_c79_empty_tensors() -> None:
+def test_empty_tensors() -> None:
     for got in each([torch.empty(0, 3), torch.empty(0, 3)]):
         assert got.shape == (0, 3)
 
 
-def test_c94_zero_dim_ints_and_losses() -> None:
+def test_zero_dim_ints_and_losses() -> None:
     for got in each([torch.tensor(3.0), torch.tensor(5.0)]):
         assert got.shape == () and got.item() == 4.0
     assert [t.item() for t in each([torch.tensor(4), torch.tensor(4)], average=False)] == [8, 8]
@@ -103,7 +103,7 @@ def test_a_list_is_summed_together_under_numbered_names() -> None:
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_c47_a_second_push_is_the_next_round(late: bool) -> None:
+def test_a_second_push_is_the_next_round(late: bool) -> None:
     first_in = threading.Event()
 
     def work(client: Client) -> list[float]:
@@ -151,7 +151,7 @@ def test_a_change_under_way_is_reported() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c10_memory_is_free_after_the_wait() -> None:
+def test_memory_is_free_after_the_wait() -> None:
     def work(client: Client) -> None:
         tensor = torch.empty(50_000)
         for i in range(50):
@@ -164,7 +164,7 @@ def test_c10_memory_is_free_after_the_wait() -> None:
 
 
 @pytest.mark.parametrize("inplace", [False, True])
-def test_c55_a_new_temporary_each_time(inplace: bool) -> None:
+def test_a_new_temporary_each_time(inplace: bool) -> None:
     def work(client: Client) -> None:
         rank = client.session.rank
         for size in (1, 1000):
@@ -180,7 +180,7 @@ def test_c55_a_new_temporary_each_time(inplace: bool) -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c62_results_are_the_callers_own() -> None:
+def test_results_are_the_callers_own() -> None:
     def work(client: Client) -> None:
         first = start(client, torch.ones(3)).wait()
         assert isinstance(first, torch.Tensor)
@@ -299,7 +299,7 @@ def test_a_declared_policy_must_be_built_and_stay() -> None:
     NaiveCluster(1).run(work)
 
 
-def test_c52_names_from_many_threads() -> None:
+def test_names_from_many_threads() -> None:
     def work(client: Client) -> None:
         errors: list[BaseException] = []
 
@@ -325,7 +325,7 @@ def test_c52_names_from_many_threads() -> None:
     NaiveCluster(2).run(work)
 
 
-def test_c65_all_ranks_get_the_same_bits() -> None:
+def test_all_ranks_get_the_same_bits() -> None:
     rows = [torch.tensor([v]) for v in (1e8, 1.0, -1e8)]
     for _ in range(10):
         assert len({got.item() for got in each(rows, average=False)}) == 1

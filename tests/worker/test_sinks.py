@@ -88,12 +88,12 @@ def test_sums_arrive_outside_the_mode_in_which_they_were_asked_for(
             assert sink.finish().flatten().tolist() == [0, 1, 2, 3, 4, 5]
 
 
-def test_c49_complex_numbers_are_divided_as_pairs() -> None:
+def test_complex_numbers_are_divided_as_pairs() -> None:
     sink = TensorSink(torch.empty(1, dtype=torch.complex64), "float32", True)
     assert fill(sink, torch.tensor([4.0, -2.0])).tolist() == [2 - 1j]
 
 
-def test_c71_strided_targets_are_filled_by_logical_index() -> None:
+def test_strided_targets_are_filled_by_logical_index() -> None:
     base = torch.zeros(3, 2)
     got = fill(TensorSink(base.t(), "float32", False), torch.arange(6.0))
     assert got.tolist() == [[0, 1, 2], [3, 4, 5]]
@@ -116,7 +116,7 @@ def test_a_tensor_made_on_demand_is_zero_where_nobody_pushed() -> None:
 
 
 @pytest.mark.filterwarnings("error")
-def test_c62_read_only_payloads_give_no_warning() -> None:
+def test_read_only_payloads_give_no_warning() -> None:
     for dtype in (torch.float32, torch.float16, torch.bfloat16, torch.int32):
         fill(
             TensorSink(torch.empty(8, dtype=dtype), dtype_name(dtype), True),

@@ -67,7 +67,7 @@ def test_what_never_fired_in_window_one_waits_for_the_end() -> None:
     assert window.close(window.unsent()) == (2, [1], [0])
 
 
-def test_c64_held_firings_mark_the_window_but_do_not_count() -> None:
+def test_held_firings_mark_the_window_but_do_not_count() -> None:
     window = opened(1, {0: 1})
     assert not window.fire(0, held=True) and not window.fire(0, held=True)
     assert window.touched and window.fire(0)

@@ -33,18 +33,18 @@ def test_every_dtype_has_a_spec_and_its_own_memory(dtype: torch.dtype) -> None:
     assert not tensor.any()
 
 
-def test_c01_bfloat16_travels_as_its_own_bits() -> None:
+def test_bfloat16_travels_as_its_own_bits() -> None:
     assert wire_bytes(torch.tensor([1.5, -3.0], dtype=torch.bfloat16)).hex() == "c03f40c0"
 
 
 @pytest.mark.parametrize("shape", [(), (0,), (0, 3), (1,)])
-def test_c79_c94_shapes_without_extent(shape: tuple[int, ...]) -> None:
+def test_shapes_without_extent(shape: tuple[int, ...]) -> None:
     spec = spec_of("t", torch.ones(shape, dtype=torch.float64), SUM)
     assert spec.shape == shape
     assert len(wire_bytes(torch.ones(shape, dtype=torch.float64))) == spec.nbytes
 
 
-def test_c67_conjugate_and_negative_views_send_their_values() -> None:
+def test_conjugate_and_negative_views_send_their_values() -> None:
     lazy = torch.tensor([1 + 2j]).conj()
     assert lazy.is_conj()
     assert source_bytes(lazy, spec_of("t", lazy, SUM)) == wire_bytes(torch.tensor([1.0, -2.0]))
@@ -53,7 +53,7 @@ def test_c67_conjugate_and_negative_views_send_their_values() -> None:
     assert source_bytes(negative, spec_of("t", negative, SUM)) == wire_bytes(torch.tensor([-2.0]))
 
 
-def test_c71_channels_last_travels_in_logical_order() -> None:
+def test_channels_last_travels_in_logical_order() -> None:
     plain = torch.arange(144.0).view(4, 4, 3, 3)
     other = plain.to(memory_format=torch.channels_last)
     assert other.stride() == (36, 1, 12, 4) and not is_zero_copy(other)

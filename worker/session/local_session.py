@@ -1,4 +1,4 @@
-"""A session of one rank without any process, socket or thread: ``init()`` on a laptop (C101).
+"""A session of one rank without any process, socket or thread: ``init()`` on a laptop.
 
 It checks what a real session checks, names, shapes and versions, so that a script which runs alone
 runs in a job too. A round is over when ``submit`` returns. That of a device's tensor is over when

@@ -52,7 +52,7 @@ def equal_models(model: nn.Module, alone: nn.Module, atol: float = 0.0) -> None:
 
 
 @scenario()
-def c05_schedulers_accept_the_wrapped_optimizer(stage: Stage) -> None:
+def schedulers_accept_the_wrapped_optimizer(stage: Stage) -> None:
     for before in (False, True):
         p = parameter(0.0)
         base = torch.optim.SGD([p], lr=1.0)
@@ -81,7 +81,7 @@ def _gan() -> nn.ModuleList:
 
 
 @scenario(services=("plain", "unpacked"))
-def c08_two_optimizers_with_the_same_names(stage: Stage) -> None:
+def two_optimizers_with_the_same_names(stage: Stage) -> None:
     both, alone = seeded(_gan), seeded(_gan)
     optimizers = [
         wrapped(torch.optim.SGD(m.parameters(), lr=0.1), *m.named_parameters()) for m in both
@@ -110,7 +110,7 @@ def c08_two_optimizers_with_the_same_names(stage: Stage) -> None:
 
 
 @scenario(services=("plain", "unpacked"))
-def c25_discarded_gradients_never_reach_an_update(stage: Stage) -> None:
+def discarded_gradients_never_reach_an_update(stage: Stage) -> None:
     for set_to_none in (True, False):
         both, alone = seeded(_gan), seeded(_gan)
         g, d = both
@@ -143,7 +143,7 @@ def c25_discarded_gradients_never_reach_an_update(stage: Stage) -> None:
 
 
 @scenario()
-def c26_optimizer_state(stage: Stage) -> None:
+def optimizer_state(stage: Stage) -> None:
     for wrap_first in (False, True):
         p, q = parameter(1.0, 2.0), parameter(3.0)
         lr = stage.mine(0.5, 0.1)
@@ -174,7 +174,7 @@ def c26_optimizer_state(stage: Stage) -> None:
 
 
 @scenario()
-def c28_uneven_batches(stage: Stage) -> None:
+def uneven_batches(stage: Stage) -> None:
     w = parameter(0.0)
     optimizer = sgd(w)
     for step, grad in enumerate(stage.mine((1.0, 2.0, 6.0), (3.0, 4.0))):
@@ -191,7 +191,7 @@ def c28_uneven_batches(stage: Stage) -> None:
 
 
 @scenario(ranks=(3,))
-def c28_three_ranks_join_one_after_the_other(stage: Stage) -> None:
+def three_ranks_join_one_after_the_other(stage: Stage) -> None:
     w = parameter(0.0)
     optimizer = sgd(w, lr=1.0)
     expected = 0.0
@@ -209,7 +209,7 @@ def c28_three_ranks_join_one_after_the_other(stage: Stage) -> None:
 
 
 @scenario()
-def c28_a_rank_that_left_is_named(stage: Stage) -> None:
+def a_rank_that_left_is_named(stage: Stage) -> None:
     w = parameter(0.0)
     optimizer = sgd(w)
     for _ in range(2):
@@ -227,7 +227,7 @@ def c28_a_rank_that_left_is_named(stage: Stage) -> None:
 
 
 @scenario(services=("plain", "unpacked"))
-def c29_accumulation_windows(stage: Stage) -> None:
+def accumulation_windows(stage: Stage) -> None:
     w = parameter(0.0)
     optimizer = sgd(w, lr=0.01, backward_passes_per_step=2)
     before = stage.pushes()
@@ -245,7 +245,7 @@ def c29_accumulation_windows(stage: Stage) -> None:
 
 
 @scenario()
-def c40_unfrozen_and_added_parameters(stage: Stage) -> None:
+def unfrozen_and_added_parameters(stage: Stage) -> None:
     model, alone = seeded(mlp), seeded(mlp)
     backbone, head = model[0], model[2]
     backbone.requires_grad_(False)
@@ -274,7 +274,7 @@ def c40_unfrozen_and_added_parameters(stage: Stage) -> None:
 
 
 @scenario()
-def c50_activation_checkpointing_of_a_shared_layer(stage: Stage) -> None:
+def activation_checkpointing_of_a_shared_layer(stage: Stage) -> None:
     def loss(layer: nn.Module, rank: int, step: int, reentrant: bool | None) -> torch.Tensor:
         x = batch(rank, step, 2, 3).requires_grad_()
         once = layer(x) if reentrant is None else checkpoint(layer, x, use_reentrant=reentrant)
@@ -297,7 +297,7 @@ def c50_activation_checkpointing_of_a_shared_layer(stage: Stage) -> None:
 
 
 @scenario()
-def c53_hooks_fire_under_compile(stage: Stage) -> None:
+def hooks_fire_under_compile(stage: Stage) -> None:
     model, alone = seeded(mlp), seeded(mlp)
     compiled: Any = torch.compile(model, backend="eager")
     compiled(batch(stage.rank, 99))  # compiled before it is wrapped
@@ -309,7 +309,7 @@ def c53_hooks_fire_under_compile(stage: Stage) -> None:
 
 
 @scenario()
-def c56_checkpoint_round_trip(stage: Stage) -> None:
+def checkpoint_round_trip(stage: Stage) -> None:
     def fresh(seed: int) -> tuple[nn.Module, Any]:
         model = seeded(mlp, seed)
         inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -346,7 +346,7 @@ def c56_checkpoint_round_trip(stage: Stage) -> None:
 
 
 @scenario()
-def c64_no_sync_around_backward_only(stage: Stage) -> None:
+def no_sync_around_backward_only(stage: Stage) -> None:
     w = parameter(0.0)
     optimizer = sgd(w, lr=1.0)
     for step in range(1, 5):
@@ -383,7 +383,7 @@ def c64_no_sync_around_backward_only(stage: Stage) -> None:
 
 
 @scenario()
-def c68_replaced_parameters(stage: Stage) -> None:
+def replaced_parameters(stage: Stage) -> None:
     for how in ("model", "names"):
         model = seeded(mlp)
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -403,7 +403,7 @@ def c68_replaced_parameters(stage: Stage) -> None:
 
 
 @scenario()
-def c95_step_with_a_closure(stage: Stage) -> None:
+def step_with_a_closure(stage: Stage) -> None:
     w = parameter(1.0)
     optimizer = sgd(w)
     grad = stage.mine(2.0, 4.0)
@@ -423,7 +423,7 @@ def c95_step_with_a_closure(stage: Stage) -> None:
 
 
 @scenario()
-def c100_nothing_to_train(stage: Stage) -> None:
+def nothing_to_train(stage: Stage) -> None:
     model = seeded(mlp, stage.rank).requires_grad_(False)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     with within(5.0, "a frozen model"):

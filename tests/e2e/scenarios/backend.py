@@ -261,7 +261,7 @@ def tensors_of_some_ranks_only(stage: Stage) -> None:
 
 
 @scenario(ranks=(2, 3))
-def c28_ddp_on_the_backend_joins_with_uneven_batches(stage: Stage) -> None:
+def ddp_on_the_backend_joins_with_uneven_batches(stage: Stage) -> None:
     """As over Gloo, bit for bit with two ranks."""
     results: list[list[torch.Tensor]] = []
     for backend in ("gradsum", "gloo"):

@@ -31,7 +31,7 @@ ODD = ("slices of 10", "slices of 4097", "slices of 3", "slices of 64", "huge")
 
 
 @scenario(services=ODD, limit=40.0)
-def c35_slices_are_whole_elements(stage: Stage) -> None:
+def slices_are_whole_elements(stage: Stage) -> None:
     for dtype, count in (
         (torch.float32, 7),
         (torch.float64, 1000 if "4097" in stage.name else 100),
@@ -49,7 +49,7 @@ def c35_slices_are_whole_elements(stage: Stage) -> None:
 
 
 @scenario(ranks=(1,), services=("alone",))
-def c35_bad_sizes_are_refused_at_init(stage: Stage) -> None:
+def bad_sizes_are_refused_at_init(stage: Stage) -> None:
     gradsum.shutdown()
     for bad in (0, -1, "abc"):
         raises(ConfigError, lambda b=bad: gradsum.init(slice_bytes=b), "slice_bytes", repr(bad))
@@ -59,7 +59,7 @@ def c35_bad_sizes_are_refused_at_init(stage: Stage) -> None:
 
 
 @scenario(services=("tiny credit", "huge"))
-def c61_credit_smaller_than_a_slice(stage: Stage) -> None:
+def credit_smaller_than_a_slice(stage: Stage) -> None:
     given = torch.arange(262_144.0) * stage.mine(1.0, 3.0)
     with within(5.0, "1 MiB"):
         total = gradsum.push_pull(given, average=False, name="x")
@@ -73,7 +73,7 @@ def c61_credit_smaller_than_a_slice(stage: Stage) -> None:
 
 
 @scenario(ranks=(3,), services=("three servers",))
-def c46_all_processes_agree_on_the_placement(stage: Stage) -> Any:
+def all_processes_agree_on_the_placement(stage: Stage) -> Any:
     """Every rank has another PYTHONHASHSEED."""
     names = [f"tensor {i}" for i in range(20)]
     assert len(set(stage.gather(hash("tensor 0") % 1_000_003))) == 3

@@ -56,7 +56,7 @@ READS: Final[Mapping[str, Callable[[nn.Module], list[torch.Tensor]]]] = MappingP
 
 
 @scenario()
-def c14_what_is_read_right_after_a_step_is_whole(stage: Stage) -> None:
+def what_is_read_right_after_a_step_is_whole(stage: Stage) -> None:
     model, alone = seeded(_deep), seeded(_deep)
     optimizer, plain = _crossing(model, model), _inner(alone)
     soon = 0
@@ -79,7 +79,7 @@ def c14_what_is_read_right_after_a_step_is_whole(stage: Stage) -> None:
 
 
 @scenario()
-def c53_cross_barrier_under_compile(stage: Stage) -> None:
+def cross_barrier_under_compile(stage: Stage) -> None:
     """Compiled and run before it is wrapped: the compiled module is what is entered."""
     torch.compiler.reset()
     model, alone = seeded(_deep), seeded(_deep)
@@ -96,7 +96,7 @@ def c53_cross_barrier_under_compile(stage: Stage) -> None:
 
 
 @scenario()
-def c53_hooks_that_a_compiled_model_does_not_call_are_an_error(stage: Stage) -> None:
+def hooks_that_a_compiled_model_does_not_call_are_an_error(stage: Stage) -> None:
     """The plain model is named, but what runs was compiled before its hooks were there."""
     torch.compiler.reset()
     model = seeded(_deep)

@@ -147,7 +147,7 @@ def ddp_static_graph_and_bucket_views(stage: Stage) -> None:
 
 
 @scenario(ranks=(2, 3))
-def c28_ddp_join_with_uneven_batches(stage: Stage) -> None:
+def ddp_join_with_uneven_batches(stage: Stage) -> None:
     def play(ddp: DistributedDataParallel, optimizer: torch.optim.Optimizer) -> None:
         with ddp.join():
             for step in range(3 + 2 * stage.rank):
@@ -159,7 +159,7 @@ def c28_ddp_join_with_uneven_batches(stage: Stage) -> None:
 
 
 @scenario()
-def c02_ddp_ranks_agree_about_skipping(stage: Stage) -> None:
+def ddp_ranks_agree_about_skipping(stage: Stage) -> None:
     """An infinity on one rank: both skip the step and halve the scale."""
     with gloo(stage):
         model = nn.Linear(1, 1, bias=False)
@@ -197,7 +197,7 @@ def ddp_bf16_on_the_wire_and_two_models(stage: Stage) -> None:
 
 
 @scenario()
-def c40_ddp_is_wrapped_again_for_late_parameters(stage: Stage) -> None:
+def ddp_is_wrapped_again_for_late_parameters(stage: Stage) -> None:
     """By the backend and by the hook; torch asks for a new wrapper when parameters thaw."""
     for backend in ("gradsum", "gloo"):
         model, alone = seeded(mlp), seeded(mlp)
@@ -220,7 +220,7 @@ def c40_ddp_is_wrapped_again_for_late_parameters(stage: Stage) -> None:
 
 
 @scenario()
-def c53_ddp_under_compile(stage: Stage) -> None:
+def ddp_under_compile(stage: Stage) -> None:
     for backend in ("gradsum", "gloo"):
         torch.compiler.reset()
         model, alone = seeded(mlp), seeded(mlp)
@@ -247,7 +247,7 @@ def _touched(table: nn.Module, rank: int, step: int) -> torch.Tensor:
 
 
 @scenario()
-def c07_sparse_gradients_under_ddp(stage: Stage) -> None:
+def sparse_gradients_under_ddp(stage: Stage) -> None:
     """Duplicate rows are added; what torch gave sparse it gets back sparse, as SparseAdam asks."""
     for backend in ("gradsum", "gloo"):
         with group(stage, backend):

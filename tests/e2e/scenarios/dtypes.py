@@ -18,7 +18,7 @@ from tests.e2e.stage import Stage, close, equal, scenario, within
 
 
 @scenario()
-def c01_bfloat16_model_and_mean(stage: Stage) -> None:
+def bfloat16_model_and_mean(stage: Stage) -> None:
     model = seeded(lambda: nn.Linear(2, 2)).bfloat16()
     gradsum.broadcast_parameters(model.state_dict())
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
@@ -139,7 +139,7 @@ def sums_in_every_mode_of_torch(stage: Stage) -> None:
 
 
 @scenario()
-def c49_complex_gradients(stage: Stage) -> None:
+def complex_gradients(stage: Stage) -> None:
     for dtype in (torch.complex64, torch.complex128):
         given = torch.tensor([stage.mine(1 + 2j, 3 - 4j)], dtype=dtype)
         mean = gradsum.push_pull(given, name=f"mean {dtype}")
@@ -154,7 +154,7 @@ def c49_complex_gradients(stage: Stage) -> None:
 
 
 @scenario()
-def c67_conjugated_and_negated_views(stage: Stage) -> None:
+def conjugated_and_negated_views(stage: Stage) -> None:
     given = stage.mine(torch.tensor([1 + 2j]).conj(), torch.tensor([3 + 4j]))
     equal(given.is_conj(), stage.rank == 0)
     equal(gradsum.push_pull(given, average=False, name="c"), torch.tensor([4 + 2j]))
@@ -164,7 +164,7 @@ def c67_conjugated_and_negated_views(stage: Stage) -> None:
 
 
 @scenario()
-def c71_memory_layouts_differ_between_ranks(stage: Stage) -> None:
+def memory_layouts_differ_between_ranks(stage: Stage) -> None:
     conv = nn.Conv2d(4, 4, 3, bias=False)
     if stage.rank == 0:
         conv = conv.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
@@ -208,7 +208,7 @@ def views_with_gaps_and_offsets(stage: Stage) -> None:
 
 
 @scenario()
-def c79_parameters_without_elements(stage: Stage) -> None:
+def parameters_without_elements(stage: Stage) -> None:
     class Wide(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -241,7 +241,7 @@ def c79_parameters_without_elements(stage: Stage) -> None:
 
 
 @scenario()
-def c94_metrics(stage: Stage) -> None:
+def metrics(stage: Stage) -> None:
     mean = gradsum.push_pull(torch.tensor(stage.mine(3.0, 5.0)), name="loss")
     equal((mean.item(), tuple(mean.shape)), (4.0, ()))
     total = gradsum.push_pull(torch.tensor(4), average=False, name="count")
@@ -271,7 +271,7 @@ def several_dtypes_in_one_optimizer(stage: Stage) -> None:
 
 
 @scenario()
-def c07_duplicate_rows_of_a_sparse_gradient(stage: Stage) -> None:
+def duplicate_rows_of_a_sparse_gradient(stage: Stage) -> None:
     table = nn.Embedding(5, 2, sparse=True)
     nn.init.zeros_(table.weight)
     optimizer = wrapped(torch.optim.SGD(table.parameters(), lr=1.0), *table.named_parameters())
@@ -291,7 +291,7 @@ def c07_duplicate_rows_of_a_sparse_gradient(stage: Stage) -> None:
 
 
 @scenario()
-def c23_sparse_gradient_that_is_empty_on_one_rank(stage: Stage) -> None:
+def sparse_gradient_that_is_empty_on_one_rank(stage: Stage) -> None:
     for kind in (torch.optim.SGD, torch.optim.Adam, torch.optim.SparseAdam):
         table = nn.Embedding(5, 2, padding_idx=0, sparse=True)
         before = table.weight.detach().clone()

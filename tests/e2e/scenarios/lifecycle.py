@@ -22,7 +22,7 @@ from tests.e2e.stage import PATIENCE, Stage, close, equal, scenario, until, with
 
 
 @scenario(services=("one server",))
-def c16_jobs_follow_each_other_on_one_service(stage: Stage) -> None:
+def jobs_follow_each_other_on_one_service(stage: Stage) -> None:
     for _ in range(3):
         total = gradsum.push_pull(torch.full((4,), 7.0), average=False, name="w")
         equal(total, torch.full((4,), 14.0))
@@ -36,7 +36,7 @@ def c16_jobs_follow_each_other_on_one_service(stage: Stage) -> None:
 
 
 @scenario(services=("one server",))
-def c16_a_second_job_is_refused_at_once(stage: Stage) -> None:
+def a_second_job_is_refused_at_once(stage: Stage) -> None:
     job = stage.status()["job"]
     settings = {"coordinator": stage.place.coordinator, "rank": stage.rank, "world_size": 2}
     from gradsum.config import load
@@ -49,7 +49,7 @@ def c16_a_second_job_is_refused_at_once(stage: Stage) -> None:
 
 
 @scenario()
-def c41_a_skipped_step_leaves_nothing_in_flight(stage: Stage) -> None:
+def a_skipped_step_leaves_nothing_in_flight(stage: Stage) -> None:
     for warm in (0, 3):
         p = parameter(1.0)
         optimizer = sgd(p, lr=1.0)
@@ -72,7 +72,7 @@ def c41_a_skipped_step_leaves_nothing_in_flight(stage: Stage) -> None:
 
 
 @scenario()
-def c62_results_belong_to_the_caller(stage: Stage) -> None:
+def results_belong_to_the_caller(stage: Stage) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         kept = gradsum.push_pull(torch.full((3000,), 1.0), average=False, name="x")
@@ -96,7 +96,7 @@ def c62_results_belong_to_the_caller(stage: Stage) -> None:
 
 
 @scenario(ranks=(1, 2), limit=60.0)
-def c86_init_and_shutdown_again_and_again(stage: Stage) -> None:
+def init_and_shutdown_again_and_again(stage: Stage) -> None:
     def count_files():
         """Count once the handshakes have opened all sockets."""
         stage.session.member.wait_until(
@@ -129,7 +129,7 @@ def c86_init_and_shutdown_again_and_again(stage: Stage) -> None:
 
 
 @scenario(services=("one server",), limit=40.0)
-def c13_thousands_of_results_outstanding(stage: Stage) -> None:
+def thousands_of_results_outstanding(stage: Stage) -> None:
     given = [torch.full((4,), float(i + stage.rank)) for i in range(3000)]
     gradsum.push_pull(given, average=False, name="x")
     with within(20.0, "3000 results"):
@@ -142,7 +142,7 @@ def c13_thousands_of_results_outstanding(stage: Stage) -> None:
 
 
 @scenario(services=("one server",), limit=60.0)
-def c43_thousands_of_small_tensors(stage: Stage) -> None:
+def thousands_of_small_tensors(stage: Stage) -> None:
     def timed(parameters: list[nn.Parameter]) -> tuple[float, float, int]:
         """Processor seconds of the first step and of a later one, and the latter's messages."""
         start = time.process_time()
@@ -195,12 +195,12 @@ def _many_threads(stage: Stage, rounds: int, sizes: tuple[int, ...]) -> None:
 
 
 @scenario(services=("unpacked",), limit=30.0, long=True)
-def c52_push_pull_from_many_threads(stage: Stage) -> None:
+def push_pull_from_many_threads(stage: Stage) -> None:
     _many_threads(stage, 60, (16, 1000, 65536))
 
 
 @scenario(services=("plain",), limit=60.0)
-def c52_push_pull_from_many_threads_across_a_fence(stage: Stage) -> None:
+def push_pull_from_many_threads_across_a_fence(stage: Stage) -> None:
     _many_threads(stage, 100, (16, 1000, 65536))
     assert stage.epoch() > 1
 
@@ -237,7 +237,7 @@ def a_fence_does_not_wait_for_the_window_of_another_optimizer(stage: Stage) -> N
 
 
 @scenario(ranks=(1,), services=("one server",), limit=120.0, long=True)
-def c73_two_gibibytes_and_more(stage: Stage) -> None:
+def two_gibibytes_and_more(stage: Stage) -> None:
     tensor = torch.ones(22 * 2**30 // 40)
     tensor[-1] = 7.0
     total = gradsum.push_pull_inplace(tensor, average=False, name="large")
@@ -248,7 +248,7 @@ def c73_two_gibibytes_and_more(stage: Stage) -> None:
 
 
 @scenario()
-def c86_ranks_begin_again_without_waiting_for_each_other(stage: Stage) -> None:
+def ranks_begin_again_without_waiting_for_each_other(stage: Stage) -> None:
     for cycle in range(20):
         total = gradsum.push_pull(torch.tensor([float(cycle)]), average=False, name="x")
         equal(total.item(), 2.0 * cycle)
@@ -275,7 +275,7 @@ def a_suspended_job_resumes_with_the_same_optimizer(stage: Stage) -> None:
 
 
 @scenario(ranks=(1,), services=("alone", "plain"))
-def c101_one_worker_with_and_without_a_service(stage: Stage) -> None:
+def one_worker_with_and_without_a_service(stage: Stage) -> None:
     equal((gradsum.rank(), gradsum.size()), (0, 1))
     model, plain = seeded(mlp), seeded(mlp)
     gradsum.broadcast_parameters(model.state_dict())

@@ -16,7 +16,7 @@ from tests.e2e.stage import Stage, close, digest, equal, scenario, within
 
 
 @scenario()
-def c02_ranks_agree_about_skipping(stage: Stage) -> None:
+def ranks_agree_about_skipping(stage: Stage) -> None:
     for explicit in (False, True):
         p = parameter(1.0)
         optimizer = sgd(p)
@@ -37,7 +37,7 @@ def c02_ranks_agree_about_skipping(stage: Stage) -> None:
 
 
 @scenario(services=("plain", "one server"))
-def c10_memory_is_free_after_the_wait(stage: Stage) -> None:
+def memory_is_free_after_the_wait(stage: Stage) -> None:
     tensor = torch.empty(50_000)
     for step in range(50):
         tensor.fill_(step + 1.0)
@@ -51,7 +51,7 @@ def c10_memory_is_free_after_the_wait(stage: Stage) -> None:
 
 
 @scenario(services=("plain", "slices of 64"))
-def c22_unused_parameters_do_not_move(stage: Stage) -> None:
+def unused_parameters_do_not_move(stage: Stage) -> None:
     p, used = parameter(1.0), parameter(0.0)
     optimizer = sgd(p, used, weight_decay=0.1)
     for _ in range(8):  # before and after packing
@@ -95,7 +95,7 @@ def parameters_used_on_some_ranks_only(stage: Stage) -> None:
 
 
 @scenario()
-def c47_a_second_push_is_the_next_round(stage: Stage) -> None:
+def a_second_push_is_the_next_round(stage: Stage) -> None:
     if stage.rank == 1:
         stage.meet()  # rank 0 has pushed twice
     handles = [
@@ -108,7 +108,7 @@ def c47_a_second_push_is_the_next_round(stage: Stage) -> None:
 
 
 @scenario()
-def c55_a_new_temporary_each_time(stage: Stage) -> None:
+def a_new_temporary_each_time(stage: Stage) -> None:
     for size in (1, 10, 1000):
         for i in range(5):
             for make in ("plain", "half"):
@@ -122,7 +122,7 @@ def c55_a_new_temporary_each_time(stage: Stage) -> None:
 
 
 @scenario(ranks=(3,), services=("plain", "ordered"))
-def c65_all_ranks_get_the_same_bits(stage: Stage) -> Any:
+def all_ranks_get_the_same_bits(stage: Stage) -> Any:
     delays = random.Random(stage.rank)
     given = torch.tensor([1e8, 1.0, -1e8][stage.rank :] + [1e8, 1.0, -1e8][: stage.rank])
     seen = set()

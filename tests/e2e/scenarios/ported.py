@@ -170,7 +170,7 @@ def what_horovod_has_and_gradsum_not_is_refused(stage: Stage) -> None:
 
 
 @scenario(ranks=(2, 3))
-def c28_horovods_join_with_uneven_batches(stage: Stage) -> None:
+def horovods_join_with_uneven_batches(stage: Stage) -> None:
     model = seeded(mlp, 0)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters()
@@ -216,7 +216,7 @@ def _recomputed(model: nn.Module, rank: int, step: int) -> torch.Tensor:
 
 @scenario(ranks=(2, 3))
 def byteps_ddp_buffers_accumulation_and_recomputing(stage: Stage) -> None:
-    """c50: the window ends with the whole backward pass, however often hooks fire in it."""
+    """The window ends with the whole backward pass, however often hooks fire in it."""
     inner = seeded(Recomputing, stage.rank)
     model = bps.DistributedDataParallel(inner)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

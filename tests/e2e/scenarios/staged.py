@@ -56,7 +56,7 @@ def like_one_process(stage: Stage, model: nn.Module, steps: range) -> None:
 
 
 @scenario(ranks=(2, 3))
-def c17_gradients_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
+def gradients_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
     stage.meet()
     steps, model = range(6), seeded(_cnn, 0)
     optimizer = gradsum.DistributedOptimizer(
@@ -93,7 +93,7 @@ def a_large_broadcast_passes_through_two_buffers(stage: Stage) -> None:
 
 
 @scenario(ranks=(2,))
-def c17_buckets_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
+def buckets_of_a_device_are_pushed_and_read_in_time(stage: Stage) -> None:
     steps = range(6)
     with gloo(stage), late() as lanes:
         ddp = wrapped(seeded(_cnn, 0))
