@@ -80,7 +80,7 @@ def validate_policy(policy: Policy, tensor: str) -> None:
     for field, supported in _SUPPORTED.items():
         value = getattr(policy, field)
         if value not in supported:
-            hint = f"use {field}={' or '.join(repr(b) for b in built)}"
+            hint = f"use {field}={' or '.join(repr(b) for b in supported)}"
             if field in ("window", "slack"):
                 hint += f"; a model's ranks run ahead with DistributedOptimizer({field}={value!r})"
             raise NotBuilt(

@@ -18,7 +18,7 @@ BREAK_EVEN: Final = 256 << 10  # bytes of a frame that cost about as much as its
 
 
 class FrameCostMeter:
-    """Measures one member's thread. seconds: for each frame, DEFAULT_FRAME_SECONDS until it is known."""
+    """Measures the fixed CPU ``seconds`` per frame; DEFAULT_FRAME_SECONDS until it is known."""
 
     __slots__ = ("_before", "_samples", "seconds")
 

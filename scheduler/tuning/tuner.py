@@ -4,7 +4,7 @@ training.
 ``step(event, now) -> proposals``. The caller puts a proposal in force by a planned epoch, reports
 that, and leaves out the step right after it.
 
-- A setting counts by the median of its steps. After STEPS_PER_TRIAL steps the next setting is proposed;
+- A setting is scored by its median step. After STEPS_PER_TRIAL steps the next setting is proposed;
   steps until its fence still count for the old one.
 - The search ends after a number of points. A gain that is small, or smaller than the noise, is not
   taken.

@@ -126,8 +126,8 @@ class Listeners:
 
     def register(self, poller: Poller) -> None:
         """Poll the sockets that admit connections."""
-        for socket in (self.gate.socket, *(each.monitor for each in self._disconnects)):
-            poller.register(socket)
+        for sock in (self.gate.socket, *(each.monitor for each in self._disconnects)):
+            poller.register(sock)
 
     def take_refusals(self, events: Collection[Any]) -> None:
         """Log who was refused for its key, and pass new connections to the guard."""
