@@ -2,7 +2,7 @@
 
 This thread owns the data and control ROUTERs, the connection to the coordinator and the slots, so
 there are no locks. libzmq's I/O thread receives while this one adds. It blocks in poll and never
-spins. Workers maps connections to ranks, CoordinatorProtocol handles the coordinator's messages.
+spins. Workers maps connections to ranks, ServerProtocol handles the coordinator's messages.
 An exception in the engine ends the process: a counted push might be missing from a sum, so other
 servers take over (E4).
 """
@@ -26,8 +26,10 @@ from gradsum.proto.data import Frame
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.proto.transport.liveness import new_name
+from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe, TicketGate
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.port_guard import PortGuard
@@ -40,12 +42,11 @@ from gradsum.proto.transport.sockets import (
 )
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
-from gradsum.server.network.coordinator_client import CoordinatorClient
 from gradsum.server.network.monitoring import Monitoring
 from gradsum.server.network.recorder import Recorder
 from gradsum.server.network.timeline import Timeline
 from gradsum.server.network.workers import Workers
-from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt, Disconnect, FetchPlan, Reset
 from gradsum.server.protocol.level import Level
@@ -249,23 +250,24 @@ class Shard:
             run=settings.run.id if role == "relay" and settings.launcher else "",
             unnamed=role == "relay" and settings.unnamed,
         )
-        self._protocol = CoordinatorProtocol(
+        self._protocol = ServerProtocol(
             hello,
             ",".join(map(str, self._addresses)),
             settings.connect_timeout,
             self._once,
             time.monotonic(),
+            settings.suspect,
         )
         self._poller = Poller(self._wake)
         listeners.register(self._poller)
         self._coordinator = CoordinatorClient(
-            self._context,
-            self._addresses,
-            settings,
-            self._keys,
             self._protocol,
+            self._context,
             self._poller,
-            lambda: os.eventfd_write(self._wake, 1),
+            self._addresses,
+            NameLookup(lambda: os.eventfd_write(self._wake, 1)),
+            heartbeat=settings.suspect,
+            keys=self._keys,
         )
 
     def stop(self) -> None:
@@ -287,14 +289,15 @@ class Shard:
             while self._exit is None:
                 self._turn()
             notify("STOPPING=1")
-            self._coordinator.leave()
+            self._protocol.leave()
+            self._coordinator.flush()
             return self._exit
         except Exception as error:
             self._dump(f"ended by {error!r}")
             raise
         finally:
             self._monitoring.close()
-            self._coordinator.close()
+            self._coordinator.close(linger_ms=500)
             if self._servers is not None:
                 self._servers.close()
             self._listeners.close()
@@ -382,13 +385,14 @@ class Shard:
         engine, above = self._engine, self._servers
         info = above.describe(now) if above else engine.info(time.thread_time())
         info = self._monitoring.report(self._protocol.welcome, engine, info)
-        self._protocol.serves(self._workers.heard)
+        self._protocol.record_activity(self._workers.heard)
         self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info)
         self._coordinator.follow(now)
         self._take_news(now)
 
     def _hear_coordinator(self, now: float) -> None:
-        while self._coordinator.hear(self._engine.epoch, len(self._engine.table), now):
+        while (message := self._coordinator.receive()) is not None:
+            self._protocol.receive(message, self._engine.epoch, len(self._engine.table), now)
             self._take_news(now)
 
     def _take_news(self, now: float) -> None:

@@ -13,16 +13,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from gradsum.errors import Refused, Unreachable
+from gradsum.errors import Refused
 from gradsum.proto import control, plans
+from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
 from gradsum.server.protocol.events import Adopt, Event, Extend, Parted, Reset
 
-HELLO_REPEAT: Final = 1.0  # s between two Hellos until one is answered
-FETCH_REPEAT: Final = 0.2  # s between two requests for plan and table
 IDLE: Final = (
     "no worker of job {!r} on this machine pushes to this relay yet; those with GRADSUM_LOCAL=off "
     "never will"
@@ -36,167 +35,100 @@ SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
 """What a server tells the agent that has started it."""
 
-SURE: Final = 4  # heartbeats of which a live coordinator has answered at least one
 
-
-class CoordinatorProtocol:
+class ServerProtocol(MemberProtocol):
     """hello: this server's first message; connect: seconds until it must be answered."""
 
-    __slots__ = (
-        "_address",
-        "_connect",
-        "_fetch_due",
-        "_heard",
-        "_members",
-        "_next_beat",
-        "_noted",
-        "_once",
-        "_reminder",
-        "_served",
-        "dump",
-        "events",
-        "hello",
-        "missing",
-        "notes",
-        "outbox",
-        "over",
-        "state",
-        "welcome",
-    )
+    FETCH_INTERVAL = 0.2
 
     def __init__(
-        self, hello: control.Hello, address: str, connect: float, once: bool, now: float
+        self,
+        hello: control.Hello,
+        address: str,
+        connect: float,
+        once: bool,
+        now: float,
+        suspect: float = 2.0,
     ) -> None:
-        self.hello = hello
-        self.welcome: control.Welcome | None = None
-        self.outbox: list[Any] = [hello]
+        super().__init__(hello, address, connect, suspect)
         self.events: list[Event] = []
-        self.notes: list[str] = []
         self.over: control.JobEnd | None = None
         self.dump = ""  # why a flight record was requested
         self.state = ""  # what an agent is told
-        self.missing = ""  # why the coordinator's host name cannot be resolved
-        self._address = address
-        self._connect = connect
         self._once = once
-        self._heard = now
         self._served = float("-inf")
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._noted = ""  # topic of the last note about a silent or foreign coordinator
         self._reminder = Reminder()
-        self._next_beat = now + HELLO_REPEAT
-        self._fetch_due = now
+        self.start(now)
 
     def claim_shard(self, shard: int, shards: int) -> None:
         """Introduce this process as one shard of a relay. Call it before anything is sent."""
         self.hello = self.hello._replace(rank=shard, world=shards)
         self.outbox[:] = [self.hello]
 
-    def next_deadline(self) -> float:
-        """When ``tick`` is due."""
-        return self._next_beat
-
-    def misses(self, now: float, limit: float) -> bool:
-        """Whether the coordinator has been silent for ``limit`` seconds, or is lost."""
-        return now - self._heard > limit or self._heard == float("inf")
-
-    def moved(self) -> None:
-        """There is a new connection: messages sent on the old one are lost."""
-        if self.welcome is None:
-            self.outbox.append(self.hello)
-
-    def serves(self, now: float) -> None:
+    def record_activity(self, now: float) -> None:
         """A worker of the plan has sent a message."""
         self._served = now
 
-    def fetch(self, table: int, now: float) -> None:
-        """Request the plan and the table from ``table`` on, at a limited rate."""
-        if now >= self._fetch_due:
-            self._fetch_due = now + FETCH_REPEAT
-            self.outbox.append(plans.FetchPlan(table))
+    def leave(self) -> None:
+        """Queue the message that tells the coordinator that this server is shutting down."""
+        self.outbox.append(control.Leave("shutdown"))
 
     def tick(self, now: float, epoch: int, table: int, digest: bytes, info: dict[str, Any]) -> None:
-        """Send a Hello or a heartbeat. Raises Unreachable if this server has to exit."""
-        if now < self._next_beat:
-            return
-        silent, late = now - self._heard, now - self._next_beat
-        if self.welcome is None:
-            self._next_beat = now + HELLO_REPEAT
-            self.outbox.append(self.hello)
-            if silent > self._connect and late < self._connect / 2:  # else this process was paused
-                gone = self._gone(f"does not answer ({silent:.0f} s)")
-                if self.state != WAITS:
-                    raise gone
-                self.notes.append(f"{gone.message}; waiting for it to come back")
-                self._forget()
-            return
-        self._next_beat = now + self.welcome.heartbeat
-        self.outbox.append(
-            control.Heartbeat(self.welcome.token, 0, epoch, table, digest, 0.0, info)
-        )
-        if silent > self.welcome.lease and late < self.welcome.lease / 2:  # else it was paused
-            gone = self._gone(f"has been silent for {silent:.1f} s")
-            if now - self._served <= self.welcome.lease:
-                self._note("silent", f"{gone.message}; the job continues without it")
-                return
-            if self._once:
-                raise gone
-            self.notes.append(f"{gone.message}; waiting for it to come back")
-            self._forget()
+        """Queue a Hello or heartbeat if one is due. Raise Unreachable if this server must exit."""
+        self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info)
 
-    def _gone(self, how: str) -> Unreachable:
-        return Unreachable(
-            f"the coordinator at {self._address} {how}{self.missing and f': {self.missing}'}",
-            peer=self._address,
-            hint="is it running there? gradsum coordinator --bind HOST:PORT",
-        )
+    def _handle_connect_timeout(self, now: float) -> None:
+        if self.state != WAITS:
+            raise self._timeout_error(now)
+        self._await_next_coordinator(now)
 
-    def _note(self, topic: str, text: str) -> None:
+    def _check_silence(self, welcome: control.Welcome, delay: float, now: float) -> None:
+        if now - self.last_heard <= welcome.lease or delay >= welcome.lease / 2:
+            return
+        if now - self._served <= welcome.lease:
+            self._log_silence("the job continues without it", now)
+        elif self._once:
+            raise self._timeout_error(now)
+        else:
+            self._await_next_coordinator(now)
+
+    def _accept_replacement(self, description: str) -> bool:
+        return True  # its Refusal makes this server send Hello again
+
+    def _await_next_coordinator(self, now: float) -> None:
+        self.notes.append(f"{self._timeout_error(now).message}; waiting for it to come back")
+        self._forget_coordinator()
+
+    def _log_once(self, topic: str, text: str) -> None:
         """Log a text, once until the topic changes."""
         if self._noted != topic:
             self._noted = topic
             self.notes.append(text)
 
-    def _foreign(self, message: Any, now: float) -> bool:
-        """Whether the message comes from another coordinator while this server's own one is alive:
-        then it is ignored (E9)."""
-        other = getattr(message, "coordinator", "")
-        if self.welcome is None or other in ("", self.welcome.coordinator):
-            return False
-        if now - self._heard > SURE * self.welcome.heartbeat:
-            return False
-        self._note(
-            other,
-            f"another coordinator ({other}) answers at {self._address} and is "
-            f"ignored while coordinator {self.welcome.coordinator} is alive",
-        )
-        return True
-
-    def _forget(self) -> None:
+    def _forget_coordinator(self) -> None:
         self.welcome = None
         self.hello = self.hello._replace(token=b"")
-        self._heard = float("inf")
+        self.last_heard = float("inf")
         self._members = frozenset()
         self.events.append(Reset())
 
-    def received(self, message: Any, epoch: int, table: int, now: float) -> None:
+    def receive(self, message: Any, epoch: int, table: int, now: float) -> None:
         """Take a message from the coordinator; epoch and table: the engine's current ones.
 
         Raises Refused if the coordinator does not accept this server.
         """
-        if self._foreign(message, now):
+        if not self._accept_message(message, now):
             return
-        if self._noted == "silent":
-            self._note("", f"the coordinator at {self._address} answers again")
-        self._heard = now
         match message:
             case control.Welcome():
-                self._welcomed(message)
+                self._handle_welcome(message)
             case control.Refusal() if self.welcome is None:
                 if not message.coordinator:  # else it asks for the Hello that is in flight
                     raise Refused(message.message, hint=message.hint)
             case control.Refusal():
-                self._forget()
+                self._forget_coordinator()
             case plans.PlanMessage():
                 self._adopt(message)
             case control.TableMessage():
@@ -217,18 +149,17 @@ class CoordinatorProtocol:
                 self.notes.append(f"job {message.job!r} {'failed' if message.failed else 'ended'}")
             case control.Waiting() if self.welcome is None and self.hello.role == "server":
                 self.state = WAITS  # only a service of several jobs lets a server wait
-                self._note("idle", message.text)
+                self._log_once("idle", message.text)
             case control.Waiting():
                 if self._reminder.due(0.0, now):
                     self.notes.append(message.text)
 
-    def _welcomed(self, message: control.Welcome) -> None:
+    def _handle_welcome(self, message: control.Welcome) -> None:
         if self.welcome is None:
             text = f"{self.hello.role} {message.rank} ready on {self.hello.data}"
             self.notes.append(text)
             self.state = SERVES if self.state in (WAITS, SERVES) else ALONE
-        self.welcome = message
-        self.hello = self.hello._replace(token=message.token)
+        self._record_welcome(message)
 
     def _adopt(self, message: plans.PlanMessage) -> None:
         welcome = self.welcome
@@ -242,7 +173,7 @@ class CoordinatorProtocol:
             if self.hello.role == "relay":  # until a worker of its machine joins the job
                 self.events.append(Reset())
                 text = IDLE_SHARD if self.hello.rank else IDLE
-                self._note(f"idle in {message.job}", text.format(message.job))
+                self._log_once(f"idle in {message.job}", text.format(message.job))
             return
         if event.above is None:  # the new number of a server may have been missed
             number = message.servers[event.index].number

@@ -49,7 +49,7 @@ POINTS: Final = {
     "proved": Point("worker", "proto.channel", "Channel.verify_proof", at="handshake"),
     "sum.used": Point("worker", "worker.protocol.receiver", "Receiver.finish", after=True),
     "plan": Point(
-        "worker", "worker.network.coordinator_client", "CoordinatorClient._adopt", at="fence"
+        "worker", "worker.network.coordinator_handler", "CoordinatorHandler._adopt", at="fence"
     ),
     "fence": Point("worker", "worker.protocol.fence", "Passage.say", at="fence"),
     "register": Point("worker", "worker.session.session", "Session.register", at="new"),

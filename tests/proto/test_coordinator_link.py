@@ -13,7 +13,7 @@ from gradsum.cli import entry_point as cli
 from gradsum.errors import Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.transport import sockets
-from gradsum.proto.transport.coordinator_link import CoordinatorLink
+from gradsum.proto.transport.coordinator_client import CoordinatorLink
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.name_lookup import NameLookup

@@ -8,7 +8,7 @@ from gradsum.errors import Refused, Unreachable
 from gradsum.proto import control, plans
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import PlanMessage, ServerInfo
-from gradsum.server.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 from gradsum.server.protocol.events import Adopt, Extend, Reset
 
 HELLO = control.Hello(
@@ -22,16 +22,16 @@ def plan(coordinator: str = "c1", number: int = 3, incarnation: int = 7) -> Plan
     return PlanMessage(coordinator, "job", 1, ((0, 8),), servers, 1, 0, (), 0, 0, 0, (), False, ())
 
 
-def member(once: bool = False, welcome: bool = True) -> CoordinatorProtocol:
-    found = CoordinatorProtocol(HELLO, "h:9", 30.0, once, 0.0)
+def member(once: bool = False, welcome: bool = True) -> ServerProtocol:
+    found = ServerProtocol(HELLO, "h:9", 30.0, once, 0.0)
     assert found.outbox == [HELLO]
     found.outbox.clear()
     if welcome:
-        found.received(WELCOME, 0, 0, 0.0)
+        found.receive(WELCOME, 0, 0, 0.0)
     return found
 
 
-def beat(found: CoordinatorProtocol, now: float) -> list[object]:
+def beat(found: ServerProtocol, now: float) -> list[object]:
     found.outbox.clear()
     found.tick(now, 0, 0, b"", {})
     return list(found.outbox)
@@ -41,7 +41,7 @@ def test_hello_is_repeated_until_welcome_and_then_beats_carry_the_token() -> Non
     found = member(welcome=False)
     assert beat(found, 0.5) == []
     assert beat(found, 1.0) == [HELLO]
-    found.received(WELCOME, 0, 0, 1.5)
+    found.receive(WELCOME, 0, 0, 1.5)
     (sent,) = beat(found, 2.0)
     assert isinstance(sent, control.Heartbeat)
     assert sent.token == b"token"
@@ -49,10 +49,10 @@ def test_hello_is_repeated_until_welcome_and_then_beats_carry_the_token() -> Non
 
 def test_i4_a_plan_is_served_only_if_it_names_this_incarnation() -> None:
     found = member()
-    found.received(plan(incarnation=6), 0, 0, 1.0)
+    found.receive(plan(incarnation=6), 0, 0, 1.0)
     assert not found.events
     assert not found.outbox
-    found.received(plan(), 0, 0, 1.0)
+    found.receive(plan(), 0, 0, 1.0)
     (event,) = found.events
     assert isinstance(event, Adopt)
     assert event.index == 1
@@ -61,42 +61,42 @@ def test_i4_a_plan_is_served_only_if_it_names_this_incarnation() -> None:
 
 def test_a_relay_forgets_the_servers_while_no_plan_names_it() -> None:
     """They do not talk to it then, which must not look like a broken link when it is back."""
-    found = CoordinatorProtocol(HELLO._replace(role="relay"), "h:9", 30.0, False, 0.0)
-    found.received(WELCOME, 0, 0, 0.0)
-    found.received(plan(incarnation=6), 0, 0, 1.0)
+    found = ServerProtocol(HELLO._replace(role="relay"), "h:9", 30.0, False, 0.0)
+    found.receive(WELCOME, 0, 0, 0.0)
+    found.receive(plan(incarnation=6), 0, 0, 1.0)
     assert found.events == [Reset()]
 
 
 def test_e9_plans_of_another_coordinator_are_not_taken() -> None:
     found = member()
-    found.received(plan(coordinator="c2"), 0, 0, 1.0)
+    found.receive(plan(coordinator="c2"), 0, 0, 1.0)
     assert not found.events
 
 
 def test_a_table_is_passed_on_and_a_lag_is_fetched() -> None:
     found = member()
-    found.received(control.TableMessage(4, ()), 0, 4, 1.0)
+    found.receive(control.TableMessage(4, ()), 0, 4, 1.0)
     assert found.events == [Extend(4, ())]
     found.outbox.clear()
-    found.received(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.0)
-    found.received(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.1)
+    found.receive(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.0)
+    found.receive(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.1)
     assert found.outbox == [plans.FetchPlan(4)]
-    found.received(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.3)
+    found.receive(control.HeartbeatReply(1, 9, 0, ()), 1, 4, 1.3)
     assert found.outbox == [plans.FetchPlan(4)] * 2
 
 
 def test_the_end_of_a_job_drops_its_state() -> None:
     found = member()
-    found.received(control.JobEnd("job", True), 1, 4, 1.0)
+    found.receive(control.JobEnd("job", True), 1, 4, 1.0)
     assert found.events == [Reset()]
     assert found.over == control.JobEnd("job", True)
 
 
 def test_a_refused_server_ends_and_a_forgotten_one_says_hello_again() -> None:
     with pytest.raises(Refused, match="no room"):
-        member(welcome=False).received(control.Refusal("no room", "go"), 0, 0, 1.0)
+        member(welcome=False).receive(control.Refusal("no room", "go"), 0, 0, 1.0)
     found = member()
-    found.received(control.Refusal("unknown member", ""), 0, 0, 1.0)
+    found.receive(control.Refusal("unknown member", ""), 0, 0, 1.0)
     assert found.events == [Reset()]
     assert beat(found, 2.0) == [HELLO]
 
@@ -104,7 +104,7 @@ def test_a_refused_server_ends_and_a_forgotten_one_says_hello_again() -> None:
 def test_a_server_that_was_held_up_at_its_start_listens_before_it_gives_up() -> None:
     found = member(welcome=False)
     assert beat(found, 600.0) == [HELLO]
-    found.received(WELCOME, 0, 0, 600.1)
+    found.receive(WELCOME, 0, 0, 600.1)
     assert len(beat(found, 601.0)) == 1
 
 
@@ -128,7 +128,7 @@ def test_a_server_that_was_stopped_itself_does_not_blame_the_coordinator() -> No
     found = member(once=True)
     (sent,) = beat(found, 1000.0)
     assert isinstance(sent, control.Heartbeat)
-    found.received(control.HeartbeatReply(0, 0, 0, ()), 0, 0, 1000.1)
+    found.receive(control.HeartbeatReply(0, 0, 0, ()), 0, 0, 1000.1)
     beat(found, 1001.0)
     assert not found.events
 
@@ -136,21 +136,21 @@ def test_a_server_that_was_stopped_itself_does_not_blame_the_coordinator() -> No
 def test_a_server_that_is_asked_for_its_hello_twice_lives_on() -> None:
     found = member()
     for _ in range(2):  # each of its heartbeats has asked for an answer
-        found.received(control.Refusal("say hello", "", "c1"), 0, 0, 1.0)
+        found.receive(control.Refusal("say hello", "", "c1"), 0, 0, 1.0)
     assert beat(found, 2.0) == [HELLO]
 
 
 def test_a_job_whose_workers_are_heard_goes_on_without_the_coordinator() -> None:
     found = member(once=True)
     for second in range(1, 40):
-        found.serves(float(second))
+        found.record_activity(float(second))
         beat(found, float(second))
     assert not found.events
     (_, note) = found.notes
     assert "silent for 11.0 s; the job continues without it" in note
-    found.received(control.HeartbeatReply(1, 0, 0, ()), 1, 0, 40.0)
+    found.receive(control.HeartbeatReply(1, 0, 0, ()), 1, 0, 40.0)
     assert "answers again" in found.notes[-1]
-    found.serves(40.0)
+    found.record_activity(40.0)
     beat(found, 50.0)
     with pytest.raises(Unreachable, match="silent for 11.0 s"):
         beat(found, 51.0)
@@ -159,30 +159,30 @@ def test_a_job_whose_workers_are_heard_goes_on_without_the_coordinator() -> None
 def test_e9_another_coordinator_is_passed_over_while_ours_lives() -> None:
     found = member()
     stranger = control.Refusal("say hello", "", "c2")
-    found.received(stranger, 0, 0, 1.0)
-    found.received(stranger, 0, 0, 2.0)
+    found.receive(stranger, 0, 0, 1.0)
+    found.receive(stranger, 0, 0, 2.0)
     assert not found.events
     assert found.notes[1:] == [
         "another coordinator (c2) answers at h:9 and is ignored while coordinator c1 is alive"
     ]
-    found.received(stranger, 0, 0, 2.5)
+    found.receive(stranger, 0, 0, 2.5)
     assert found.events == [Reset()]
     assert beat(found, 3.0) == [HELLO]
 
 
 def test_the_plan_of_another_job_ends_the_last_one_whose_end_was_missed() -> None:
     found = member()
-    found.received(plan(), 0, 0, 1.0)
-    found.received(plan()._replace(epoch=2), 1, 0, 1.0)
+    found.receive(plan(), 0, 0, 1.0)
+    found.receive(plan()._replace(epoch=2), 1, 0, 1.0)
     assert [type(event) for event in found.events] == [Adopt, Adopt]
     found.events.clear()
-    found.received(plan()._replace(epoch=3, members=((0, 9),)), 1, 0, 1.0)
+    found.receive(plan()._replace(epoch=3, members=((0, 9),)), 1, 0, 1.0)
     assert [type(event) for event in found.events] == [Reset, Adopt]
 
 
 def test_a_server_whose_news_of_another_number_was_lost_has_it_from_the_plan() -> None:
     found = member()
-    found.received(plan(number=4), 0, 0, 1.0)
+    found.receive(plan(number=4), 0, 0, 1.0)
     assert isinstance(found.events[0], Adopt)
     assert found.outbox == [plans.PlanAck(1)]
     assert found.welcome is not None and found.welcome.rank == 4

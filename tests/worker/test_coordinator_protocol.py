@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from gradsum.errors import PeerLost, Unreachable
+from gradsum.errors import GradsumError, PeerLost, Unreachable
 from gradsum.proto import control, plans
 from gradsum.proto.limits import PROTOCOL
-from gradsum.worker.protocol.coordinator_events import AwayNews, FailureNews, FenceNews, PlanNews
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Ticket
 
 HELLO = control.Hello(PROTOCOL, "worker", "job", 0, 2, "host", 1, 0, "", "", b"")
@@ -18,17 +17,17 @@ WELCOME = control.Welcome("c1", 0, 2, 7, b"token", 0.5, 10.0)
 PLAN = plans.PlanMessage("c1", "job", 1, ((0, 7),), (), 1, 0, (), 0, 0, 0, (), False, ())
 
 
-def member(plan: bool = True) -> CoordinatorProtocol:
+def member(plan: bool = True) -> WorkerProtocol:
     """A member that has heard of its coordinator last at 0 s."""
-    found = CoordinatorProtocol(HELLO, "h:9", 30.0, suspect=2.0, patience=60.0)
+    found = WorkerProtocol(HELLO, "h:9", 30.0, suspect=2.0, request_timeout=60.0)
     found.start(0.0)
     for message in (WELCOME, PLAN) if plan else (WELCOME,):
-        found.received(message, 0, 0, 0.0)
-    found.news.clear()
+        found.receive(message, 0, 0, 0.0)
+    found.events.clear()
     return found
 
 
-def pass_time(found: CoordinatorProtocol, start: float, end: float) -> list[Any]:
+def pass_time(found: WorkerProtocol, start: float, end: float) -> list[Any]:
     """Ticks every half second; what was to be sent."""
     sent: list[Any] = []
     for half in range(int(2 * start) + 1, int(2 * end) + 1):
@@ -38,8 +37,8 @@ def pass_time(found: CoordinatorProtocol, start: float, end: float) -> list[Any]
     return sent
 
 
-def texts(found: CoordinatorProtocol) -> list[str]:
-    return [item.text for item in found.news if isinstance(item, AwayNews)]
+def texts(found: WorkerProtocol) -> list[str]:
+    return found.notes
 
 
 def test_a_silent_coordinator_is_a_word_in_the_log_and_no_error() -> None:
@@ -49,7 +48,7 @@ def test_a_silent_coordinator_is_a_word_in_the_log_and_no_error() -> None:
     assert "h:9 has been silent for 2.5 s; training goes on" in text
     assert "--journal" in text
     assert not found.ended
-    found.received(control.HeartbeatReply(1, 0, 0, ()), 0, 0, 500.5)
+    found.receive(control.HeartbeatReply(1, 0, 0, ()), 0, 0, 500.5)
     assert "answers again, after 500.5 s" in texts(found)[-1]
     pass_time(found, 500.5, 505.0)
     assert len(texts(found)) == 3, "the next silence is news"
@@ -73,8 +72,8 @@ def test_training_that_stands_still_ends_only_with_a_coordinator_as_silent(
     heard: int, since: int, ends: bool
 ) -> None:
     found = member()
-    found.received(control.HeartbeatReply(1, 0, 0, ()), 0, 0, float(heard))
-    found.stuck(float(since), 61.0)
+    found.receive(control.HeartbeatReply(1, 0, 0, ()), 0, 0, float(heard))
+    found.check_stall(float(since), 61.0)
     assert found.ended is ends
 
 
@@ -83,8 +82,7 @@ def test_without_a_plan_nothing_can_go_on() -> None:
     pass_time(found, 0.0, 59.0)
     assert not found.ended
     pass_time(found, 59.0, 61.0)
-    assert isinstance(found.news[-1], FailureNews)
-    assert isinstance(found.news[-1].error, Unreachable)
+    assert isinstance(found.events[-1], Unreachable)
 
 
 @pytest.mark.parametrize(
@@ -101,41 +99,41 @@ def test_e9_another_coordinator_is_passed_over_beside_ours_and_refused_in_its_pl
 ) -> None:
     found = member()
     for _ in range(2):
-        found.received(message, 0, 0, 1.5)
+        found.receive(message, 0, 0, 1.5)
     assert texts(found) == [
-        "another coordinator (c2) answers at h:9 and is not listened to while ours (c1) lives"
+        "another coordinator (c2) answers at h:9 and is ignored while coordinator c1 is alive"
     ]
     assert (found.ended, found.epoch) == (False, 1)
-    found.received(message, 0, 0, 2.5)
-    (failure,) = [item for item in found.news if isinstance(item, FailureNews)]
-    assert isinstance(failure.error, PeerLost)
-    assert "another coordinator (c2) answers at h:9" in failure.error.message
+    found.receive(message, 0, 0, 2.5)
+    (failure,) = [item for item in found.events if isinstance(item, GradsumError)]
+    assert isinstance(failure, PeerLost)
+    assert "another coordinator (c2) answers at h:9" in failure.message
 
 
 def test_nothing_is_heard_of_a_job_whose_welcome_was_lost() -> None:
-    found = CoordinatorProtocol(HELLO, "h:9", 30.0)
+    found = WorkerProtocol(HELLO, "h:9", 30.0)
     found.start(0.0)
     found.outbox.clear()
-    found.received(control.TableMessage(0, ()), 0, 0, 1.0)
-    found.received(PLAN, 0, 0, 1.0)
-    assert not found.news
+    found.receive(control.TableMessage(0, ()), 0, 0, 1.0)
+    found.receive(PLAN, 0, 0, 1.0)
+    assert not found.events
     found.tick(2.0, 0, 0, b"", 0.0, {})
     assert found.outbox == [HELLO]
-    found.received(WELCOME, 0, 0, 2.0)
-    found.received(PLAN, 0, 0, 2.0)
-    assert [type(item) for item in found.news] == [PlanNews]
+    found.receive(WELCOME, 0, 0, 2.0)
+    found.receive(PLAN, 0, 0, 2.0)
+    assert [type(item) for item in found.events] == [plans.PlanMessage]
 
 
 def test_e1_who_has_missed_a_go_is_not_sent_on_by_the_next_fence() -> None:
     """It stands at the fence before, and would go on there without knowing who has come."""
     found = member()
     found.outbox.clear()
-    found.received(plans.Fence(8, 2, 30), 0, 7, 1.0)
-    assert not found.news
+    found.receive(plans.Fence(8, 2, 30), 0, 7, 1.0)
+    assert not found.events
     assert found.outbox == [plans.FetchPlan(0)]
-    found.received(PLAN._replace(epoch=2, fence=7), 0, 7, 1.1)
-    found.received(plans.Fence(8, 2, 30), 0, 7, 1.2)
-    assert [type(item) for item in found.news] == [PlanNews, FenceNews]
+    found.receive(PLAN._replace(epoch=2, fence=7), 0, 7, 1.1)
+    found.receive(plans.Fence(8, 2, 30), 0, 7, 1.2)
+    assert [type(item) for item in found.events] == [plans.PlanMessage, plans.Fence]
 
 
 def test_the_report_of_a_first_window_is_repeated_until_all_are_merged() -> None:
@@ -143,14 +141,14 @@ def test_the_report_of_a_first_window_is_repeated_until_all_are_merged() -> None
     report = control.WindowReport("opt0", {0: 1}, (0,))
     found.report(report, 0.0)
     assert pass_time(found, 0.0, 11.0).count(report) == 2
-    found.received(control.Firings("opt0", {0: 1}), 0, 0, 11.0)
+    found.receive(control.Firings("opt0", {0: 1}), 0, 0, 11.0)
     assert report not in pass_time(found, 11.0, 30.0)
 
 
 def test_a_leaver_that_is_not_known_any_more_is_gone() -> None:
     found = member()
     found.leave(1.0)
-    found.received(control.Refusal("say hello", "", "c1"), 0, 0, 1.5)
+    found.receive(control.Refusal("say hello", "", "c1"), 0, 0, 1.5)
     assert found.gone
     assert not found.ended
 
@@ -162,3 +160,21 @@ def test_a_process_that_was_held_up_itself_says_nothing_of_the_coordinator() -> 
     assert not texts(found)
     found.tick(5.5, 0, 0, b"", 0.0, {})
     assert len(texts(found)) == 1
+
+
+def test_a_plan_request_is_retried_until_the_plan_arrives():
+    found = member()
+    found.fetch(0, 0.0)
+    assert pass_time(found, 0.0, 2.0).count(plans.FetchPlan(0)) == 2
+    found.receive(PLAN, 0, 0, 2.0)
+    assert plans.FetchPlan(0) not in pass_time(found, 2.0, 5.0)
+
+
+@pytest.mark.parametrize(("suspect", "timeout"), [(0.1, 2.0), (5.0, 5.0)])
+def test_e9_a_second_coordinator_is_ignored_for_suspect_and_four_heartbeats(suspect, timeout):
+    found = WorkerProtocol(HELLO, "h:9", 30.0, suspect)
+    found.receive(WELCOME, 0, 0, 0.0)
+    for now in (timeout, timeout + 0.1):
+        assert not found.ended
+        found.receive(control.Refusal("say hello", "", "c2"), 0, 0, now)
+    assert found.ended

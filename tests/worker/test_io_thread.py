@@ -76,11 +76,11 @@ def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> N
     told: list[float] = []
     comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now)
     comm._coordinator = Mock(next_deadline=lambda: 0.0, at_fence=False)
-    contact = comm._coordinator_protocol.contact
-    contact.heard = heard = comm._last_turn
+    protocol = comm._coordinator_protocol
+    protocol.last_heard = heard = comm._last_turn
     comm._last_turn -= 600.0
     comm._turn()
     comm._turn()
     assert [round(seconds, -1) for seconds in told] == [600.0]
-    assert round(contact.heard - heard, -1) == 600.0
+    assert round(protocol.last_heard - heard, -1) == 600.0
     comm._close()

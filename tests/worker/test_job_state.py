@@ -12,7 +12,7 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import Fence
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.step_gate import PARTING, StepGate
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.rounds import Op
 
@@ -23,7 +23,7 @@ PLAN = plans.PlanMessage("c1", "job", 1, ((0, 7), (3, 7)), (), 1, 0, (), 0, 0, 0
 
 def job_of(**welcome: Any) -> JobState:
     """A process that the coordinator has welcomed so."""
-    coordinator_protocol = CoordinatorProtocol(HELLO, "h:9", 30.0)
+    coordinator_protocol = WorkerProtocol(HELLO, "h:9", 30.0)
     coordinator_protocol.welcome = WELCOME._replace(**welcome)
     return JobState(coordinator_protocol)
 

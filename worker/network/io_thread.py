@@ -1,7 +1,7 @@
 """IOThread: the thread that owns all sockets of a worker.
 
 It sleeps in poll until a socket, the wake-up descriptor or a timer is ready, then lets
-CoordinatorClient and ServerIO process their messages. Other threads pass work to it with ``post``
+CoordinatorHandler and ServerIO process their messages. Other threads pass work to it with ``post``
 and never use a socket, since ZeroMQ's sockets belong to one thread. However this thread ends, all
 pending operations end with an error, so that no thread waits forever.
 """
@@ -23,6 +23,7 @@ from gradsum.errors import GradsumError, ProtocolError
 from gradsum.proto.address import Address
 from gradsum.proto.control import Abort
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer
@@ -30,13 +31,13 @@ from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings.table import Settings
 from gradsum.worker.interfaces import IO_THREAD
-from gradsum.worker.network.coordinator_client import CoordinatorClient
+from gradsum.worker.network.coordinator_handler import CoordinatorHandler
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.network.watchdog import Watchdog
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import Ticket
 from gradsum.worker.protocol.rounds import Op
@@ -62,7 +63,7 @@ class IOThread(threading.Thread):
         self,
         settings: Settings,
         job: JobState,
-        coordinator_protocol: CoordinatorProtocol,
+        coordinator_protocol: WorkerProtocol,
         addresses: tuple[Address, ...],
         memory: SharedMemory,
         timeline: Timeline | None,
@@ -91,9 +92,10 @@ class IOThread(threading.Thread):
         self._watchdog = Watchdog(
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
         )
-        self._coordinator = CoordinatorClient(
-            coordinator_protocol, job, self.server_io, self._watchdog, self._poller
+        self._coordinator = CoordinatorHandler(
+            coordinator_protocol, job, self.server_io, self._watchdog, self._follow
         )
+        self._client: CoordinatorClient | None = None  # created on this thread
         self._watches: list[tuple[Condition, Ticket]] = []
         self._next_look = 0.0
         self._tick_due = 0.0
@@ -147,9 +149,16 @@ class IOThread(threading.Thread):
 
     def run(self) -> None:
         try:
-            self._coordinator.connect(
-                self._context, self._addresses, self._names, self._settings, self._keys
+            self._client = CoordinatorClient(
+                self._coordinator_protocol,
+                self._context,
+                self._poller,
+                self._addresses,
+                self._names,
+                heartbeat=self._settings.suspect,
+                keys=self._keys,
             )
+            self._coordinator_protocol.start(time.monotonic())
             while not self._stopping:
                 self._turn()
         except GradsumError as error:
@@ -166,7 +175,7 @@ class IOThread(threading.Thread):
     def _discount_pause(self, seconds: float) -> None:
         """Do not count as the peers' silence the time for which this thread was blocked, by a call
         that holds the GIL or because the process was stopped."""
-        self._coordinator_protocol.contact.away(seconds)
+        self._coordinator_protocol.discount_pause(seconds)
         if self.server_io.servers is not None:
             self.server_io.servers.discount_pause(seconds)
 
@@ -191,8 +200,8 @@ class IOThread(threading.Thread):
             else:
                 work(now)
                 self._tick_due = now
-        if self._coordinator.socket in events:
-            self._coordinator.hear(now)
+        if self._client is not None and self._client.socket in events:
+            self._coordinator.receive(self._client, now)
             self._tick_due = now
         server_io.turn(events, now)
         if now >= self._tick_due or self._at_fence:
@@ -206,8 +215,8 @@ class IOThread(threading.Thread):
         """Send all pending messages. Returns when the servers' connections are due."""
         servers = self.server_io.servers
         due = math.inf if servers is None else servers.flush(now)
-        if self._coordinator_protocol.outbox:
-            self._coordinator.flush()
+        if self._coordinator_protocol.outbox and self._client is not None:
+            self._client.flush()
         return due
 
     def _check_watches(self) -> None:
@@ -227,14 +236,15 @@ class IOThread(threading.Thread):
             return
         self._next_look = now + LOOK
         if core is not None and servers is not None:
-            self._coordinator_protocol.stuck(self._watchdog.moved(core, now), now)
-            self._coordinator.take_news(now)
+            self._coordinator_protocol.check_stall(self._watchdog.moved(core, now), now)
+            self._coordinator.handle_events(now)
             self._watchdog.look(core, now)
             servers.follow_addresses(now)
 
     def _follow(self, now: float) -> None:
         """A host name has been resolved, or resolves to another address."""
-        self._coordinator.follow(now)
+        if self._client is not None:
+            self._client.follow(now)
 
     # -- ends ---------------------------------------------------------------------------------
 
@@ -244,14 +254,14 @@ class IOThread(threading.Thread):
         self._coordinator_protocol.outbox.append(Abort(message))
 
     def _close(self) -> None:
-        if self._coordinator.socket is not None:
+        if self._client is not None:
             try:
-                self._coordinator.flush()
+                self._client.flush()
                 if self._job.failure is None:  # else a connection may be in mid-message
                     self._flush(time.monotonic())
             except zmq.ZMQError:
                 log.debug("the last messages could not be sent")
-            self._coordinator.close()
+            self._client.close(linger_ms=0 if self._coordinator_protocol.unreachable else 1_000)
         if self.server_io.servers is not None:
             self.server_io.servers.close()
         self._dialer.close()

@@ -15,7 +15,7 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.plans import PlanMessage
 from gradsum.worker.interfaces import Era
 from gradsum.worker.network.step_gate import StepGate
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Handle, Ticket, Waited
 
 
@@ -23,7 +23,7 @@ class JobState:
     """ready: all members have joined, or the job is already running. entered: this rank takes part
     in the job."""
 
-    def __init__(self, coordinator_protocol: CoordinatorProtocol) -> None:
+    def __init__(self, coordinator_protocol: WorkerProtocol) -> None:
         self.rank = -1
         self.ranks: tuple[int, ...] = ()
         self.size = 0  # number of workers; this rank counts also while it waits for admission

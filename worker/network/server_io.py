@@ -24,7 +24,7 @@ from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.protocol import events as protocol
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.rounds import Op
 
@@ -66,7 +66,7 @@ class ServerIO:
         settings: Settings,
         dialer: Dialer,
         memory: SharedMemory,
-        coordinator_protocol: CoordinatorProtocol,
+        coordinator_protocol: WorkerProtocol,
         job: JobState,
         recorder: Recorder,
         timeline: Timeline | None,

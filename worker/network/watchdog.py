@@ -17,7 +17,7 @@ from gradsum.repeated_warning import Reminder
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import lacking
 
@@ -49,7 +49,7 @@ class Watchdog:
         stall: float,
         recorder: Recorder,
         server_io: ServerIO,
-        coordinator_protocol: CoordinatorProtocol,
+        coordinator_protocol: WorkerProtocol,
         job: JobState,
     ) -> None:
         self._stall = stall

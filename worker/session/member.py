@@ -24,7 +24,7 @@ from gradsum.tracing.trace import Trace
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline
-from gradsum.worker.protocol.coordinator_protocol import CoordinatorProtocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Ticket
 from gradsum.worker.session.run_id import resolve_run_id
 
@@ -73,7 +73,7 @@ class Member:
             unnamed=settings.unnamed,
         )
         require_sendable(hello, "what this process says of itself")
-        self.protocol = CoordinatorProtocol(
+        self.protocol = WorkerProtocol(
             hello,
             ",".join(map(str, addresses)),
             settings.connect_timeout,

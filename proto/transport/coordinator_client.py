@@ -7,16 +7,21 @@ host name gets another address, and forked children close their copies.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
 
 import zmq
 
 from gradsum.proto.address import Address
+from gradsum.proto.control import CONTROL
+from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.fork_safety import let_go_in_children
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import Liveness
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, Context, Socket
+from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, NOW, Context, Socket
 
 
 class CoordinatorLink:
@@ -71,3 +76,55 @@ class CoordinatorLink:
         """linger: milliseconds for the last messages to go out."""
         self._pulse.close()
         self.socket.close(linger)
+
+
+class CoordinatorClient:
+    """Sends and receives the messages of a MemberProtocol. Used only by the poller's thread."""
+
+    def __init__(
+        self,
+        protocol: MemberProtocol,
+        context: Context,
+        poller: Poller,
+        addresses: Sequence[Address],
+        names: NameLookup,
+        *,
+        heartbeat: float,
+        keys: Keys | None,
+    ) -> None:
+        self._protocol = protocol
+        self._poller = poller
+        self._names = names
+        self._link = CoordinatorLink(
+            context, addresses, names, pulse=protocol.hello.pulse, heartbeat=heartbeat, keys=keys
+        )
+        self.socket = self._link.socket
+        poller.register(self.socket)
+
+    def follow(self, now: float) -> None:
+        """Resolve a silent coordinator's host name again, and reconnect if its address changed."""
+        if self._link.follow(silent=self._protocol.is_silent(now)):
+            self._protocol.resend_hello()  # messages sent on the old connection are lost
+        self._protocol.lookup_error = self._link.missing
+
+    def flush(self) -> None:
+        """Send the protocol's outbox without blocking, since the coordinator may be down."""
+        outbox = self._protocol.outbox
+        if not outbox:
+            return
+        self._poller.used.add(self.socket)
+        for message in outbox:
+            with suppress(zmq.Again):  # not connected, or the queue is full: the protocol retries
+                self.socket.send(CONTROL.encode(message), NOW)
+        outbox.clear()
+
+    def receive(self) -> Any:
+        """Return the next decoded message from the coordinator, or None if none has arrived."""
+        frames = self._poller.take(self.socket)
+        return None if frames is None else CONTROL.decode(frames[-1].buffer)
+
+    def close(self, linger_ms: int) -> None:
+        """Stop name lookups and disconnect, allowing ``linger_ms`` to send queued messages."""
+        self._names.close()
+        self._poller.unregister(self.socket)
+        self._link.close(linger_ms)

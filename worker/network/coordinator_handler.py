@@ -1,0 +1,174 @@
+"""CoordinatorHandler: the connection to the coordinator, and the effects of its messages.
+
+WorkerProtocol decides what to send and what a message means. This class owns the socket and
+carries out the resulting events: it passes plans and fences to ServerIO and the training threads,
+and records in JobState what these need to know. Used by the I/O thread only.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from gradsum.errors import GradsumError
+from gradsum.proto import control, plans
+from gradsum.proto.plans import Fence, FenceAck
+from gradsum.proto.transport.coordinator_client import CoordinatorClient
+from gradsum.repeated_warning import Reminder
+from gradsum.scheduler.plan.plan import Plan
+from gradsum.system import machine_limits
+from gradsum.worker.network.job_state import JobState
+from gradsum.worker.network.server_io import ServerIO
+from gradsum.worker.network.watchdog import Watchdog
+from gradsum.worker.protocol import events as protocol
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
+from gradsum.worker.protocol.fence import Passage
+
+QUIET_START: Final = 1.5
+"""Seconds after the start in which missing members are logged as information, not as a warning:
+members of a job never start at exactly the same time."""
+
+
+log = logging.getLogger("gradsum.worker")
+
+
+class CoordinatorHandler:
+    """``socket`` is None until ``connect``."""
+
+    def __init__(
+        self,
+        coordinator_protocol: WorkerProtocol,
+        job: JobState,
+        server_io: ServerIO,
+        watchdog: Watchdog,
+        refresh_address: Callable[[float], None],
+    ) -> None:
+        self._coordinator_protocol = coordinator_protocol
+        self._job = job
+        self._server_io = server_io
+        self._watchdog = watchdog
+        self._refresh_address = refresh_address
+        self._passage = Passage()
+        self._started_at = time.monotonic()
+        self._reminder = Reminder()
+
+    @property
+    def at_fence(self) -> bool:
+        """Whether ``tick`` has something to do after each message."""
+        return self._passage.begun or self._job.step_gate.halted
+
+    def next_deadline(self) -> float:
+        """When ``tick`` is due otherwise."""
+        return min(self._coordinator_protocol.next_deadline(), self._passage.due)
+
+    def tick(self, now: float) -> None:
+        """Send a heartbeat, repeat unanswered messages, and report progress at a fence."""
+        if now >= self._coordinator_protocol.next_deadline():
+            job, core = self._job, self._server_io.core
+            table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
+            info = self._server_io.describe(now) | job.step_gate.describe() | job.notes
+            info |= {
+                "load": machine_limits.load(),
+                "memory": machine_limits.resident(),
+                "waited": round(job.waited.seconds, 3),
+            }
+            self._coordinator_protocol.tick(
+                now, job.step_gate.step, table, digest, job.idle_for(now), info
+            )
+            self._refresh_address(now)
+            self.handle_events(now)
+        if self.at_fence:
+            self._advance_fence(now)
+
+    def receive(self, client: CoordinatorClient, now: float) -> None:
+        """Process all messages that have arrived."""
+        while (message := client.receive()) is not None:
+            core, fence = self._server_io.core, self._job.step_gate.fence
+            table = 0 if core is None else len(core.table)
+            self._coordinator_protocol.receive(message, table, fence, now)
+            self.handle_events(now)
+
+    # -- events -------------------------------------------------------------------------------
+
+    def handle_events(self, now: float) -> None:
+        """Carry out the events that the protocol has collected."""
+        job, server_io = self._job, self._server_io
+        notes, self._coordinator_protocol.notes = self._coordinator_protocol.notes, []
+        for note in notes:
+            job.hear(note)
+            log.warning("%s", note)
+        events, self._coordinator_protocol.events = self._coordinator_protocol.events, []
+        for event in events:
+            match event:
+                case plans.PlanMessage():
+                    self._adopt(event, event.fence, now)
+                case plans.Go():
+                    self._adopt(event.plan, event.number, now)
+                case plans.Fence():
+                    self._acknowledge_fence(event, now)
+                case plans.Consume():
+                    self._passage.target = event
+                case control.Welcome(late=True):
+                    job.knocked(event.rank, event.world)
+                case control.Firings():
+                    job.firings[event.group] = event.counts
+                case control.Waiting():
+                    self._log_wait(event.text, now)
+                case control.Dump():
+                    self._watchdog.told(event.reason, now)
+                case protocol.Extend():
+                    server_io.feed(event, now)
+                case protocol.Departed():
+                    if self._coordinator_protocol.gone:
+                        job.gone()
+                    server_io.feed(event, now)
+                case protocol.FailTensor():
+                    job.refuse(event.name, event.error)
+                    server_io.feed(event, now)
+                case GradsumError():
+                    self._watchdog.fail(event)
+
+    def _log_wait(self, text: str, now: float) -> None:
+        """The coordinator waits for members, and this process with it."""
+        self._job.hear(text)
+        if self._reminder.due(self._job.called, now):
+            early = now - self._started_at < QUIET_START
+            log.log(logging.INFO if early else logging.WARNING, "%s", text)
+        self._watchdog.stalled(now - self._job.idle_for(now), text, now)
+
+    def _adopt(self, message: plans.PlanMessage, fence: int, now: float) -> None:
+        server_io, gate = self._server_io, self._job.step_gate
+        welcome = self._coordinator_protocol.welcome
+        rank = -1 if welcome is None else welcome.rank
+        if server_io.adopt(Plan.for_rank(message, rank), now):
+            self._job.adopt(message)
+        if fence and fence >= gate.fence:
+            self._passage.reset()
+            if server_io.plan is not None and server_io.plan.epoch >= message.epoch:
+                server_io.feed(protocol.Resume(), now)  # else the plan still waits for the table
+            gate.open(fence)
+
+    # -- fences -------------------------------------------------------------------------------
+
+    def _acknowledge_fence(self, fence: Fence, now: float) -> None:
+        """Answer the announcement. A later fence replaces the one at which this rank waits, and
+        releases it (E1)."""
+        gate = self._job.step_gate
+        known, ok = gate.fence, gate.announce(fence)
+        self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))
+        if fence.number > known and self._server_io.core is not None:
+            self._passage.reset()
+            self._server_io.feed(protocol.Resume(), now)
+
+    def _advance_fence(self, now: float) -> None:
+        number, passage, core = self._job.step_gate.standing(), self._passage, self._server_io.core
+        if not number or core is None:
+            passage.reset()
+            return
+        if not passage.begun:
+            self._server_io.feed(protocol.Pause(), now)
+        message = passage.say(number, core, now)
+        if message is not None:
+            self._coordinator_protocol.outbox.append(message)
