@@ -1,7 +1,6 @@
-"""Tells a user who waits what a command is doing: on stderr, and only if that is a terminal.
+"""A progress indicator for slow commands, shown on stderr if that is a terminal.
 
-The line appears after DELAY seconds, with the time that has passed. It is gone before the result
-is printed.
+It appears after DELAY seconds, shows the elapsed time, and is erased before the result is printed.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from typing import Final, TypeVar
 from gradsum.deploy.terminal_text import controllable, cut, printable, width
 
 DELAY: Final = 2.0
-"""Seconds after which a wait is worth a word."""
+"""Seconds before the progress indicator appears."""
 
 T = TypeVar("T")
 
 
 class Progress:
-    """Shows ``text`` while its block runs. The text may change meanwhile."""
+    """A context manager that shows ``text``, which may be updated, as a progress line."""
 
     def __init__(self, text: str, delay: float = DELAY) -> None:
         self.text = text
@@ -57,8 +56,7 @@ class Progress:
 
 
 def counted(items: Iterable[T], count: int, what: str) -> Iterator[T]:
-    """Pass the items on, and show how many of them there were. This needs no thread, so the items
-    may come from forked processes."""
+    """Yield the items while showing a progress count. Uses no thread, so the producer may fork."""
     start, shown, terminal = time.monotonic(), False, controllable(sys.stderr)
     for number, item in enumerate(items, 1):
         if terminal and time.monotonic() - start > DELAY:
@@ -70,7 +68,7 @@ def counted(items: Iterable[T], count: int, what: str) -> Iterator[T]:
 
 
 def _show(text: str) -> None:
-    """Replace the line; without a text remove it."""
-    with suppress(OSError):  # the terminal is gone: the command goes on
+    """Overwrite the progress line, or erase it if ``text`` is empty."""
+    with suppress(OSError):  # the terminal is gone: the command continues
         sys.stderr.write(f"\r{cut(printable(text), width(sys.stderr) - 1)}\033[K")
         sys.stderr.flush()

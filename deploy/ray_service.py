@@ -26,15 +26,16 @@ from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.transport import keys
 from gradsum.system.parent_death import end_with_parent
 
-START: Final = 60.0  # s for a daemon to listen
-GRACE: Final = 10.0  # s between SIGTERM and SIGKILL
+START: Final = 60.0  # seconds for a daemon to listen
+GRACE: Final = 10.0  # seconds between SIGTERM and SIGKILL
 
 Files = Mapping[str, str]
-"""Keys by the name of their file."""
+"""The contents of key files, by file name."""
 
 
 class Service:
-    """A running service. Workers get a copy of this object, which holds no secret but theirs."""
+    """A handle to a service running on Ray. Pass it to workers; its only secret is the worker
+    key."""
 
     def __init__(self, address: str, worker_keys: Files, owner: _Owner) -> None:
         self.address = address
@@ -43,10 +44,13 @@ class Service:
 
     @contextmanager
     def joined(self, rank: int | None = None, size: int | None = None) -> Iterator[None]:
-        """Take part in the job from ``gradsum.init()``, which this calls, to ``shutdown()``. An
-        exception is reported to the other workers, as at the end of a process.
+        """Join the job: call ``gradsum.init()`` on entry and ``gradsum.shutdown()`` on exit.
 
-        rank, size: of this worker; under ray.train they are known.
+        An exception in the block is reported to the other workers.
+
+        Args:
+            rank: the rank of this worker. Not needed under ``ray.train``.
+            size: the world size. Not needed under ``ray.train``.
         """
         import gradsum
         from gradsum.worker.session.global_session import default
@@ -65,11 +69,11 @@ class Service:
                 raise
             finally:
                 gradsum.shutdown()
-                for name in job:  # Ray's processes are used for one task after the other
+                for name in job:  # Ray reuses processes for later tasks
                     os.environ.pop(name, None)
 
     def stop(self) -> None:
-        """End the coordinator and the servers. Only the process that has started them can."""
+        """Stop the coordinator and servers. Does nothing outside the process that started them."""
         if self._owner is not None:
             self._owner.stop()
 
@@ -91,11 +95,18 @@ def start(
     strategy: str = "SPREAD",
     timeout: float = 300.0,
 ) -> Service:
-    """Start a coordinator for jobs of ``workers`` workers, and ``servers`` servers.
+    """Start a coordinator and servers as Ray actors, and return a handle to the service.
 
-    resources: of Ray, for each of these processes; by default one CPU. strategy: of their placement
-    group; ``STRICT_SPREAD`` puts each on a node of its own. Raises ConfigError if Ray is missing or
-    has no room for them within ``timeout`` seconds, and Unreachable if one does not start.
+    Args:
+        workers: the number of workers in a job.
+        servers: the number of servers.
+        resources: the Ray resources of each actor. Defaults to one CPU.
+        strategy: the placement group strategy; ``STRICT_SPREAD`` uses one node per actor.
+        timeout: seconds to wait for the resources.
+
+    Raises:
+        ConfigError: If Ray is not installed or the resources do not become available.
+        Unreachable: If the coordinator or a server fails to start.
     """
     owner = _Owner(dict(resources or {"CPU": 1}), servers + 1, strategy, timeout)
     try:
@@ -114,7 +125,7 @@ def start(
 
 
 class _Owner:
-    """The placement group and the actors in it."""
+    """Owns the service's Ray placement group and actors."""
 
     def __init__(
         self, resources: dict[str, float], places: int, strategy: str, timeout: float
@@ -137,7 +148,7 @@ class _Owner:
             )
 
     def run(self, place: int, command: str, options: tuple[str, ...], files: Files) -> str:
-        """Start a daemon in a bundle of the group; returns its address."""
+        """Start a daemon in a bundle of the group; return its address."""
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         where = PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=place)
@@ -159,7 +170,7 @@ class _Owner:
 
 
 class _Daemon:
-    """An actor with one process of gradsum. It fails when that ends, so that Ray restarts it."""
+    """A Ray actor that runs one gradsum daemon and exits if it dies, so that Ray can restart it."""
 
     def __init__(self, command: str, options: tuple[str, ...], files: Files) -> None:
         self._folder = _folder(files)
@@ -203,7 +214,7 @@ class _Daemon:
 
 
 def _own_address() -> str:
-    """The address by which Ray reaches this node."""
+    """Return the address by which Ray reaches this node."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
@@ -211,7 +222,7 @@ def _own_address() -> str:
 
 
 def _folder(files: Files) -> tempfile.TemporaryDirectory[str]:
-    """A new folder with these keys, for this user only."""
+    """Write key files to a new temporary directory that only this user can read."""
     made = tempfile.TemporaryDirectory(prefix="gradsum-keys-")
     Path(made.name, "allowed").mkdir()
     for name, text in files.items():
@@ -222,6 +233,6 @@ def _folder(files: Files) -> tempfile.TemporaryDirectory[str]:
 
 
 def _read(folder: Path, role: str) -> Files:
-    """The secret of a role, and all public keys."""
+    """Return the secret of a role, and all public keys."""
     paths = [folder / f"{role}.secret", *(folder / "allowed").iterdir()]
     return {str(path.relative_to(folder)): path.read_text() for path in paths}

@@ -1,7 +1,7 @@
-"""Text for terminals: colours where they are wanted, and columns of a fixed width.
+"""Text for terminals: colors where they are wanted, and columns of a fixed width.
 
-Texts of other processes and users, such as job and host names, pass through ``printable`` first: a
-terminal would obey control characters in them.
+Strings from other processes and users, such as job and host names, pass through ``printable``
+first: a terminal would obey control characters in them.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ Line = tuple[Span, ...]
 
 
 def controllable(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
-    """Whether the stream is a terminal that understands escape sequences."""
+    """Return whether the stream is a terminal that understands escape sequences."""
     return stream.isatty() and environ.get("TERM", "dumb") != "dumb"
 
 
 def coloured(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
-    """Whether to write colours: not into files and pipes, nor if NO_COLOR is set."""
+    """Return whether to write colors: not into files and pipes, nor if NO_COLOR is set."""
     return controllable(stream, environ) and not environ.get("NO_COLOR")
 
 
 def width(stream: IO[Any]) -> int:
-    """Columns of the terminal, 80 if it does not say."""
+    """Return the terminal width in columns, or 80 if it is unknown."""
     try:
         return os.get_terminal_size(stream.fileno()).columns or 80
     except OSError:
@@ -53,23 +53,22 @@ def width(stream: IO[Any]) -> int:
 
 
 def paint(text: str, style: str, *, colour: bool) -> str:
-    """The text in a style."""
+    """Wrap a string in the ANSI codes of ``style`` if color is enabled."""
     return f"\033[{STYLES[style]}m{text}\033[0m" if colour and style else text
 
 
 def printable(text: object, keep: str = "") -> str:
-    """The text with ``?`` in place of characters that are not printed. keep: those that may stay,
-    such as line ends."""
+    """Replace unprintable characters with ``?``, except those in ``keep``."""
     return "".join(c if c.isprintable() or c in keep else "?" for c in str(text))
 
 
 def lines_of(texts: Iterable[str]) -> str:
-    """Lines for a terminal, each of them printable."""
+    """Join lines with newlines, replacing their unprintable characters."""
     return "\n".join(map(printable, texts))
 
 
 def columns(text: str) -> int:
-    """Columns that a printable text occupies."""
+    """Return the display width of a printable string in terminal columns."""
     return len(text) if text.isascii() else sum(map(_columns, text))
 
 
@@ -80,7 +79,7 @@ def _columns(letter: str) -> int:
 
 
 def cut(text: str, width: int) -> str:
-    """As much of the text as fits, with a ``~`` where it was cut."""
+    """Truncate a string to ``width`` columns, marking the truncation with ``~``."""
     if columns(text) <= width:
         return text
     if width < 1:
@@ -95,14 +94,14 @@ def cut(text: str, width: int) -> str:
 
 
 def pad(text: str, width: int, *, right: bool = False) -> str:
-    """The text cut or filled to exactly ``width`` columns. right: aligned there."""
+    """Truncate or pad a string to exactly ``width`` columns, right-aligned if ``right`` is set."""
     text = cut(text, width)
     blank = " " * (width - columns(text))
     return blank + text if right else text + blank
 
 
 def draw(line: Iterable[Span], width: int, *, colour: bool) -> str:
-    """A line of at most ``width`` columns."""
+    """Render styled spans as one line of at most ``width`` columns."""
     parts = []
     for text, style in line:
         shown = cut(text, width)

@@ -1,7 +1,7 @@
 """Registers the torch.distributed backend "gradsum" when torch loads its entry points.
 
 This runs in every ``import torch``, and an error here would fail that import. So it is outside of
-the package ``gradsum``, which a file or folder of that name can shadow, and imports the package
+the package ``gradsum``, which a file or directory of that name can shadow, and imports the package
 only when a process group is created.
 """
 
@@ -12,8 +12,11 @@ from typing import Any
 
 
 class _Plugins(dict[str, Any]):
-    """torch's table of third-party backends. If it has any ``keys``, torch sets no default backend
-    for a string such as "cpu:gloo". Installing gradsum must not change such programs."""
+    """A replacement for torch's table of third-party backends that hides gradsum from ``keys``.
+
+    If the table has any keys, torch sets no default backend for a string such as "cpu:gloo".
+    Installing gradsum must not change programs that rely on that default.
+    """
 
     def keys(self) -> Any:
         return {name: None for name in self if name != "GRADSUM"}.keys()

@@ -31,8 +31,13 @@ def _nothing() -> None:
 
 
 class Contender(NamedTuple):
-    """reduce: the timed part. after: called after each round, not timed. The result is the sum
-    divided by ``divisor``."""
+    """An all-reduce implementation under benchmark.
+
+    Attributes:
+        reduce: the timed operation.
+        divisor: the expected result is the sum divided by this.
+        after: an untimed callback after each round.
+    """
 
     reduce: Callable[[Tensors], None]
     divisor: int = 1
@@ -45,7 +50,7 @@ class Form(Protocol):
     contender: Contender
 
     def tensors(self) -> list[torch.Tensor]:
-        """The current tensors. Later calls may return other objects."""
+        """Return the current tensors. Later calls may return other objects."""
 
 
 class Raw:
@@ -99,7 +104,7 @@ FORMS: Final[Mapping[str, Callable[[Sequence[int], Compressor], Form]]] = Mappin
 
 
 def gloo(tensors: Tensors) -> None:
-    """One all-reduce per tensor, all started at once."""
+    """Start one asynchronous Gloo all-reduce per tensor, and wait for all of them."""
     _wait([dist.all_reduce(tensor, async_op=True) for tensor in tensors])
 
 

@@ -6,14 +6,14 @@ Element i of tensor t is, on rank r in round n,
 
 with two primes P and S that depend on the wire type.
 
-- Every input and every sum is a whole number that the wire type holds exactly (below 2^24 for fp32,
+- Every input and every sum is an integer that the wire type holds exactly (below 2^24 for fp32,
   at most 2048 for fp16 and 256 for bf16), in any order of addition. So results are compared by ==.
-- Neighbouring elements, and slices at a distance of a power of two, have different base values.
+- Neighboring elements, and slices at a distance of a power of two, have different base values.
 - In one round all ranks have different stamps. A rank's stamps differ in any S - 1 consecutive
   rounds.
 
 So the sum is wrong if an element was counted twice or left out, if it belongs to another round,
-tensor or place, or if other ranks were summed.
+tensor or index, or if other ranks were summed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 STEP: Final = 40503
-"""The factor between an element's place and its base value."""
+"""Multiplier that maps an element's index to its base value in the test pattern."""
 
 SHIFT: Final = 13
 """Elements by which the patterns of consecutive tensors are shifted."""
@@ -32,18 +32,19 @@ MAX_RANKS: Final[Mapping[str, int]] = MappingProxyType({"fp32": 250, "fp16": 30,
 """Wire type -> the largest number of ranks whose sums are exact."""
 
 _LIMITS: Final = {"fp16": 2048, "bf16": 256}
-"""Wire type -> the number up to which it holds all whole numbers exactly."""
+"""Wire type -> the number up to which it holds all integers exactly."""
 
 
 class Numbers(NamedTuple):
-    """The primes P and S."""
+    """The prime moduli of the benchmark's test pattern: P for base values and S for stamps."""
 
     bases: int
     stamps: int
 
     @classmethod
     def of(cls, wire: str, size: int) -> Numbers:
-        """The primes for sums over ``size`` ranks. ValueError if these sums would not be exact."""
+        """Return the primes for sums over ``size`` ranks. Raise ValueError if these sums would not
+        be exact."""
         if not 1 <= size <= MAX_RANKS[wire]:
             raise ValueError(
                 f"{size} ranks: sums are exact for 1 to {MAX_RANKS[wire]} with {wire} on the wire"
@@ -55,14 +56,16 @@ class Numbers(NamedTuple):
         return cls(_prime(each - stamps + 2), stamps)
 
     def stamp(self, rank: int, round_number: int, tensor: int) -> int:
-        """The stamp, from 0 to S - 1. Ranks differ because S is prime and does not divide the
-        factor."""
+        """Return the offset, from 0 to S - 1, that a rank adds to the test pattern in this round.
+
+        It differs between ranks because S is prime and does not divide the factor.
+        """
         factor = 1 + (round_number + 7 * tensor) % (self.stamps - 1)
         return (rank + 1) * factor % self.stamps
 
 
 def _prime(most: int) -> int:
-    """The largest prime up to ``most`` that does not divide STEP."""
+    """Return the largest prime up to ``most`` that does not divide STEP."""
     return next(
         n for n in range(most, 1, -1) if STEP % n and all(n % i for i in range(2, int(n**0.5) + 1))
     )

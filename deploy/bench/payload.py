@@ -23,14 +23,13 @@ class Wrong(NamedTuple):
 
 
 def shapes(total_bytes: int, tensors: int) -> list[int]:
-    """The number of float32 elements of each tensor. Sizes are as equal as possible, and
-    ``total_bytes`` together."""
+    """Split ``total_bytes`` into nearly equal float32 tensors, and return their element counts."""
     share, rest = divmod(total_bytes // 4, tensors)
     return [share + (i < rest) for i in range(tensors)]
 
 
 class Payload:
-    """The numbers of one rank for float32 tensors of ``counts`` elements, new ones in every round.
+    """Generates and verifies one rank's benchmark data, which changes every round.
 
     The caller passes the tensors each time, since an optimizer may replace its gradients.
     """
@@ -44,7 +43,7 @@ class Payload:
         self._bases = [base[SHIFT * t :][:count] for t, count in enumerate(counts)]
 
     def fill(self, tensors: Sequence[torch.Tensor], round_number: int) -> None:
-        """Write this rank's numbers for a round."""
+        """Fill the tensors with this rank's test pattern for a round."""
         for t, (tensor, base) in enumerate(zip(tensors, self._bases, strict=True)):
             torch.add(base, self._numbers.stamp(self._rank, round_number, t), out=tensor)
 

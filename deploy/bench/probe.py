@@ -21,11 +21,11 @@ from gradsum.proto.transport.stream_probe import StreamProbe, send_stream
 _SECONDS: Final = 0.5  # duration of the TCP stream
 _MEMORY: Final = 64 << 20  # bytes to copy and to add
 _REPEATS: Final = 5  # measurements of memory, of which the median counts
-_ENDING: Final = 10.0  # seconds for the sender to end
+_ENDING: Final = 10.0  # seconds for the sender to exit
 
 
 class Probe(NamedTuple):
-    """The rates, in 10^9 bytes per second."""
+    """The measured TCP, memory copy and addition throughput of this machine, in GB/s."""
 
     stream_gb_per_second: float
     copy_gb_per_second: float
@@ -44,7 +44,7 @@ def probe() -> Probe:
 
 
 def stream_rate(seconds: float) -> float:
-    """Bytes per second of a TCP stream from another process."""
+    """Measure the throughput of a loopback TCP stream from another process, in bytes per second."""
     with StreamProbe() as receiver:
         words = ["-m", "gradsum.deploy.bench.probe", str(receiver.port), str(seconds)]
         with subprocess.Popen([sys.executable, *words], stderr=subprocess.DEVNULL) as sender:

@@ -25,7 +25,11 @@ _PROBES: Final = {
 
 
 class Job(NamedTuple):
-    """The measured configuration. servers: 0 if unknown."""
+    """The measured configuration.
+
+    Attributes:
+        servers: 0 if unknown.
+    """
 
     workers: int
     servers: int
@@ -39,8 +43,11 @@ class Job(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """The results of one contender: times in seconds, goodput in 10^9 bytes per second. rounds: the
-    time of each timed round."""
+    """The results of one contender: times in seconds, goodput in 10^9 bytes per second.
+
+    Attributes:
+        rounds: the time of each timed round.
+    """
 
     median: float
     p50: float
@@ -50,7 +57,7 @@ class Figures(NamedTuple):
 
 
 def figures(seconds: Sequence[float], total_bytes: int) -> Figures:
-    """The figures of rounds with ``total_bytes`` each. Percentiles are by nearest rank."""
+    """Compute the median, nearest-rank percentiles and goodput from the round times."""
     ordered = sorted(seconds)
     median = statistics.median(ordered)
     p50, p99 = (ordered[math.ceil(part * len(ordered)) - 1] for part in (0.5, 0.99))
@@ -58,7 +65,7 @@ def figures(seconds: Sequence[float], total_bytes: int) -> Figures:
 
 
 def link_bytes(name: str, job: Job) -> float:
-    """The bytes per round that one rank's link carries in each direction."""
+    """Return the bytes per round that one rank's link carries in each direction."""
     if name in TITLES:
         return 2 * (job.workers - 1) / job.workers * job.total_bytes
     return job.total_bytes * (1.0 if job.wire == "fp32" else 0.5)
@@ -67,7 +74,11 @@ def link_bytes(name: str, job: Job) -> float:
 def report(
     job: Job, measured: Mapping[str, Any], probe: Mapping[str, float] | None = None
 ) -> dict[str, Any]:
-    """The report for ``--json``. measured: the file that rank 0 writes with ``--result``."""
+    """Return the report for ``--json``.
+
+    Args:
+        measured: the file that rank 0 writes with ``--result``.
+    """
     contenders, links, usage = measured["contenders"], measured["links"], measured["usage"]
     found: dict[str, Any] = {
         "workers": job.workers,
@@ -109,7 +120,7 @@ def _probed(name: str, links: Mapping[str, str]) -> str:
 
 
 def table(found: Mapping[str, Any]) -> str:
-    """The report as text."""
+    """Format the benchmark report as a table."""
     used = Counter(found["links"].values())
     over = ", ".join(f"{kind} x {n}" for kind, n in sorted(used.items())) or found["transport"]
     rows = [_HEAD, *(_row(name, found[name]) for name in found["wrong_elements"])]
@@ -155,12 +166,12 @@ def _many(number: int, what: str) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A time with its unit, such as ``412.3 us``, ``12.34 ms`` or ``1.234 s``."""
+    """Format a duration, such as ``412.3 us``, ``12.34 ms`` or ``1.234 s``."""
     if seconds < 1e-3:
         return f"{seconds * 1e6:.1f} us"
     return f"{seconds * 1e3:.2f} ms" if seconds < 1 else f"{seconds:.3f} s"
 
 
 def rate(gigabytes: float) -> str:
-    """A rate with its unit, such as ``1.234 GB/s`` or ``12.34 MB/s``."""
+    """Format a throughput, such as ``1.234 GB/s`` or ``12.34 MB/s``."""
     return f"{gigabytes:.3f} GB/s" if gigabytes >= 0.1 else f"{gigabytes * 1e3:.2f} MB/s"

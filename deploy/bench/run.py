@@ -24,7 +24,7 @@ from gradsum.deploy.launch.scratch_folder import scratch
 from gradsum.deploy.progress import Progress
 from gradsum.errors import UsageError
 
-_GRACE: Final = 20.0  # seconds the launcher has to end its processes
+_GRACE: Final = 20.0  # seconds the launcher has to terminate its processes
 _MAX_MB: Final = 1_000_000
 _AGAINST: Final = {"gloo": ("--gloo",), "ddp": ("--ddp",), "both": ("--gloo", "--ddp")}
 _TRANSPORT: Final = "GRADSUM_TRANSPORT"
@@ -51,7 +51,7 @@ with its --node-rank. Rank 0 prints the table, without link shares:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The arguments of ``gradsum bench``."""
+    """Add the arguments of ``gradsum bench`` to the parser."""
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.epilog = _MORE
     add = parser.add_argument
@@ -114,8 +114,8 @@ def _megabytes(text: str) -> float:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Returns 0 if every element is correct, 1 if not, or the launcher's exit code if the run has
-    failed."""
+    """Run the benchmark. Return 0 if all sums are correct, 1 if not, or a failed launcher's
+    code."""
     if args.workers > MAX_RANKS[args.wire]:
         raise UsageError(
             f"--workers {args.workers}: sums of {args.wire} can be checked for "
@@ -158,7 +158,7 @@ def _job(args: argparse.Namespace, total_bytes: int) -> Job:
 
 
 def command(args: argparse.Namespace, total_bytes: int, result: Path) -> list[str]:
-    """The launcher's command line."""
+    """Return the launcher's command line."""
     worker = [sys.executable, "-m", "gradsum.deploy.bench.worker"]
     worker += ["--bytes", str(total_bytes), "--tensors", str(args.tensors)]
     worker += ["--rounds", str(args.warmup + args.rounds), "--warmup", str(args.warmup)]
@@ -170,13 +170,13 @@ def command(args: argparse.Namespace, total_bytes: int, result: Path) -> list[st
 
 
 def _environment(args: argparse.Namespace) -> dict[str, str]:
-    """The environment of the launcher and all its processes."""
+    """Return the environment of the launcher and all its processes."""
     chosen = {_TRANSPORT: args.transport} if args.transport else {}
     return os.environ | {"OMP_NUM_THREADS": "1"} | chosen
 
 
 def _launch(words: Sequence[str], log: Path, args: argparse.Namespace) -> int:
-    """Run the launcher, and end it after ``--timeout``. Its output goes to ``log``."""
+    """Run the launcher with its output in ``log``, terminating it after ``--timeout`` seconds."""
     with (
         log.open("wb") as out,
         subprocess.Popen(

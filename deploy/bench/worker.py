@@ -11,7 +11,7 @@ With ``--result FILE`` rank 0 writes JSON, lists over ranks being in their order
      "usage": {"minor_faults": {NAME: [of each rank]}, "cpu_seconds": ..., "idle": ...}}
 
 minor_faults and cpu_seconds are a process's own in one round, the median of the rounds after the
-warm-up; idle is the idle share of all processors of the machine over these rounds. Without
+warm-up; idle is the idle fraction of all CPUs of the machine over these rounds. Without
 ``--result`` rank 0 prints the report, and the exit code is 1 if an element was wrong.
 """
 
@@ -41,23 +41,27 @@ _GLOO_TIMEOUT: Final = timedelta(seconds=120)  # for Gloo's collectives
 
 
 class Usage(NamedTuple):
-    """Counters, or the difference of two readings."""
+    """Page fault and CPU time counters, or the difference between two readings.
+
+    They are read immediately around the timed operation. The machine-wide counters have a
+    resolution of 10 ms, so only their sums over many rounds are meaningful.
+    """
 
     minor_faults: float
     cpu_seconds: float  # this process, all its threads
-    idle_seconds: float  # of all processors of the machine
+    idle_seconds: float  # of all CPUs of the machine
     machine_seconds: float
 
     @classmethod
     def now(cls) -> Usage:
-        """Read the counters."""
+        """Read the current page fault and CPU time counters."""
         own = resource.getrusage(resource.RUSAGE_SELF)
         times = psutil.cpu_times()
         every = sum(times) - times.guest - times.guest_nice  # counted under user and nice, too
         return cls(own.ru_minflt, own.ru_utime + own.ru_stime, times.idle + times.iowait, every)
 
     def since(self, before: Usage) -> Usage:
-        """The difference from an earlier reading."""
+        """Return the difference from an earlier reading."""
         return Usage(*(b - a for a, b in zip(before, self, strict=True)))
 
 
@@ -83,7 +87,7 @@ def measure(
     payload: Payload,
     rounds: int,
 ) -> Measured:
-    """Run all rounds. The contenders take turns."""
+    """Time and verify all rounds, alternating between the implementations under benchmark."""
     seconds = torch.zeros(len(contenders), rounds, dtype=torch.float64)
     usage = torch.zeros(len(contenders), rounds, len(Usage._fields), dtype=torch.float64)
     wrong = torch.zeros(len(contenders), dtype=torch.int64)
@@ -130,20 +134,20 @@ def combine(mine: Measured, warmup: int = 0) -> Total:
 
 
 def _rows(name: str, mine: torch.Tensor) -> torch.Tensor:
-    """The tensors of all ranks, stacked."""
+    """All-gather a tensor and return the results stacked by rank."""
     rows = torch.zeros(api.size(), *mine.shape, dtype=mine.dtype)
     rows[api.rank()] = mine
     return api.push_pull(rows, average=False, name=name)
 
 
 def links() -> dict[str, str]:
-    """Server -> the transport of its link to this rank."""
+    """Return the transport that this rank uses for each server."""
     found = default.get().session.transports()
     return {str(server): how for server, how in found.items()}
 
 
 def results(names: Sequence[str], total: Total) -> dict[str, Any]:
-    """The contents of the ``--result`` file."""
+    """Return the contents of the ``--result`` file."""
     return {
         "contenders": {
             name: {"seconds": total.seconds[row].tolist(), "wrong": int(total.wrong[row])}

@@ -1,9 +1,9 @@
 """Estimates the offsets between the clocks of several machines, from frames logged at both ends.
 
 - Processes with the same clock (same boot, same time namespace) have no offset.
-- Between two clocks, the fastest frames say most. Let ``there`` and ``back`` be the smallest
-  differences in each direction between the arrival by one clock and the departure by the other.
-  The offset is (there - back) / 2, as in NTP, and its error is at most (there + back) / 2.
+- Between two clocks, the fastest frames give the best estimate. Let ``there`` and ``back`` be the
+  smallest differences in each direction between the arrival by one clock and the departure by the
+  other. The offset is (there - back) / 2, as in NTP, and its error is at most (there + back) / 2.
 - Between several clocks, each smallest difference is a bound: offset[b] - offset[a] <= there[a, b].
   Bounds along a path add up. The middle between the tightest bounds from and to the reference
   satisfies all of them, so no frame arrives before it was sent.
@@ -19,9 +19,13 @@ Bounds = Mapping[tuple[str, str], float]
 
 
 class Offset(NamedTuple):
-    """How far a clock is ahead of the reference. error: the largest possible error in seconds; None
-    if it cannot be bounded. by: the source of the estimate, "same clock", "frames" (in both
-    directions), "one way" or "wall clock"."""
+    """How far a clock is ahead of the reference.
+
+    Attributes:
+        error: the largest possible error in seconds; None if it cannot be bounded.
+        by: the source of the estimate, "same clock", "frames" (in both directions), "one way" or
+            "wall clock".
+    """
 
     seconds: float
     error: float | None
@@ -29,7 +33,11 @@ class Offset(NamedTuple):
 
 
 def bounds(frames: Iterable[tuple[str, float, str, float]]) -> dict[tuple[str, str], float]:
-    """The bounds given by frames: (from clock, departure, to clock, arrival), in seconds."""
+    """Return the minimum apparent delay for each pair of clocks.
+
+    Args:
+        frames: (sender's clock, send time, receiver's clock, receive time), in seconds.
+    """
     least: dict[tuple[str, str], float] = {}
     for source, left, target, arrived in frames:
         if source != target:
@@ -39,7 +47,12 @@ def bounds(frames: Iterable[tuple[str, float, str, float]]) -> dict[tuple[str, s
 
 
 def offsets(reference: str, walls: Mapping[str, float], least: Bounds) -> dict[str, Offset]:
-    """The offset of every clock in ``walls``: clock -> wall clock time minus the clock's time."""
+    """Estimate the offset of every clock from the reference clock.
+
+    Args:
+        walls: wall time minus monotonic time, for each clock.
+        least: the result of ``bounds``.
+    """
     there = _tightest(reference, walls, least)
     back = _tightest(reference, walls, {(b, a): taken for (a, b), taken in least.items()})
     return {clock: _offset(clock, reference, walls, there, back) for clock in walls}
@@ -65,8 +78,8 @@ def _offset(
 
 
 def _tightest(reference: str, clocks: Iterable[str], least: Bounds) -> dict[str, float]:
-    """The shortest paths from the reference, with bounds as distances. These may be negative, hence
-    the algorithm of Bellman and Ford."""
+    """Return the shortest paths from the reference, with bounds as distances. These may be
+    negative, hence the algorithm of Bellman and Ford."""
     found = {reference: 0.0}
     for _ in clocks:
         for (source, target), taken in least.items():

@@ -47,7 +47,12 @@ _WANTED_SHM = 64 * _MIB  # bytes in /dev/shm, through which torch's DataLoader p
 
 
 class Finding(NamedTuple):
-    """The result of a check. level: ok, warn or fail. hint: how to solve the problem."""
+    """The result of a check.
+
+    Attributes:
+        level: ok, warn or fail.
+        hint: how to solve the problem.
+    """
 
     name: str
     level: str
@@ -56,7 +61,11 @@ class Finding(NamedTuple):
 
 
 class Look(NamedTuple):
-    """The input of the checks. timeout: seconds for each network access."""
+    """The input of the checks.
+
+    Attributes:
+        timeout: seconds for each network access.
+    """
 
     settings: Settings
     timeout: float
@@ -84,7 +93,7 @@ def run(settings: Settings, timeout: float, *, as_json: bool) -> int:
 
 
 def examine(look: Look) -> list[Finding]:
-    """All findings, in the order of the checks."""
+    """Run all checks and return their findings in order."""
     found: list[Finding] = []
     with Progress("checking") as progress:
         for check in CHECKS:
@@ -105,7 +114,7 @@ def _python(look: Look) -> Iterator[Finding]:
 
 
 def _packages(look: Look) -> Iterator[Finding]:
-    """The installed versions, read without importing the packages."""
+    """Report the installed package versions without importing the packages."""
     for name in ("gradsum", "torch", "pyzmq", "numpy", "msgpack", "uvloop", "psutil"):
         try:
             yield Finding(name, OK, importlib.metadata.version(name))
@@ -147,7 +156,7 @@ def _files(look: Look) -> Iterator[Finding]:
 
 
 def _shared_memory(look: Look) -> Iterator[Finding]:
-    """Memory for payloads between processes on this host, and /dev/shm for torch's DataLoader."""
+    """Check that the shared memory transport works and that /dev/shm has space for DataLoader."""
     memory = SharedMemory(wanted=True)
     shared = bool(memory.offer()[0])
     memory.close()
@@ -191,7 +200,7 @@ def _variables(look: Look) -> Iterator[Finding]:
 
 
 def _keys(look: Look) -> Iterator[Finding]:
-    """The roles for which this machine has keys, and whether the keys are valid."""
+    """Check which roles have keys on this machine and whether the keys are valid."""
     if look.settings.keys is None:
         return
     folder = Path(look.settings.keys)
@@ -209,8 +218,7 @@ def _keys(look: Look) -> Iterator[Finding]:
 
 
 def _service(look: Look) -> Iterator[Finding]:
-    """The coordinator answers, and each server can be reached from here and from the
-    coordinator."""
+    """Check that the coordinator responds and that servers are reachable from it and from here."""
     address = look.settings.coordinator
     if address is None:
         yield Finding("coordinator", OK, "not set, so no connection was tested")
@@ -233,7 +241,8 @@ def _service(look: Look) -> Iterator[Finding]:
 
 
 def _relay(relay: dict[str, Any], look: Look) -> Finding:
-    """Only the workers of its own machine connect to a relay."""
+    """Check a relay by its heartbeat only, since it accepts connections only from its own
+    machine."""
     name, ranks = f"relay {relay['index']}", format_ranges(relay["ranks"])
     heard = f"heard by the coordinator {relay['age']:.1f} s ago"
     if not relay["connected"] or relay["age"] > look.settings.suspect:

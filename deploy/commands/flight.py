@@ -1,7 +1,7 @@
 """``gradsum doctor --flight``: finds the ranks that others waited for, from flight records.
 
 It prints the answer first, then the last events of all processes. The exit code is 1 if a rank is
-missing or the job has failed, 0 if no process waits, and 2 for a folder without records.
+missing or the job has failed, 0 if no process waits, and 2 for a directory without records.
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ SHOWN: Final = 40
 """Number of events in the table, the latest ones; ``--json`` prints all."""
 
 WIDEST: Final = 100
-"""Characters of a text in the table."""
+"""Maximum number of characters in a table cell."""
 
 
 def run(folder: Path, *, as_json: bool) -> int:
-    """Print the answer and return the exit code. Raises ConfigError for a folder without files of
-    records."""
+    """Analyze the flight records, print the missing ranks, and return the exit code.
+
+    Raises:
+        ConfigError: If the directory has no flight records.
+    """
     with Progress(f"reading the flight records in {folder}"):
         found, skipped = gather(folder)
     for path, why in skipped.items():
@@ -58,7 +61,7 @@ def run(folder: Path, *, as_json: bool) -> int:
 
 
 def timeline(records: Sequence[FlightRecord]) -> list[tuple[str, Event]]:
-    """All events ordered by time, each with the name of its process."""
+    """Return all events ordered by time, each with the name of its process."""
     every = [(record.name, event) for record in records for event in record.events]
     return sorted(every, key=lambda pair: pair[1].at)
 
@@ -125,7 +128,7 @@ def _lines(
 
 
 def _cut(text: str) -> str:
-    """The text as one line of at most WIDEST characters."""
+    """Return the text as one line of at most WIDEST characters."""
     line = " ".join(text.split())
     return line if len(line) <= WIDEST else f"{line[:WIDEST]}..."
 

@@ -1,7 +1,7 @@
-"""Reads the flight records of the newest job in a folder, and converts their times to one clock.
+"""Reads the flight records of the newest job in a directory, and converts their times to one clock.
 
 Files that cannot be used are skipped, and named. Jobs are distinguished by their members and the
-coordinator's id. Records of earlier jobs and of processes that were replaced are ignored.
+coordinator's ID. Records of earlier jobs and of processes that were replaced are ignored.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PARTS: Final[dict[str, Callable[..., Any]]] = {"waiting": Waiting, "rounds": Ro
 
 @dataclass(frozen=True, slots=True)
 class FlightRecord:
-    """The record of one process."""
+    """The parsed flight record of one process."""
 
     path: Path
     head: Head
@@ -42,7 +42,7 @@ class FlightRecord:
         return self.head.role if number is None else f"{self.head.role} {number}"
 
     def earlier(self, seconds: float) -> FlightRecord:
-        """The same record with all times moved back."""
+        """Return a copy with ``seconds`` subtracted from all timestamps."""
         waiting = tuple(op._replace(since=op.since - seconds) for op in self.head.waiting)
         head = self.head._replace(at=self.head.at - seconds, waiting=waiting)
         events = tuple(event._replace(at=event.at - seconds) for event in self.events)
@@ -50,9 +50,9 @@ class FlightRecord:
 
 
 def gather(folder: Path) -> tuple[list[FlightRecord], dict[Path, str]]:
-    """The records in a folder, and for each file that cannot be used the reason.
+    """Return the records in a directory, and for each file that cannot be used the reason.
 
-    Raises ConfigError for a folder without such files.
+    Raises ConfigError for a directory without such files.
     """
     try:
         paths = sorted(path for path in folder.iterdir() if path.suffix == ".jsonl")
@@ -73,7 +73,7 @@ def gather(folder: Path) -> tuple[list[FlightRecord], dict[Path, str]]:
 
 
 def read(path: Path) -> FlightRecord:
-    """Read one file. ValueError says why it cannot be used."""
+    """Parse a flight record file. Raise ValueError if it is malformed or truncated."""
     lines = path.read_text(encoding="utf-8").splitlines()
     try:
         raw = [_frozen(json.loads(line)) for line in lines]
@@ -99,7 +99,7 @@ def _frozen(value: Any) -> Any:
 
 
 def newest_job(found: Sequence[FlightRecord]) -> list[FlightRecord]:
-    """The latest record of each process of the job that has written last."""
+    """Return the latest record of each process of the job that has written last."""
     ordered = sorted(found, key=lambda record: record.head.wall)
     last = next((r.head for r in reversed(ordered) if r.head.members), None)
     chosen: dict[tuple[str, int | None], FlightRecord] = {}
@@ -112,8 +112,10 @@ def newest_job(found: Sequence[FlightRecord]) -> list[FlightRecord]:
 
 
 def aligned(records: Sequence[FlightRecord]) -> list[FlightRecord]:
-    """Convert all times to the clock of the first record, by frames that two processes have logged,
-    else by wall clocks."""
+    """Convert all timestamps to the first record's clock.
+
+    Offsets are estimated from frames that both ends logged, falling back to wall clocks.
+    """
     walls = {record.head.clock: record.head.wall - record.head.at for record in records}
     left, arrived = _ends(records, leaving=True), _ends(records, leaving=False)
     frames = ((*left[name], *arrived[name]) for name in left.keys() & arrived.keys())
@@ -122,8 +124,10 @@ def aligned(records: Sequence[FlightRecord]) -> list[FlightRecord]:
 
 
 def _ends(records: Sequence[FlightRecord], *, leaving: bool) -> dict[Any, tuple[str, float]]:
-    """Clock and time of each frame that was sent (``leaving``) or has arrived. Repeated frames are
-    ignored, since it is unknown which copy has arrived."""
+    """Return the clock and time at which each frame was sent (if ``leaving``) or received.
+
+    Retransmitted frames are ignored, since it is unknown which copy arrived.
+    """
     found = defaultdict(list)
     for record in records:
         worker = record.head.role == "worker"

@@ -26,7 +26,7 @@ def show(settings: Settings, timeout: float, *, as_json: bool) -> int:
 
 
 def stop(settings: Settings, job: str, timeout: float, *, as_json: bool) -> int:
-    """End a job and return 0. Raises UsageError if it does not run."""
+    """Stop a job and return 0. Raise UsageError if it is not running."""
     keys = keys_of(settings, "admin")
     answer(settings.coordinator or "", StopJob(1, job), Stopped, timeout, keys)
     print(json.dumps({"stopped": job}) if as_json else f"job {job!r} is stopped")

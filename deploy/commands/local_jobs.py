@@ -17,15 +17,18 @@ from gradsum.errors import ConfigError
 from gradsum.settings.table import Settings
 
 PREFIX: Final = "gradsum-launch-"
-"""Of the launcher's temporary folders."""
+"""Name prefix of the launcher's temporary directories."""
 
 ADDRESS: Final = "coordinator"
-"""The file in such a folder that names the coordinator's address."""
+"""Name of the file in the launcher's temporary directory that holds the coordinator's address."""
 
 
 def with_coordinator(settings: Settings) -> Settings:
-    """The settings with the coordinator of the only job here, unless they name one. ConfigError if
-    there is none, or more than one."""
+    """Return the settings with ``coordinator`` defaulting to that of the local standalone job.
+
+    Raises:
+        ConfigError: If it is unset and there is not exactly one such job.
+    """
     if settings.coordinator is not None:
         return settings
     found = sorted(_addresses())
@@ -41,6 +44,8 @@ def with_coordinator(settings: Settings) -> Settings:
 
 def _addresses() -> Iterator[str]:
     for folder in in_use(PREFIX):
-        with suppress(OSError):  # the coordinator is not ready yet, or the folder is another job's
+        with suppress(
+            OSError
+        ):  # the coordinator is not ready yet, or the directory is another job's
             if text := Path(folder, ADDRESS).read_text(encoding="utf-8").strip():
                 yield text

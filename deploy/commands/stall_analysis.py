@@ -2,11 +2,11 @@
 
 Rules:
 
-- Servers know exactly which ranks a round lacks; for the ranks of a machine with a relay, that
+- Servers know exactly which ranks a round is missing; for the ranks of a machine with a relay, that
   relay does. Their records are used first, then what they had reported to the workers.
-- If a rank that a round lacks is itself waiting for this round, it has submitted the tensor. Then
-  the tensor was lost on the way to the server, or it shares a buffer with another tensor that this
-  rank has not pushed.
+- If a rank that a round is missing is itself waiting for this round, it has submitted the tensor.
+  Then the tensor was lost on the way to the server, or it shares a buffer with another tensor that
+  this rank has not pushed.
 - Waits shorter than a normal round are ignored, unless the job has failed.
 """
 
@@ -31,9 +31,15 @@ COME: Final = "has not reached"
 
 
 class Missing(NamedTuple):
-    """A tensor or meeting point that others wait for. rank: the one that is missing; None if it is
-    unknown. more: number of other tensors with the same cause. waiting: the ranks that wait.
-    seconds: the longest wait. last: what is known about the rank's last actions."""
+    """A straggler, and the tensor or barrier at which other ranks wait for it.
+
+    Attributes:
+        rank: the straggler, or None if unknown.
+        more: the number of other tensors stalled for the same reason.
+        waiting: the ranks that wait.
+        seconds: the longest wait.
+        last: a description of the straggler's last activity.
+    """
 
     rank: int | None
     process: str
@@ -58,7 +64,10 @@ class Wait(NamedTuple):
 
 
 class StallAnalysis:
-    """records: those of one job, on one clock. failure: why the job has failed, if it has."""
+    """Finds the stragglers in one job's flight records, which must be aligned to one clock.
+
+    ``failure`` is the job's error message, if it failed.
+    """
 
     def __init__(self, records: Sequence[FlightRecord]) -> None:
         self._workers = {r.head.number: r for r in records if r.head.role == "worker"}
@@ -82,7 +91,7 @@ class StallAnalysis:
                 self._lacking.setdefault(name, set()).update(set(round_.missing) - others)
 
     def missing(self) -> list[Missing]:
-        """The missing ranks, the one with the longest wait first."""
+        """Return the missing ranks, the one with the longest wait first."""
         groups: dict[tuple[int | None, str], list[Wait]] = {}
         for wait in (*self._tensors(), *self._meetings()):
             groups.setdefault((wait.rank, wait.what), []).append(wait)
@@ -115,8 +124,11 @@ class StallAnalysis:
             yield None, PUSHED, op.tensor
 
     def _meetings(self) -> Iterator[Wait]:
-        """Waits at barriers, gathers and fences. A rank that waits there makes no other calls, so
-        its idle time is the length of the wait."""
+        """Yield the waits at barriers, gathers and fences.
+
+        A rank that is blocked there makes no other calls, so its idle time is the length of the
+        wait.
+        """
         members = [m for m in self._seen.values() if (m.role, m.state) == ("worker", "here")]
         for name, awaited in self._awaited:
             here = {m.number: m.idle for m in members if m.number not in awaited}
@@ -142,7 +154,8 @@ class StallAnalysis:
         )
 
     def silent(self) -> list[str]:
-        """Other members that have written no record."""
+        """Describe each member that wrote no flight record and is not already reported as
+        missing."""
         named = {found.rank for found in self.missing()}
         return [
             f"{m.role} {m.number} ({m.host}:pid {m.pid}) has written no record; the coordinator "
@@ -159,7 +172,7 @@ class StallAnalysis:
         return f"rank {rank}" + (f" ({known.host}:pid {known.pid})" if known is not None else "")
 
     def _last(self, rank: int | None) -> str:
-        """What is known about a rank's last actions."""
+        """Describe the last known activity of a rank."""
         record, member = self._workers.get(rank), self._seen.get(("worker", rank))
         if rank is None:
             return "no server has reported which rank is missing"
@@ -182,14 +195,14 @@ class StallAnalysis:
 
 
 def _place(frames: Sequence[str]) -> str:
-    """The innermost line of the script's own code."""
+    """Describe the innermost stack frame that belongs to the user's script."""
     own = [f for f in frames if "/site-packages/" not in f and "/lib/python3" not in f] or frames
     where, _, function = (own[-1] if own else "").rpartition(" ")
     return f" and is in {function} ({where})" if where else ""
 
 
 def sentence(found: Missing) -> str:
-    """The finding as a sentence."""
+    """Format a sentence that names the straggler, the tensor and the waiting ranks."""
     version = "" if found.version is None else f" version {found.version}"
     name = found.tensor if found.what == COME else repr(found.tensor)
     what = f"{name}{version}" + (f" (and {found.more} more)" if found.more else "")

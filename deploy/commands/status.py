@@ -23,15 +23,18 @@ Row = Sequence[Any]
 
 
 def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:
-    """Print the status and return 0. Raises Unreachable after ``timeout`` seconds without an
-    answer. job: one of several."""
+    """Print the status of the service, or of the named job, and return 0.
+
+    Raises:
+        Unreachable: If the coordinator does not reply within ``timeout`` seconds.
+    """
     status = ask_now(settings, timeout, job)
     print(json.dumps(status, indent=2) if as_json else lines_of(describe(status)))
     return 0
 
 
 def ask_now(settings: Settings, timeout: float, job: str = "") -> dict[str, Any]:
-    """Request the status for a user who waits for it."""
+    """Request the coordinator's status while showing a progress indicator."""
     with Progress(f"waiting for the coordinator at {settings.coordinator}"):
         return ask(settings.coordinator or "", timeout, keys_of(settings, "admin"), job)
 
@@ -54,7 +57,8 @@ def answer(
     timeout: float,
     keys: Keys | None,
 ) -> Reply:
-    """The coordinator's answer of this kind, or the error that it gives instead."""
+    """Send a request to the coordinator and return its reply of type ``kind``, or raise its
+    error."""
     address, *others = parse_addresses(coordinator, "--coordinator")
     reply = request(address, question, timeout, keys, tuple(others))
     if isinstance(reply, Failed):
@@ -70,7 +74,7 @@ def answer(
 
 
 def describe(status: Mapping[str, Any]) -> Iterator[str]:
-    """The status as lines of text."""
+    """Yield the status as lines of text."""
     members, servers = status["members"], status["servers"]
     if len(status.get("jobs", ())) > 1:
         yield from table_of(status["jobs"])
@@ -138,7 +142,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
 
 
 def table_of(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """A line for each job."""
+    """Yield the lines of a table with one row per job."""
     yield from columns(
         ("job", "state", "workers", "servers", "step", "tensors", "size", "about"),
         [
@@ -164,8 +168,10 @@ def _worker(member: Mapping[str, Any]) -> Row:
 
 
 def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
-    """How often so many steps of other ranks were missing on a rank that trains alone. The counts
-    are those of no step, 1, up to 2, up to 4, up to 8 and so on."""
+    """Yield a line with the staleness histogram of an asynchronous worker, if it reports one.
+
+    The buckets are 0 steps, 1, up to 2, up to 4, up to 8 and so on.
+    """
     counts = (member.get("info") or {}).get("missing_steps")
     if not isinstance(counts, list | tuple) or not any(counts):
         return
@@ -185,19 +191,19 @@ def _relay(relay: Mapping[str, Any]) -> Row:
 
 
 def _link(member: Mapping[str, Any]) -> tuple[str, str]:
-    """The transports to the servers, and the measured rate."""
+    """Format a member's transports to the servers and its measured uplink bandwidth."""
     info = member.get("info") or {}
     rate = info.get("uplink") or 0.0
     return _links(info.get("links") or {}), f"{amount(rate)}/s" if rate else "-"
 
 
 def _state(member: Mapping[str, Any]) -> str:
-    """The member's state. "busy": it is silent, but its process is alive."""
+    """Return a member's state, which is "busy" if it is alive but sends no heartbeats."""
     return "busy" if member.get("busy") else str(member["state"])
 
 
 def _links(links: Mapping[str, str]) -> str:
-    """The number of servers for each transport, such as ``shm x 2, tcp x 1``."""
+    """Return the number of servers for each transport, such as ``shm x 2, tcp x 1``."""
     count = Counter(links.values())
     return ", ".join(f"{way} x {count[way]}" for way in sorted(count)) or "-"
 
@@ -210,7 +216,7 @@ def _server(server: Mapping[str, Any]) -> Row:
 
 
 def columns(head: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
-    """The lines of a table with aligned columns."""
+    """Yield the lines of a table with aligned columns."""
     cells = [list(map(str, row)) for row in (head, *rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
@@ -218,7 +224,7 @@ def columns(head: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
 
 
 def amount(number: float) -> str:
-    """A number of bytes with its unit, such as ``1.5 MiB``."""
+    """Format a byte count, such as ``1.5 MiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if abs(number) < 1024:
             return f"{number:.4g} {unit}"

@@ -47,13 +47,13 @@ class Source:
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """Workers by rank, then relays, then servers."""
+        """The sort key of the process: workers by rank, then relays, then servers."""
         about = self.about
         place = ROLES.index(about["role"]) if about["role"] in ROLES else len(ROLES)
         return place, about["number"], about["pid"]
 
     def ends(self, end: str) -> Ends:
-        """The starts ("s") or the finishes ("f") of arrows, by their ids."""
+        """Return the flow start ("s") or flow finish ("f") events, keyed by flow ID."""
         return {event["id"]: event for event in self.events if event["ph"] == end}
 
 
@@ -68,10 +68,14 @@ class Arrow:
 
 
 def merge(folder: Path, out: Path | None, *, as_json: bool) -> int:
-    """Write the merged timeline and print a summary. Returns 1 if a file was skipped.
+    """Write the merged timeline and print a summary. Return 1 if a file was skipped, otherwise 0.
 
-    out: the file to write, by default MERGED in the folder. Raises ConfigError for a folder without
-    timelines, and for a file that cannot be written.
+    Args:
+        folder: the directory with the timelines.
+        out: the output file; defaults to timeline.json in that directory.
+
+    Raises:
+        ConfigError: If there are no timelines or the output cannot be written.
     """
     sources, skipped = gather(folder)
     for path, why in skipped.items():
@@ -100,7 +104,7 @@ def merge(folder: Path, out: Path | None, *, as_json: bool) -> int:
 
 
 def gather(folder: Path) -> tuple[list[Source], dict[Path, str]]:
-    """The timelines in a folder, and for each file that cannot be used the reason."""
+    """Return the timelines in a directory, and for each file that cannot be used the reason."""
     hint = "pass the folder that was set with --trace or GRADSUM_TRACE when the job ran"
     try:
         paths = sorted(path for path in folder.iterdir() if NAME.fullmatch(path.name))
@@ -121,7 +125,7 @@ def gather(folder: Path) -> tuple[list[Source], dict[Path, str]]:
 
 
 def read(path: Path) -> Source:
-    """Read one file. ValueError says why it cannot be used."""
+    """Parse a timeline file. Raise ValueError if it is malformed or truncated."""
     try:
         whole = json.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
@@ -138,7 +142,7 @@ def read(path: Path) -> Source:
 
 
 def _whole(event: object) -> bool:
-    """Whether an event has all fields that merging needs."""
+    """Return whether an event has all fields that merging needs."""
     if not isinstance(event, dict) or type(event.get("pid")) is not int:
         return False
     if event.get("ph") == "M":
@@ -148,14 +152,14 @@ def _whole(event: object) -> bool:
 
 
 def pair(sources: Sequence[Source]) -> list[Arrow]:
-    """The arrows with both ends, ordered by their ids."""
+    """Match send and receive events by flow ID, and return the complete pairs in ID order."""
     starts = {name: (s, event) for s in sources for name, event in s.ends("s").items()}
     stops = {name: (s, event) for s in sources for name, event in s.ends("f").items()}
     return [Arrow(*starts[name], *stops[name]) for name in sorted(starts.keys() & stops.keys())]
 
 
 def clocks(sources: Sequence[Source]) -> dict[str, Offset]:
-    """The offset of each clock from that of the first source."""
+    """Return the offset of each clock from that of the first source."""
     least = bounds(
         (
             arrow.source.about["clock"],
@@ -172,8 +176,8 @@ def clocks(sources: Sequence[Source]) -> dict[str, Offset]:
 def combined(
     sources: Sequence[Source], arrows: Sequence[Arrow], found: dict[str, Offset]
 ) -> Iterator[Event]:
-    """All events with times by the reference clock, starting at 0. Processes and arrows get new
-    numbers."""
+    """Yield all events on the reference clock, starting at 0, with processes and flows
+    renumbered."""
     numbers = {arrow.departure["id"]: number for number, arrow in enumerate(arrows, 1)}
     shifts = [microseconds(found[source.about["clock"]].seconds) for source in sources]
     begin = min(
@@ -215,7 +219,7 @@ def _described(source: Source, offset: Offset) -> dict[str, Any]:
 
 
 def _lines(summary: dict[str, Any]) -> Iterator[str]:
-    """The summary as lines of text."""
+    """Yield the summary as lines of text."""
     yield from columns(
         ("process", "host", "pid", "spans", "dropped", "clock ahead s", "error s", "by"),
         [

@@ -19,8 +19,12 @@ from gradsum.system import textfile
 
 
 def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:
-    """Print the coordinator's tuning state and return 0. Raises Unreachable, or UsageError if the
-    coordinator does not tune. job: one of several."""
+    """Print the tuning state of the current or named job and return 0.
+
+    Raises:
+        Unreachable: If the coordinator does not reply.
+        UsageError: If tuning is off.
+    """
     status = ask_now(settings, timeout, job)
     if not status.get("tunes"):
         raise UsageError(
@@ -46,7 +50,7 @@ def show(path: Path, *, as_json: bool) -> int:
 
 
 def describe(picture: Mapping[str, Any]) -> Iterator[str]:
-    """The tuning state as lines of text, the fastest setting first."""
+    """Yield the tuning state as lines of text, the fastest setting first."""
     yield f"state    {picture['state']}"
     for name in ("current", "best"):
         if picture[name]:

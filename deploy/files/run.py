@@ -12,7 +12,8 @@ FOLDERS: Final = ("container", "kubernetes", "slurm", "systemd")
 
 
 def run(name: str) -> int:
-    """Copy a folder into the current one, and print what is in it. Raises ConfigError."""
+    """Copy a template directory into the working directory and list its files. Raises
+    ConfigError."""
     if name not in FOLDERS:
         raise ConfigError(f"no files for {name!r}", hint=f"there are {', '.join(FOLDERS)}")
     target = Path(name)

@@ -1,4 +1,4 @@
-"""The launcher's child processes: starting, signalling and reaping them, so that none is left over.
+"""The launcher's child processes: starting, signaling and reaping them, so that none is left over.
 
 Rules:
 
@@ -6,9 +6,9 @@ Rules:
   child of the launcher.
 - A direct child is killed when the launcher dies, for any reason. The kernel ties this
   (PR_SET_PDEATHSIG) to the thread that forks, so the launcher forks in its only thread.
-- A signal is sent to the first process of each process tree, which may need its own children to end
-  cleanly. The trees are determined again each time, since a process that has lost its parent is now
-  the first of its own tree.
+- A signal is sent to the first process of each process tree, which may need its own children to
+  exit cleanly. The trees are determined again each time, since a process that has lost its parent
+  is now the first of its own tree.
 """
 
 from __future__ import annotations
@@ -44,7 +44,12 @@ _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ER
 
 @dataclass(slots=True)
 class Child:
-    """A started process. label: the prefix of its output. name: for use in messages."""
+    """A started process.
+
+    Attributes:
+        label: the prefix of its output.
+        name: for use in messages.
+    """
 
     label: str
     name: str
@@ -53,12 +58,12 @@ class Child:
     command: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     listens: bool = False
-    """Whether it has the launcher's standard input."""
+    """Whether the child inherits the launcher's stdin."""
     terminal: bool = False
-    """Whether that is a terminal, on which prompts must appear at once."""
+    """Whether the child's stdin is a terminal, so that prompts must appear immediately."""
     lines: dict[int, Lines] = field(default_factory=lambda: {1: Lines(), 2: Lines()})
     tail: collections.deque[str] = field(default_factory=lambda: collections.deque(maxlen=_TAIL))
-    """The last lines of its stderr."""
+    """The last lines of the child's stderr."""
 
     @property
     def running(self) -> bool:
@@ -83,31 +88,34 @@ class Child:
 
     @property
     def victim(self) -> bool:
-        """Whether it has failed only because another process has."""
+        """Whether the child failed only as a consequence of another process's failure."""
         if self.daemon:  # 1: the job has failed, 4: a peer was lost
             return self.code == 4 or (self.code == 1 and not self.crashed)
         return self.code == 4 or any(map(_LOST.search, self.tail))
 
     @property
     def crashed(self) -> bool:
-        """Whether an exception has ended it, for which Python exits with 1, too."""
+        """Whether the child printed a traceback; exit code 1 alone does not imply an exception."""
         return any(line.startswith("Traceback (most recent call last)") for line in self.tail)
 
     @property
     def verdict(self) -> int:
-        """The launcher's exit code if this process is the cause of a failure: its own code. Python
-        exits with 1 for any exception; for gradsum's errors it is the code that its commands use.
+        """The exit code for the launcher if this child caused the failure.
+
+        This is the child's own code, except that Python's code 1 for an uncaught gradsum error is
+        replaced by the code that gradsum's commands use for that error.
         """
         kind = "PeerLost" if self.victim else self.cause.partition(":")[0].rpartition(".")[2]
         return _CODES.get(kind, 1) if self.code == 1 and not self.daemon else self.code or 1
 
     @property
     def left(self) -> bool:
-        """Whether it was asked to leave, and the job continues without it."""
+        """Whether the worker left an elastic job on request, so that the job continues without
+        it."""
         return self.code == 0 and any("leaving the job as asked" in line for line in self.tail)
 
     def story(self) -> str:
-        """How it has failed, in one sentence."""
+        """Describe in one sentence how the child failed."""
         code = self.process.returncode or 0
         if code < 0:
             hint = " (out of memory?)" if code == -signal.SIGKILL else ""
@@ -119,7 +127,7 @@ class Child:
 
 
 def become_reaper() -> None:
-    """From now on descendants that lose their parent become children of this process."""
+    """Make this process a subreaper, so that it adopts orphaned descendants."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
@@ -134,7 +142,8 @@ def spawn(
 ) -> Child:
     """Start a process in a session of its own, with its output in pipes. Raises OSError.
 
-    listens: it gets the launcher's standard input, if that can be read.
+    Args:
+        listens: it gets the launcher's standard input, if that can be read.
     """
     listens = listens and _readable()
     process = subprocess.Popen(
@@ -151,8 +160,8 @@ def spawn(
 
 
 def _readable() -> bool:
-    """Whether the launcher can read its standard input. As a background job of a shell it must not:
-    the terminal belongs to the process in the foreground."""
+    """Return whether the launcher can read its standard input. As a background job of a shell it
+    must not: the terminal belongs to the process in the foreground."""
     try:
         written_only = fcntl.fcntl(0, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY  # under nohup
         return not written_only and (not os.isatty(0) or os.tcgetpgrp(0) == os.getpgrp())
@@ -161,7 +170,7 @@ def _readable() -> bool:
 
 
 def reap(children: Iterable[Child]) -> list[Child]:
-    """Reap every child process that has ended, and return those of ``children`` among them."""
+    """Reap every child process that has exited, and return those of ``children`` among them."""
     known = {child.process.pid: child for child in children if child.running}
     ended = []
     with contextlib.suppress(ChildProcessError):
@@ -176,7 +185,7 @@ def reap(children: Iterable[Child]) -> list[Child]:
 
 
 def descendants(spared: Iterable[Child] = ()) -> list[psutil.Process]:
-    """All live descendants of this process, except the ``spared`` children and theirs."""
+    """Return all live descendants of this process, except the ``spared`` children and theirs."""
     safe = set()
     for child in spared:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -194,8 +203,8 @@ def _lives(process: psutil.Process) -> bool:
 
 
 def heads(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
-    """The first process of each process tree. If it is a shell, also the processes that it runs,
-    since shells do not pass signals on."""
+    """Return the root of each process tree, plus the children of shells, which do not forward
+    signals."""
     among = {process.pid: process for process in processes}
 
     def leads(process: psutil.Process) -> bool:
@@ -218,8 +227,10 @@ def _is_shell(process: psutil.Process) -> bool:
 
 
 def listeners(processes: Iterable[psutil.Process], number: int) -> list[psutil.Process]:
-    """The first process on each branch that has a handler for a signal. Wrappers above it would be
-    killed by the signal, and its children, such as data loaders, have only inherited the handler.
+    """Return the topmost process on each branch that handles signal ``number``.
+
+    The signal would kill the wrappers above it, and its children, such as data loaders, have only
+    inherited the handler.
     """
     among = {process.pid: process for process in processes}
     handling = {pid for pid in among if _handles(pid, number)}
@@ -239,14 +250,14 @@ def listeners(processes: Iterable[psutil.Process], number: int) -> list[psutil.P
 def _handles(pid: int, number: int) -> bool:
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except OSError:  # it has ended
+    except OSError:  # it has exited
         return False
     caught = re.search(r"^SigCgt:\s*(\w+)", status, re.MULTILINE)
     return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
 
 
 def send(processes: Iterable[psutil.Process], number: signal.Signals) -> None:
-    """Send a signal to processes; those that have ended are ignored."""
+    """Send a signal to processes; those that have exited are ignored."""
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
             process.send_signal(number)

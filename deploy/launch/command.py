@@ -14,10 +14,15 @@ _WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")  # options of Python that 
 
 
 def resolve(words: Sequence[str], *, module: bool = False, no_python: bool = False) -> list[str]:
-    """The full command. ``python``, scripts and modules run with this Python interpreter.
+    """Return the worker's full command line. Python code runs with the current interpreter.
 
-    words: the user's command. module: run it as a module (``-m``). no_python: it is a program, not
-    a script. Raises ConfigError for an empty command, a missing script or an unknown program.
+    Args:
+        words: the user's command.
+        module: whether to run it as a module (``-m``).
+        no_python: whether it is an executable rather than a script.
+
+    Raises:
+        ConfigError: If the command is empty, or the script or program is not found.
     """
     if not words:
         raise ConfigError("nothing to run", hint="gradsum launch ... -- python train.py")
@@ -42,7 +47,8 @@ def _program(word: str) -> str:
 
 
 def _script(arguments: Sequence[str]) -> str | None:
-    """The script among Python's arguments; None for ``-c``, ``-m``, ``-`` or no arguments."""
+    """Return the script among Python's arguments; None for ``-c``, ``-m``, ``-`` or no
+    arguments."""
     words = iter(arguments)
     for word in words:
         if word in _WITH_VALUE:

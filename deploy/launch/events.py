@@ -1,7 +1,7 @@
 """The launcher's event loop: output of its children, their exits, and signals to the launcher.
 
 One loop in one thread waits for all of these at once, and never blocks on a single child. A line
-without an end may be a prompt: it is shown when the child that has the terminal prints nothing
+without a newline may be a prompt: it is shown when the child that has the terminal prints nothing
 more.
 """
 
@@ -24,10 +24,10 @@ TICK = 0.2  # seconds to wait for events; a prompt appears after this time
 
 
 class Watch:
-    """Watches the launcher's children and signals.
+    """The event loop that handles the output and exits of children, and signals to the launcher.
 
-    signals: those received that end the job, in their order. verbose: show the output of daemons.
-    ending: the launcher is ending the daemons, so their messages are not shown any more.
+    ``signals`` lists the termination signals received so far. Setting ``ending`` hides the daemons'
+    messages during shutdown; ``verbose`` shows all their output.
     """
 
     def __init__(self, console: Console, *, verbose: bool) -> None:
@@ -48,7 +48,7 @@ class Watch:
                 self._selector.register(pipe, selectors.EVENT_READ, (child, number, pipe))
 
     def running(self, *, daemons: bool) -> list[Child]:
-        """The daemons or the workers that are still running."""
+        """Return the daemons or the workers that are still running."""
         return [child for child in self.children if child.running and child.daemon is daemons]
 
     def tick(self, limit: float = TICK) -> list[Child]:
@@ -73,14 +73,14 @@ class Watch:
         return ended
 
     def _pass_on(self, number: signal.Signals) -> None:
-        """Pass a signal on to the workers. It asks for something, for example a checkpoint."""
+        """Forward a user signal, such as a checkpoint request, to the workers that handle it."""
         hearing = listeners(descendants(spared=self.running(daemons=True)), number)
         if not hearing:
             self._console.note(f"{number.name} has no effect: no worker handles it")
         send(hearing, number)
 
     def _read(self, child: Child, number: int, pipe: IO[bytes]) -> bool:
-        """Show what a pipe contains. False if it is empty or at its end."""
+        """Read and print a child's pending output. Return False if there is none or at EOF."""
         try:
             data = os.read(pipe.fileno(), 1 << 16)
         except BlockingIOError:
@@ -101,8 +101,8 @@ class Watch:
                 self._console.prompt(number, child.label, lines.unfinished)
 
     def finish(self, child: Child) -> None:
-        """Show the rest of an ended child's output. The pipes may stay open, since its own children
-        have inherited them."""
+        """Print an exited child's remaining output without waiting for EOF, since its own children
+        may hold the pipes open."""
         for key in list(self._selector.get_map().values()):
             if key.data and key.data[0] is child:
                 while self._read(*key.data):
@@ -118,15 +118,16 @@ class Watch:
             self._console.line(2, child.label, line)
 
     def close(self) -> None:
-        """Call it after the last child has ended."""
+        """Print the remaining output and close the selector. Call this after all children have
+        exited."""
         for child in self.children:
             self.finish(child)
         self._selector.close()
 
     @contextmanager
     def hearing(self) -> Iterator[None]:
-        """Inside the block signals wake the loop and are recorded. Afterwards the previous handlers
-        are restored."""
+        """Install handlers that record signals and wake the loop; restore the previous ones on
+        exit."""
         told = dict.fromkeys(ENDING, self._note) | dict.fromkeys(ASKING, self._ask)
         reader, writer = os.pipe()
         os.set_blocking(reader, False)

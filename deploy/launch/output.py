@@ -34,7 +34,8 @@ class Lines:
         self._rest = b""
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Add data. Returns the lines that it completes, without line ends and overwritten text."""
+        """Add data. Returns the lines that it completes, without line endings and overwritten
+        text."""
         *whole, rest = (self._rest + data).split(b"\n")
         head, overwritten, last = rest.rpartition(b"\r")
         if overwritten:  # keep one overwritten state: the new one may still be empty
@@ -61,13 +62,13 @@ class Lines:
 
 
 def _final(line: bytes) -> bytes:
-    """The part of a line that remains visible on a terminal."""
+    """Return the part of a line that remains visible on a terminal."""
     parts = line.rstrip(b"\r").split(b"\r")
     return parts[-1] if parts else b""
 
 
 def unnamed(line: bytes, label: str) -> bytes:
-    """Remove torch's own prefix from a line if the label says the same."""
+    """Strip torch's ``[rankN]:`` prefix from a line if the launcher's label names the same rank."""
     named = _TORCHS.match(line)
     return line[named.end() :] if named and label == f"w{named[1].decode()}" else line
 

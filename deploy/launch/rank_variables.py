@@ -61,13 +61,13 @@ class Layout:
         return self.workers * self.launchers
 
     def rank(self, local: int) -> int:
-        """The global rank of this launcher's worker number ``local``."""
+        """Return the global rank of this launcher's worker number ``local``."""
         return self.launcher * self.workers + local
 
 
 def layout(workers: int, nodes: int | None, node: int | None, env: Mapping[str, str]) -> Layout:
-    """The layout given by --nnodes and --node-rank, else by an outer launcher such as srun, else a
-    single launcher. Raises ConfigError."""
+    """Return the layout given by --nnodes and --node-rank, else by an outer launcher such as srun,
+    else a single launcher. Raises ConfigError."""
     outer = {} if nodes == 1 or node is not None else _outer(env)
     if nodes is None and node is None and "world_size" in outer:
         host_launchers, host_place = outer.get("local_size", 1), outer.get("local_rank", 0)
@@ -85,8 +85,8 @@ def layout(workers: int, nodes: int | None, node: int | None, env: Mapping[str, 
 
 
 def _outer(env: Mapping[str, str]) -> dict[str, int]:
-    """This launcher's number and the number of launchers, from the variables of srun, mpirun or
-    Kubernetes; {} if there are none. A size without a rank is ignored."""
+    """Return this launcher's number and the number of launchers, from the variables of srun, mpirun
+    or Kubernetes; {} if there are none. A size without a rank is ignored."""
     pods = [env.get(name, "") for name in _PODS]
     if all(text.isascii() and text.isdecimal() for text in pods):  # "1:4": an elastic job
         return {"world_size": int(pods[0]), "rank": int(pods[1])}
@@ -101,32 +101,32 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
 
 
 def choose_run_id(where: Layout, env: Mapping[str, str]) -> str:
-    """Return a new run ID for a single launcher. Several launchers have that of the srun or mpirun
-    that has started all of them, or none."""
+    """Return a new run ID for a single launcher. For several, return the ID of the srun or mpirun
+    that started them, or ""."""
     if where.launchers == 1:
         return uuid.uuid4().hex
     return runs.find_run(clean(env), where.launchers).id
 
 
 def first_host(nodelist: str) -> str:
-    """The first name of a Slurm node list: ``node[03-05,9],x1`` -> ``node03``."""
+    """Return the first name of a Slurm node list: ``node[03-05,9],x1`` -> ``node03``."""
     match = re.match(r"([^,\[]+)(?:\[([^-,\]]+))?", nodelist)
     return match[1] + (match[2] or "") if match else ""
 
 
 def without_ranks(env: Mapping[str, str]) -> dict[str, str]:
-    """The environment without an outer launcher's variables about ranks."""
+    """Return the environment without an outer launcher's variables about ranks."""
     return {name: value for name, value in env.items() if name not in _RANKS}
 
 
 def without_place(env: Mapping[str, str]) -> dict[str, str]:
-    """The environment of a worker to which the coordinator will assign a rank."""
+    """Remove the global rank variables, for a worker whose rank the coordinator will assign."""
     said = {*_RANKS, "TORCHELASTIC_RUN_ID"}  # with it, frameworks expect torchrun's ranks
     return {name: value for name, value in env.items() if name not in said or "LOCAL" in name}
 
 
 def clean(env: Mapping[str, str]) -> dict[str, str]:
-    """The environment without variables about ranks and jobs."""
+    """Return the environment without variables about ranks and jobs."""
     return {name: value for name, value in without_ranks(env).items() if name not in _JOB}
 
 
@@ -136,7 +136,10 @@ def master_address(
     """MASTER_ADDR and MASTER_PORT for torch.distributed. gradsum itself needs neither.
 
     With several launchers MASTER_ADDR is set only if the address is known, since a wrong one would
-    be worse than none. port: required for a single launcher.
+    be worse than none.
+
+    Args:
+        port: required for a single launcher.
     """
     if where.launchers == 1:
         return {"MASTER_ADDR": address or "127.0.0.1", "MASTER_PORT": str(port)}
@@ -147,7 +150,7 @@ def master_address(
 
 
 def worker_variables(where: Layout, local: int) -> dict[str, str]:
-    """torchrun's rank variables for this launcher's worker number ``local``."""
+    """Return torchrun's rank variables for this launcher's worker with index ``local``."""
     rank, world = str(where.rank(local)), str(where.world)
     return {
         "RANK": rank,

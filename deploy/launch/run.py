@@ -10,8 +10,9 @@ Rules for failures:
 
 Rules for the end of a job:
 
-- Workers are ended before daemons, so that they do not report a lost daemon.
-- A worker is ended before its own children: a clean exit may need them, for example to load data.
+- Workers are terminated before daemons, so that they do not report a lost daemon.
+- A worker is terminated before its own children: a clean exit may need them, for example to load
+  data.
 - After ``grace`` seconds all remaining processes are killed, also those that a script has left in
   the background.
 
@@ -53,16 +54,16 @@ from gradsum.system.service_notify import VARIABLE
 
 SETTLE = 3.0  # seconds to wait for the process that has caused the failure of others
 RELAY = "relay"  # label of the relay's lines; shards add their number
-RELAYS = 20  # restarts of a relay; if it fails more often, the cause will last
+RELAYS = 20  # maximum restarts of a relay; more failures indicate a persistent cause
 LAST_LIMIT = 5.0  # seconds to wait for killed processes to disappear
 
 
-DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's folder must not shadow modules
+DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's directory must not shadow modules
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """The arguments of one run. Times are in seconds."""
+    """The options of one ``gradsum launch`` invocation. Times are in seconds."""
 
     command: tuple[str, ...]  # the full command of a worker, see command.resolve
     layout: rank_variables.Layout
@@ -78,9 +79,9 @@ class Launch:
     run: str = ""  # the run ID, if all launchers of the job can agree on one
     master_addr: str | None = None
     master_port: int | None = None
-    grace: float = 10.0  # from the request to end until processes are killed
+    grace: float = 10.0  # between SIGTERM and SIGKILL
     start_timeout: float = 30.0  # until the coordinator must be ready
-    unknown: tuple[str, ...] = ()  # misspelt variables that the launcher has warned about already
+    unknown: tuple[str, ...] = ()  # misspelled variables that the launcher has warned about already
     local: str = "auto"  # how the workers of this machine are summed first
     relay_shards: int | None = 1  # processes of the relay; None: by the usable cores
     port_range: str | None = None  # of servers and relay
@@ -102,7 +103,7 @@ class Launch:
 
 
 def require_fitting(args: argparse.Namespace) -> None:
-    """ConfigError for options that contradict each other."""
+    """Raise ConfigError for options that contradict each other."""
     if args.standalone and args.coordinator:
         raise ConfigError(
             "--standalone starts a coordinator of its own", hint="leave out --coordinator"
@@ -145,8 +146,8 @@ def run(launch: Launch) -> int:
 
 
 def _require_sizes(workers: int, least: int, most: int) -> None:
-    """Check sizes that the coordinator would refuse as well, to name the launcher's options in the
-    error."""
+    """Validate --min-workers and --max-workers before the coordinator does, so that the error names
+    the launcher's options."""
     if least > workers:
         hint = f"from 1 to --nproc-per-node, {workers}"
         raise ConfigError(f"--min-workers {least} of {workers} workers", hint=hint)
@@ -159,18 +160,19 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
 
 
 SILENT: Final = ("--http", "off")
-"""The port that the setting ``http`` names is the coordinator's."""
+"""Flags that disable monitoring on servers and relays: the coordinator owns the ``http`` port."""
 
 
 def _daemon_environment(launch: Launch) -> dict[str, str]:
-    """Their environment: no variables about ranks, and none that the launcher has warned about."""
+    """Return the daemons' environment, without rank variables and those already warned about."""
     env = rank_variables.clean(launch.env) | launch.job_variables
     not_theirs = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
     return {name: value for name, value in env.items() if name not in not_theirs}
 
 
 def _coordinator_command(launch: Launch, port_file: Path) -> tuple[str, ...]:
-    """The coordinator's command line. It writes its address to ``port_file`` when it is ready."""
+    """Return the coordinator's command line. It writes its address to ``port_file`` when it is
+    ready."""
     options = ["--workers", str(launch.layout.world), "--servers", str(launch.servers)]
     if launch.min_workers:
         options += ["--min-workers", str(launch.min_workers)]
@@ -187,13 +189,18 @@ def _coordinator_command(launch: Launch, port_file: Path) -> tuple[str, ...]:
 
 
 def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
-    """A server's command line. address: the coordinator's."""
+    """Return a server's command line.
+
+    Args:
+        address: the coordinator's.
+    """
     options = ("--coordinator", address, "--shards", "1", *SILENT)
     return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
 
 
 def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
-    """The command line of a shard of this machine's relay; only the workers here connect to it."""
+    """Return the command line of a shard of this machine's relay; only the workers here connect to
+    it."""
     options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *SILENT]
     if shards > 1:
         options += ["--shards", str(shards), "--shard", str(shard)]
@@ -201,7 +208,7 @@ def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tup
 
 
 def _log_options(env: Mapping[str, str], verbose: bool) -> tuple[str, ...]:
-    """Daemons log warnings only, unless the user has asked for more."""
+    """Return flags that limit a daemon's log to warnings, unless the user asked for more."""
     return () if verbose or "GRADSUM_LOG_LEVEL" in env else ("--log-level", "WARNING")
 
 
@@ -216,7 +223,7 @@ class _Job:
         self._restarts = 0
         self._relays = 0  # restarts of the relay, which are not counted as the others
         self._done = False  # a worker has finished its work
-        self._answered = 0  # signals that were answered by a note; any further one kills the job
+        self._answered = 0  # signals acknowledged so far; any further one kills the job
 
     def run(self) -> int:
         with self._watch.hearing():
@@ -231,7 +238,7 @@ class _Job:
     # start
 
     def _start(self) -> bool:
-        """Start all processes. False if one has failed or a signal has arrived meanwhile."""
+        """Start all processes. Return False if one has failed or a signal has arrived meanwhile."""
         address = self._launch.coordinator
         if self._launch.servers:
             address = self._start_daemons()
@@ -259,7 +266,7 @@ class _Job:
         return True
 
     def _common(self, address: str | None) -> dict[str, str]:
-        """Variables for all workers, in addition to the inherited ones."""
+        """Return the environment variables to add for every worker."""
         launch, port = self._launch, self._launch.master_port
         if port is None and launch.layout.launchers == 1:
             port = free_port()
@@ -315,8 +322,8 @@ class _Job:
     # while it runs
 
     def _wait(self, condition: Callable[[], object], limit: float = float("inf")) -> bool:
-        """Wait up to ``limit`` seconds for a condition. False if the time is up, a child has failed
-        or a signal has arrived."""
+        """Wait up to ``limit`` seconds for a condition. Return False if the time is up, a child has
+        failed or a signal has arrived."""
         deadline = time.monotonic() + limit
         while not (self._failed or self._watch.signals):
             if condition():
@@ -339,7 +346,7 @@ class _Job:
                 self._done = True
 
     def _dispensable(self, child: Child) -> bool:
-        """Whether the job can continue without a failed child.
+        """Return whether the job can continue without a failed child.
 
         - A server: if another one is running or can be started.
         - A worker of an elastic job: if others run on this host, or it can be restarted. Otherwise
@@ -360,8 +367,8 @@ class _Job:
 
     @property
     def _restartable(self) -> bool:
-        """Whether a child may be restarted. After a worker has finished, the job is about to
-        end."""
+        """Whether restarts remain and no worker has finished, which would mean that the job is
+        ending."""
         return self._restarts < self._launch.max_restarts and not self._done
 
     def _restart(self, child: Child) -> bool:
@@ -378,7 +385,7 @@ class _Job:
         )
         return True
 
-    # the end
+    # shutdown
 
     def _blame(self) -> int:
         """Report why the job has failed or was interrupted. Returns the exit code, 0 for
@@ -404,7 +411,7 @@ class _Job:
         return guilty.verdict
 
     def _end(self) -> None:
-        """End all remaining processes, workers first, and wait until none is left."""
+        """Terminate all remaining processes, workers first, and wait for them to exit."""
         start, watch = time.monotonic(), self._watch
         watch.ending = True
         told: set[psutil.Process] = set()

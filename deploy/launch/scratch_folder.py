@@ -1,7 +1,7 @@
-"""A temporary folder that is removed when its process ends.
+"""A temporary directory that is removed when its process exits.
 
-If the process is killed, its folder is left behind, with a lock file that no process holds. The
-next process that creates a folder with the same prefix removes it.
+If the process is killed, its directory is left behind, with a lock file that no process holds. The
+next process that creates a directory with the same prefix removes it.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _LOCK: Final = "lock"
 
 @contextmanager
 def scratch(prefix: str) -> Iterator[Path]:
-    """Create the folder, and remove it at the end of the block."""
+    """Create a locked temporary directory, and remove it when the context exits."""
     _tidy(prefix)
     with tempfile.TemporaryDirectory(prefix=prefix) as name:
         folder = Path(name)
         with (folder / "new").open("w") as lock:
-            with suppress(OSError):  # without file locks, no process removes the folder either
+            with suppress(OSError):  # without file locks, no process removes the directory either
                 fcntl.flock(lock, fcntl.LOCK_EX)
             (folder / "new").rename(folder / _LOCK)  # after locking: the name implies a held lock
             yield folder
@@ -41,7 +41,8 @@ def _tidy(prefix: str) -> None:
 
 
 def in_use(prefix: str) -> Iterator[Path]:
-    """This user's folders with this prefix whose processes are running."""
+    """Yield this user's temporary directories with ``prefix`` whose owning process is still
+    running."""
     for folder in sorted(Path(tempfile.gettempdir()).glob(f"{prefix}*")):
         with suppress(OSError):  # removed meanwhile
             if folder.lstat().st_uid != os.getuid():

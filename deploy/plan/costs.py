@@ -1,4 +1,4 @@
-"""Reads measured processor costs for ``gradsum plan``, and derives the cores that a link needs."""
+"""Reads measured CPU costs for ``gradsum plan``, and derives the cores that a link needs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,11 @@ def _parse_cost(entry: Mapping[str, float]) -> Cost:
 
 
 def count_cores(costs: Mapping[bool, Processors], rate: float, size: int) -> tuple[Need, ...]:
-    """Return the needs at ``rate`` bytes/s in slices of ``size``. costs: by whether encrypted."""
+    """Return the cores that each role needs for ``rate`` bytes/s in slices of ``size`` bytes.
+
+    Args:
+        costs: CPU costs, keyed by whether data is encrypted.
+    """
     return tuple(
         Need(role, encrypted, each.protocol.cores(rate, size), each.io.cores(rate, size))
         for encrypted, both in costs.items()

@@ -1,4 +1,4 @@
-"""The answer of ``gradsum plan``, also as text of at most 100 columns for usual values."""
+"""The estimates of ``gradsum plan`` and their text report, normally at most 100 columns wide."""
 
 from __future__ import annotations
 
@@ -14,15 +14,20 @@ from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.run import simulate
 
 EVERY: Final = (10, 50, 500)
-"""Steps between two sums that the report shows."""
+"""The local SGD ``sync_every`` values that the report shows."""
 
 _NOTHING: Final = 1e-6  # seconds of computation
 
 
 @dataclass(frozen=True, slots=True)
 class Ahead:
-    """Seconds of a step on average. setting: what to pass. waiting: if ranks wait for each sum.
-    overlapped: if they go on meanwhile; None where they never wait."""
+    """The estimated mean step time of asynchronous or local SGD training, in seconds.
+
+    Attributes:
+        setting: the argument that selects the mode.
+        waiting: if ranks block on each sum; None if they never do.
+        overlapped: if communication overlaps with computation.
+    """
 
     setting: str
     waiting: float | None
@@ -30,7 +35,8 @@ class Ahead:
 
 
 def ahead(shape: Profile, cluster: Cluster) -> tuple[Ahead, ...]:
-    """Estimates from the computation of a step, and the simulated time of one sum alone."""
+    """Estimate asynchronous and local SGD step times from the compute time and one simulated
+    sum."""
     compute = shape.seconds
     alone = simulate(shape.paced(_NOTHING), cluster, barrier=True).seconds
     return (
@@ -43,7 +49,7 @@ def ahead(shape: Profile, cluster: Cluster) -> tuple[Ahead, ...]:
 
 
 def _describe_ahead(found: tuple[Ahead, ...], servers: int) -> Iterator[str]:
-    """The lines of the report."""
+    """Yield the table of asynchronous and local SGD step times."""
     yield f"without a sum in each step, with {servers} CPU servers:"
     yield from columns(
         ("setting", "step ms", "with overlap ms"),
@@ -62,10 +68,13 @@ def _describe_ahead(found: tuple[Ahead, ...], servers: int) -> Iterator[str]:
 class Row:
     """The estimates for one number of servers.
 
-    seconds: of a simulated step; best_seconds: lower bound; fifo_seconds: lower bound without
-    scheduling. gain: all-reduce time divided by ``seconds``. link: share of time in which a
-    worker's link is busy. flat_seconds: of a simulated step in which the workers of a machine are
-    not summed first.
+    Attributes:
+        seconds: the simulated step time.
+        best_seconds: its lower bound.
+        fifo_seconds: the lower bound without scheduling.
+        gain: the all-reduce step time divided by ``seconds``.
+        link: the utilization of a worker's link.
+        flat_seconds: the simulated step time without summing within each machine first.
     """
 
     servers: int
@@ -79,11 +88,17 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """All rows, and the values that they were computed from, in bytes, seconds and bytes per
-    second. assumed: ``compute`` was not given. all_reduce: seconds of a step over a perfect ring of
-    machines, flat_all_reduce: of all workers. knee: the recommended number of servers. adds: what
-    a core adds to a sum. ahead: steps without a sum, with the recommended number of servers.
-    needs: the cores that fill a link with slices of ``slice_bytes``."""
+    """The results and inputs of ``gradsum plan``, in bytes, seconds and bytes per second.
+
+    Attributes:
+        assumed: whether ``compute`` is a default rather than given.
+        all_reduce: the step time with an ideal ring of machines.
+        flat_all_reduce: the same with a ring of all workers.
+        knee: the recommended number of servers.
+        adds: the summation throughput of one core.
+        ahead: asynchronous and local SGD estimates for ``knee`` servers.
+        needs: the cores needed to saturate a link with slices of ``slice_bytes``.
+    """
 
     model: str
     nbytes: int
@@ -107,7 +122,7 @@ class Answer:
 
 
 def describe(found: Answer) -> Iterator[str]:
-    """The report as lines of text."""
+    """Yield the report as lines of text."""
     several = found.workers_per_machine > 1
     members = f"{found.workers} workers"
     ring = f"{found.all_reduce * 1e3:.1f} ms per step"

@@ -33,26 +33,27 @@ from gradsum.system.parent_death import end_with_parent
 from gradsum.system.paths import typed
 
 GOODPUT: Final = 1448 / 1514
-"""Share of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
+"""Fraction of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
 
 NEAR: Final = 1.02
 """The recommended number of servers (the knee) is the smallest one whose step takes at most this
 factor times the best step."""
 
 MOST: Final = 10_000
-"""Most workers or servers to plan for."""
+"""Maximum number of workers or servers to plan for."""
 
 MOST_PER_MACHINE: Final = 64
-"""Most workers on one machine to plan for."""
+"""Maximum number of workers on one machine to plan for."""
 
 FEW: Final = 4
-"""Rows up to which one process computes them all: starting others would take longer."""
+"""Maximum number of rows to compute serially; starting a process pool would take longer."""
 
 DEFAULT_ROWS: Final = 65
-"""Most rows without --servers. Each takes a fraction of a second, so 10,000 would take an hour."""
+"""Maximum number of rows without --servers. Each takes a fraction of a second, so 10,000 would take
+an hour."""
 
 LATENCY_US: Final = 100.0
-"""Microseconds from one machine to another, as in a data centre."""
+"""Microseconds from one machine to another, as in a data center."""
 
 FRAME_US: Final = 150.0
 """Microseconds that sending or receiving one slice occupies a thread without measured costs."""
@@ -66,7 +67,7 @@ class _StoreFrame(argparse.Action):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The options of ``gradsum plan``."""
+    """Add the options of ``gradsum plan`` to the parser."""
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("--model", choices=MODELS, help="a model whose profile is built in")
     what.add_argument("--profile", type=typed, metavar="FILE", help="a model profile (JSON)")
@@ -156,8 +157,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """The values that all rows share, in seconds and bytes per second. shape: the model's layers
-    with their computation. all_reduce: seconds of a step over a perfect ring."""
+    """The inputs shared by all simulations, in seconds and bytes per second.
+
+    Attributes:
+        shape: the model's layer sizes and compute times.
+        all_reduce: the step time with an ideal ring all-reduce.
+    """
 
     shape: Profile
     workers: int
@@ -168,7 +173,7 @@ class Question:
     per_machine: int
 
     def row(self, servers: int) -> Row:
-        """Compute the row for one number of servers."""
+        """Estimate the step times for the given number of servers."""
         shape, workers, rate = self.shape, self.workers, self.rate
         seconds = self._step(servers, relays=True)
         flat = self._step(servers, relays=False) if self.per_machine > 1 else seconds
@@ -186,7 +191,7 @@ class Question:
         return simulate(self.shape, self.cluster(servers, relays=relays)).seconds
 
     def cluster(self, servers: int, *, relays: bool = True) -> Cluster:
-        """The machines with so many servers."""
+        """Build the simulated cluster with the given number of servers."""
         return Cluster.equal(
             self.workers,
             servers,
@@ -210,8 +215,13 @@ def answer(
     *,
     encrypted: bool = False,
 ) -> Answer:
-    """Compute all rows. step: seconds of computation; None assumes as long as communication takes
-    with one server per worker. costs: by whether data is encrypted; None uses the built-in ones."""
+    """Simulate each server count and recommend one.
+
+    Args:
+        step: the compute time in seconds; None assumes the communication time with one server per
+            worker.
+        costs: CPU costs, keyed by whether data is encrypted; None uses the built-in ones.
+    """
     costs = costs or {each: read_costs(encrypted=each) for each in (False, True)}
     processors = costs[encrypted]
     rate = gbps * 1e9 / 8 * GOODPUT
@@ -251,7 +261,7 @@ def answer(
 
 
 def spread(workers: int) -> tuple[int, ...]:
-    """Up to DEFAULT_ROWS numbers of servers, evenly from none to one per worker."""
+    """Return up to DEFAULT_ROWS server counts, evenly spaced from 0 to ``workers``."""
     rows = min(workers, DEFAULT_ROWS - 1)
     return tuple(round(workers * row / rows) for row in range(rows + 1))
 
@@ -261,7 +271,7 @@ def _rows(question: Question, servers: tuple[int, ...]) -> Iterator[Row]:
         yield from map(question.row, servers)
         return
     count = min(os.cpu_count() or 1, len(servers))
-    context = multiprocessing.get_context("fork")  # others have a process in between
+    context = multiprocessing.get_context("fork")  # other methods add an intermediate process
     with ProcessPoolExecutor(count, context, end_with_parent, (os.getpid(),)) as pool:
         try:
             # A pool that is interrupted while it starts would finish all rows. Its processes keep
@@ -365,7 +375,7 @@ def _positive(text: str) -> float:
 
 
 def _range(text: str) -> tuple[int, ...]:
-    """``4``, ``0..64`` or ``0,8,16``."""
+    """Parse server counts written as ``4``, ``0..64`` or ``0,8,16``."""
     found: set[int] = set()
     for part in text.split(","):
         low, dots, high = part.partition("..")

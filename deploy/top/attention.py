@@ -1,6 +1,5 @@
-"""Which members to show first, and why: those in trouble, then those that others wait for, the slow
-ones, and those that wait. No I/O.
-"""
+"""Labels and sorts the members in ``gradsum top``: failed ones first, then stragglers, slow workers
+and waiting workers. No I/O."""
 
 from __future__ import annotations
 
@@ -12,17 +11,18 @@ from gradsum.deploy.top.view import Server, View, Wait, Worker
 from gradsum.ranges import named
 
 SILENT: Final = 3.0
-"""Seconds without a heartbeat that are worth a word; more if all heartbeats are rarer."""
+"""Seconds without a heartbeat before a member is flagged; raised if all heartbeats are slower."""
 
 SLOWER: Final = 1.2
 """Factor on the median step time from which a worker counts as slow."""
 
 LESS: Final = 0.2
-"""A worker that waits less than the others, by this part of its time, is the one they wait for."""
+"""A worker is flagged as a straggler if its fraction of time waiting is this far below the
+median."""
 
 
 class Note(NamedTuple):
-    """What to say of a worker. order: the lowest comes first."""
+    """A member's status label in ``gradsum top``. Rows are sorted by ascending ``order``."""
 
     order: int
     text: str
@@ -30,7 +30,7 @@ class Note(NamedTuple):
 
 
 def notes(view: View) -> list[tuple[Worker, Note]]:
-    """All workers with their notes, the most urgent first, else by rank."""
+    """Return each worker with its status label, sorted by severity and then by rank."""
     crowd = _Crowd.of(view.workers)
     lacks = {rank: wait for wait in reversed(view.waits) for rank in wait.ranks}
     lacked = {rank: wait for wait in reversed(view.waits) for rank in wait.missing}
@@ -39,7 +39,7 @@ def notes(view: View) -> list[tuple[Worker, Note]]:
 
 
 class _Crowd(NamedTuple):
-    """The usual values: medians over the workers."""
+    """Medians over all workers, used as the baseline for detecting stragglers."""
 
     heard: float
     step: float
@@ -85,7 +85,7 @@ def _note(worker: Worker, crowd: _Crowd, lacked: Wait | None, lacks: Wait | None
 
 
 def daemons(view: View) -> list[tuple[str, Server, Note]]:
-    """All relays and servers with their kinds, those in trouble first."""
+    """Return (role, member, status label) for all relays and servers, unhealthy ones first."""
     kinds = (("relay", view.relays), ("server", view.servers))
     found = [(kind, each, _daemon_note(each)) for kind, group in kinds for each in group]
     return sorted(found, key=lambda row: row[2].order)

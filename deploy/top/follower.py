@@ -1,6 +1,6 @@
-"""Follower: turns successive replies of a coordinator into views of its job. No I/O, no clock.
+"""Derives rates, step times and waits from successive status replies. No I/O, no clock.
 
-Counters that a reply lacks stay unknown: members of other releases have others.
+Counters that are missing from a reply stay unknown, since other releases report different ones.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from gradsum.deploy.top.view import Server, View, Wait, Worker
 
 AT_WORK: Final = ("here", "busy")
 SAMPLES: Final = 500
-"""Step times that are kept: one column each on the widest terminal."""
+"""Number of step times kept for the sparkline: one per column of the widest terminal."""
 
 Status = Mapping[str, Any]
 Key = tuple[str, int, int, int]
@@ -23,11 +23,15 @@ WINDOW: Final = 5.0
 """Seconds over which values are averaged; longer where a step takes longer."""
 
 STEPS: Final = 3
-"""Steps that the window has at least: bytes are sent in bursts, one each step."""
+"""Minimum number of steps in the averaging window, since data is sent in one burst per step."""
 
 
 class Rates:
-    """The recent reports of one process."""
+    """Computes one process's throughput and step time from its recent heartbeats.
+
+    Workers timestamp their last finished step with their own clock, so the mean step time is exact
+    however late the reports arrive. Byte counts are divided by the time between heartbeats.
+    """
 
     __slots__ = ("_counts", "_passed")
 
@@ -36,7 +40,7 @@ class Rates:
         self._passed: deque[tuple[int, float]] = deque()  # step, and when it ended
 
     def add(self, info: Mapping[str, Any], heard: float) -> None:
-        """Take the counters of a heartbeat that the coordinator received at ``heard``."""
+        """Record the counters of a heartbeat that the coordinator received at time ``heard``."""
         if not self._counts or heard > self._counts[-1][0]:
             self._counts.append((heard, info))
         match info.get("passed"):
@@ -60,7 +64,7 @@ class Rates:
         return None if len(self._passed) < 2 else _mean(self._passed[-2], self._passed[-1])
 
     def per_second(self, name: str) -> float | None:
-        """How fast a counter grows; None if that is not known."""
+        """Return a counter's increase per second, or None if it is unknown."""
         if len(self._counts) < 2:
             return None
         (start, before), (end, after) = self._counts[0], self._counts[-1]
@@ -71,13 +75,16 @@ class Rates:
 
 
 def _mean(first: tuple[int, float], last: tuple[int, float]) -> float | None:
-    """Seconds of a step between two reports."""
+    """Return the mean step time in seconds between two (step, timestamp) reports."""
     seconds = (last[1] - first[1]) / (last[0] - first[0])
     return seconds if seconds > 0 else None
 
 
 class Follower:
-    """steps: the times of recent steps, one for each reply that came with a new step."""
+    """Turns successive status replies into views of a job.
+
+    ``steps`` holds recent step times, one for each reply that reported a new step.
+    """
 
     def __init__(self) -> None:
         self.steps: deque[float] = deque(maxlen=SAMPLES)
@@ -87,7 +94,7 @@ class Follower:
         self._moved = 0.0  # when the job's step last changed
 
     def add(self, status: Status, now: float) -> View:
-        """The view after a reply that arrived at ``now``."""
+        """Record a status reply that arrived at ``now``, and return the updated view of the job."""
         known, self._rates = self._rates, {}
         everyone = {name: list(status.get(name) or ()) for name in ("members", "relays", "servers")}
         for name, entries in everyone.items():
@@ -128,7 +135,8 @@ class Follower:
             self.steps.append(max(known))
 
     def _waits(self, status: Status, working: set[int], now: float) -> Iterator[Wait]:
-        """Waits for a tensor, as workers report them, then those that the coordinator knows."""
+        """Yield the tensor waits that workers report, then the coordinator's pending gathers and
+        fence."""
         for entry in status.get("waits") or ():
             what = f"tensor {entry['tensor']}"
             yield Wait(what, tuple(entry["ranks"]), tuple(entry["missing"]), entry["seconds"])
@@ -177,13 +185,13 @@ class Follower:
 
 
 def _key(kind: str, entry: Status) -> Key:
-    """Names a process. One that was restarted, or is in another job, has another key."""
+    """Return a key that identifies a process; it changes after a restart or in another job."""
     number = entry["rank"] if kind == "members" else entry["index"]
     return kind, number, entry["incarnation"], entry["pid"]
 
 
 def _state(entry: Status) -> str:
-    """As in ``gradsum status``, or "cut off" without a connection."""
+    """Return a member's state as in ``gradsum status``, or "cut off" if it is disconnected."""
     if entry.get("busy"):
         return "busy"
     off = entry["state"] == "here" and not entry.get("connected", True)

@@ -1,4 +1,4 @@
-"""The lines that ``gradsum top`` shows of a view, for any size of terminal. No I/O."""
+"""Renders the display of ``gradsum top`` for any terminal size. No I/O."""
 
 from __future__ import annotations
 
@@ -12,20 +12,25 @@ from gradsum.deploy.top.view import Server, View, Wait, Worker
 from gradsum.ranges import named
 
 BARS: Final = "▁▂▃▄▅▆▇█"
-PLAIN_BARS: Final = "_.-=+*%#"  # where the terminal has no other letters
+PLAIN_BARS: Final = "_.-=+*%#"  # for terminals without Unicode
 
 WAITS: Final = 3
-"""Most lines about waits."""
+"""Maximum number of waits to list."""
 
 STUCK: Final = 5.0
-"""Seconds without a step that are worth a word; more if steps take long."""
+"""Seconds without a completed step before a stall is shown; raised if steps are slow."""
 
 UNLIMITED: Final = 1 << 30
 
 
 class Column(NamedTuple):
-    """from_width: columns that the terminal must have for it. right: aligned there. seldom: left
-    out if no row has a value."""
+    """A table column of ``gradsum top``.
+
+    Attributes:
+        from_width: the minimum terminal width at which it is shown.
+        right: whether it is right-aligned.
+        seldom: whether to hide it if no row has a value.
+    """
 
     title: str
     cell: Callable[[Any], str]
@@ -35,9 +40,12 @@ class Column(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """Where the picture is shown, and what belongs to no reply. lost: what to say while the
-    coordinator does not answer. corner: texts for the right end of the first line, of which it has
-    the first one that fits."""
+    """The terminal size and other display state of ``gradsum top``.
+
+    Attributes:
+        lost: the message to show while the coordinator is unreachable.
+        corner: candidate strings for the top right corner; the first that fits is used.
+    """
 
     width: int
     height: int = UNLIMITED
@@ -47,7 +55,7 @@ class Frame(NamedTuple):
 
 
 def picture(view: View, steps: Sequence[float], frame: Frame) -> list[Line]:
-    """The job, its waits, workers and servers; of long tables as much as fits."""
+    """Render the job summary, waits, workers and servers, truncating tables to fit the terminal."""
     head = [*_head(view, steps, frame), *_waits(view.waits)]
     services = daemons(view)
     room = max(frame.height - len(head) - 4, 0)  # two blank lines and two lines of titles
@@ -104,7 +112,8 @@ def _waits(waits: Sequence[Wait]) -> Iterator[Line]:
 
 
 def sparkline(values: Sequence[float], width: int, bars: str = BARS) -> str:
-    """The last values as bars. The median has half of the height, twice as much or more all."""
+    """Render the latest values as bars, with the median at half height and twice that at full
+    height."""
     shown = list(values)[-width:] if width > 0 else []
     middle = statistics.median(shown) if shown else 0.0
     if middle <= 0:
@@ -116,8 +125,10 @@ def sparkline(values: Sequence[float], width: int, bars: str = BARS) -> str:
 def _table(
     layout: Sequence[Column], rows: Sequence[Any], width: int, room: int, what: str
 ) -> Iterator[Line]:
-    """Titles and rows, which end with a note; that column takes the remaining width. Of more rows
-    than there is room for, the first ones and the number of the others."""
+    """Yield a table whose last column, the status label, takes the remaining width.
+
+    If there are more than ``room`` rows, the last line counts those omitted.
+    """
     shown = rows if len(rows) <= room else rows[: max(room - 1, 0)]
     used = [
         column
@@ -141,7 +152,7 @@ def _row(texts: Iterable[str], used: Sequence[Column], sizes: Sequence[int]) -> 
 
 
 def duration(seconds: float | None) -> str:
-    """``82.1 ms``, ``1.24 s``, ``75 s`` or ``12 min``."""
+    """Format a duration, such as ``82.1 ms``, ``1.24 s`` or ``12 min``."""
     if seconds is None:
         return "-"
     if seconds < 0.9995:
@@ -152,7 +163,7 @@ def duration(seconds: float | None) -> str:
 
 
 def rate(value: float | None) -> str:
-    """Bytes per second in three digits: ``12.1M``. Units are powers of 1024."""
+    """Format bytes per second with three digits and a binary unit, such as ``12.1M``."""
     if value is None:
         return "-"
     for unit in ("", "K", "M", "G"):
@@ -163,13 +174,13 @@ def rate(value: float | None) -> str:
 
 
 def _digits(value: float) -> str:
-    """Three digits, so that a column does not change its width all the time."""
+    """Format a number with three digits, which keeps column widths stable."""
     decimals = 2 if value < 9.995 else 1 if value < 99.95 else 0
     return f"{value:.{decimals}f}" if value else "0"
 
 
 def share(value: float | None) -> str:
-    """A part of the time in percent."""
+    """Format a fraction as a percentage, or None as "-"."""
     return "-" if value is None else f"{min(value, 1.0):.0%}"
 
 

@@ -1,8 +1,7 @@
-"""``gradsum top``: asks the coordinator again and again, and shows what follows from its answers.
+"""``gradsum top``: polls the coordinator and displays the state of a job.
 
-On a terminal it fills the screen. Into a file or a pipe, and on terminals without escape
-sequences, it writes one picture after the other. The first question must be answered; later the
-coordinator may be away for any time.
+On a terminal it runs full screen. For files, pipes and dumb terminals it prints successive
+snapshots. The first poll must succeed; after that it retries indefinitely.
 """
 
 from __future__ import annotations
@@ -29,19 +28,22 @@ from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.table import Settings
 
 LATE: Final = 2.0
-"""Seconds after which a missing answer is mentioned."""
+"""Seconds by which a reply may be overdue before a warning is shown."""
 
 PATIENCE: Final = 5
-"""Intervals that ``--once`` waits for a step to end, without which there is no step time."""
+"""Maximum number of intervals that ``--once`` waits for a step to finish, to get a step time."""
 
 PIPE_WIDTH: Final = 120
-"""Columns of a picture that is not written to a terminal."""
+"""Output width in columns when stdout is not a terminal."""
 
 Ask = Callable[[], Mapping[str, Any]]
 
 
 class Question:
-    """Call it for the status. job: its name, or "" for the only one."""
+    """A callable that fetches the status of the job that ``gradsum top`` shows.
+
+    If ``job`` is "", it selects the only running job and keeps following it when others start.
+    """
 
     def __init__(self, settings: Settings, timeout: float, job: str = "") -> None:
         self.address = settings.coordinator or ""
@@ -51,8 +53,12 @@ class Question:
         self._shown = job
 
     def __call__(self) -> Mapping[str, Any]:
-        """Raises Unreachable without an answer, and UsageError if there is no such job, or if the
-        user has to choose one."""
+        """Fetch the job's status from the coordinator.
+
+        Raises:
+            Unreachable: If the coordinator does not reply.
+            UsageError: If the job does not exist, or several are running and none was chosen.
+        """
         status = self._ask(self._job)
         names = [str(each["job"]) for each in status.get("jobs") or ()]
         if self._job or len(names) < 2:
@@ -71,8 +77,11 @@ class Question:
 def run(
     settings: Settings, timeout: float, interval: float, *, once: bool, as_json: bool, job: str = ""
 ) -> int:
-    """Show the job until the user leaves, or once. Returns 0. Raises Unreachable if the first
-    question, or with ``once`` any, is not answered in ``timeout`` seconds. job: one of several."""
+    """Display the job until the user quits, or print one snapshot if ``once`` is set. Return 0.
+
+    Raises:
+        Unreachable: If the first poll (with ``once``, any poll) times out.
+    """
     question = Question(settings, timeout, job)
     if once:
         view, follower = _once(question, interval)
@@ -80,13 +89,13 @@ def run(
     elif as_json or not controllable(sys.stdout):
         _stream(question, interval, as_json=as_json)
     else:
-        with suppress(KeyboardInterrupt):  # Ctrl-C is a way to leave, as q is
+        with suppress(KeyboardInterrupt):  # Ctrl-C quits normally, like q
             _live(question, question.address, interval)
     return 0
 
 
 def _once(question: Ask, interval: float) -> tuple[View, Follower]:
-    """Rates need a second answer."""
+    """Take one snapshot of the job, polling repeatedly because rates need two samples."""
     follower = Follower()
     with Progress("waiting for the rates"):
         view = _watched(question, interval, follower)
@@ -114,7 +123,7 @@ def _stream(question: Ask, interval: float, *, as_json: bool) -> None:
 
 
 def _next(question: Ask, interval: float) -> Mapping[str, Any]:
-    """The answer after an interval, or once the coordinator, or the job, is back."""
+    """Sleep for one interval and poll the status, retrying until that succeeds."""
     said = False
     while True:
         time.sleep(interval)
@@ -144,7 +153,7 @@ def _drawn(view: View, follower: Follower, frame: Frame) -> list[str]:
 
 
 def _bars() -> str:
-    """Letters for the sparkline that the output can encode."""
+    """Return the sparkline characters, falling back to ASCII if stdout cannot encode them."""
     try:
         BARS.encode(sys.stdout.encoding or "ascii")
     except UnicodeEncodeError:
@@ -180,7 +189,7 @@ def _live(question: Ask, address: str, interval: float) -> None:
 
 
 class _Answers(threading.Thread):
-    """Asks in a thread of its own, so that keys work while the coordinator does not answer."""
+    """Polls the coordinator in the background, so that the keyboard stays responsive."""
 
     def __init__(self, question: Ask, interval: float, tell: Callable[[], None]) -> None:
         super().__init__(name="gradsum-top", daemon=True)
@@ -191,7 +200,8 @@ class _Answers(threading.Thread):
         self.start()
 
     def take(self) -> list[Mapping[str, Any] | GradsumError]:
-        """The new answers and errors. Raises an error that is a bug."""
+        """Return the replies and gradsum errors since the last call. Re-raise any other
+        exception."""
         found: list[Mapping[str, Any] | GradsumError] = []
         while not self._found.empty():
             answer = self._found.get()

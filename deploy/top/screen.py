@@ -1,7 +1,7 @@
-"""Screen: the whole terminal, which is restored whatever ends the program.
+"""Full-screen terminal output that restores the terminal however the program exits.
 
-Pictures go to the alternate screen, so that the user's own text is back afterwards. Ctrl-Z restores
-the terminal, too, and ``fg`` continues.
+It draws on the alternate screen, which preserves the user's scrollback. Ctrl-Z also restores the
+terminal, and ``fg`` resumes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ ENDS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 class Screen:
-    """Use it as a context manager, in the main thread. A signal to end raises SystemExit."""
+    """A context manager for full-screen mode, for the main thread only. SIGTERM and SIGHUP raise
+    SystemExit inside it."""
 
     def __init__(self) -> None:
         self._woken, self._wake = socket.socketpair()
@@ -60,19 +61,23 @@ class Screen:
         self._wake.close()
 
     def show(self, lines: Iterable[str]) -> None:
-        """Replace the picture. Each line is cleared first: to clear the rest of a line that is full
-        would erase its last letter."""
+        """Redraw the screen.
+
+        Each line is cleared before it is written: clearing after a full line would erase its last
+        character.
+        """
         _write("\033[H" + "\n".join("\033[K" + line for line in lines) + "\033[J")
 
     def wake(self) -> None:
-        """Let ``wait`` return. Any thread may call it."""
+        """Make a blocked ``wait`` call return. Thread-safe."""
         try:
             self._wake.send(b"\0")
         except OSError:  # it is awake already, or closed
             return
 
     def wait(self, seconds: float) -> str:
-        """The keys that were pressed; returns early when woken, or when the size has changed."""
+        """Wait up to ``seconds`` for key presses and return them. ``wake`` or a resize returns
+        early."""
         woken = self._woken.fileno()
         keys = [self._keys] if self._keys is not None and self._listens else []
         ready = select.select([woken, *keys], [], [], seconds)[0]
@@ -104,7 +109,7 @@ class Screen:
 
 
 def size() -> tuple[int, int]:
-    """Columns and lines of the terminal."""
+    """Return the terminal size as (columns, lines)."""
     try:
         found = os.get_terminal_size(sys.stdout.fileno())
     except (OSError, ValueError):
@@ -123,4 +128,4 @@ def _end(number: int, frame: FrameType | None) -> None:
 
 
 def _nothing(number: int, frame: FrameType | None) -> None:
-    """The signal only wakes ``wait``."""
+    """Do nothing; this handler exists so that the signal interrupts ``Screen.wait``."""

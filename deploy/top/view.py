@@ -11,8 +11,14 @@ from typing import NamedTuple
 
 
 class Wait(NamedTuple):
-    """``ranks`` wait for ``missing`` (empty if that is not known). what: a tensor or a call.
-    seconds: how long; None for one that was not there before."""
+    """A group of ranks that is blocked on other ranks.
+
+    Attributes:
+        what: the tensor or collective call.
+        ranks: the blocked ranks.
+        missing: the ranks that they wait for; empty if unknown.
+        seconds: the duration so far; None when first observed.
+    """
 
     what: str
     ranks: tuple[int, ...]
@@ -22,9 +28,14 @@ class Wait(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A training process. waiting: the part of its time for which it waits for sums. called:
-    seconds since its script last called gradsum. heard: seconds since the coordinator heard from
-    it. unreachable: servers that do not answer it."""
+    """A worker as shown by ``gradsum top``.
+
+    Attributes:
+        waiting: the fraction of time spent waiting for sums.
+        called: seconds since its script last called gradsum.
+        heard: seconds since its last message to the coordinator.
+        unreachable: the servers that do not respond to it.
+    """
 
     rank: int
     host: str
@@ -42,8 +53,7 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A summation server, or the relay of a machine. load: the part of its machine's processor time
-    that is in use."""
+    """A server or relay as shown by ``gradsum top``. ``load`` is its machine's CPU utilization."""
 
     index: int
     host: str
@@ -57,8 +67,13 @@ class Server:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The whole job. step: the last one that all ranks have finished. step_seconds: of the slowest
-    rank. stuck: seconds for which no rank has been known to finish a step."""
+    """A snapshot of a job for ``gradsum top``.
+
+    Attributes:
+        step: the last step that all ranks have finished.
+        step_seconds: the step time of the slowest rank.
+        stuck: seconds since ``step`` last changed.
+    """
 
     job: str | None
     state: str

@@ -5,7 +5,7 @@
   default. ``origin`` tells which one it was. An empty variable counts as not set.
 - An invalid value is a ConfigError with its origin, the value and what is allowed. Values are never
   adjusted silently.
-- Paths are absolute, since a program may change its working folder before it uses them.
+- Paths are absolute, since a program may change its working directory before it uses them.
 """
 
 from __future__ import annotations
@@ -24,10 +24,16 @@ from gradsum.system.paths import START, absolute
 
 
 def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = None) -> Settings:
-    """Read the settings from flags (None: not given), variables and the TOML file.
+    """Load the settings from flags, environment variables and the TOML file.
 
-    The file is ``file``, else the flag ``config``, else GRADSUM_CONFIG, else ./gradsum.toml if that
-    exists. Raises ConfigError.
+    Args:
+        flags: values by setting name; None means not given.
+        env: the environment variables.
+        file: the TOML file. Defaults to the ``config`` flag, then GRADSUM_CONFIG, then
+            ./gradsum.toml if it exists.
+
+    Raises:
+        ConfigError: If a value is invalid or the file cannot be read.
     """
     path = file or configfile.find(flags.get("config") or env.get(CONFIG_VARIABLE))
     table = configfile.read(path, _names()) if path else {}
@@ -61,12 +67,12 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
 
 
 def require_known(names: Iterable[str]) -> None:
-    """ConfigError for a name that is not a setting, with the setting that was probably meant."""
+    """Raise ConfigError, suggesting the closest match, if a name is not a setting."""
     configfile.require_known(names, _names())
 
 
 def suggestion(name: str) -> str | None:
-    """The GRADSUM_ variable that a misspelt one probably means."""
+    """Return the GRADSUM_ variable that is closest to a misspelled name, or None."""
     return foreign_variables.suggestion(name, known_variables())
 
 
@@ -77,7 +83,7 @@ def _names() -> list[str]:
 def _candidates(
     option: Option, flags: Mapping[str, Any], env: Mapping[str, str], said: launchers.Words
 ) -> Iterator[tuple[str, Any]]:
-    """(origin, raw value) from every source but the file, highest priority first."""
+    """Yield (origin, raw value) from every source except the file, highest precedence first."""
     if flags.get(option.name) is not None:
         yield f"flag {option.flag}", flags[option.name]
     if env.get(option.variable):
@@ -102,7 +108,7 @@ _ASCENDING = (("heartbeat", "suspect"), ("suspect", "lease"), ("stall_warning", 
 
 
 def _check_together(settings: Settings) -> None:
-    """ConfigError for values that contradict each other."""
+    """Raise ConfigError for values that contradict each other."""
 
     def name(key: str) -> str:
         return f"{key} {getattr(settings, key)} ({settings.origin(key)})"

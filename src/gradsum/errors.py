@@ -8,7 +8,15 @@ from __future__ import annotations
 
 
 class GradsumError(Exception):
-    """Base class. ``str()`` is the message and, on a second line, the remedy."""
+    """Base class of gradsum's exceptions. ``str()`` gives the message and, on a second line, the
+    hint.
+
+    Attributes:
+        message: what went wrong.
+        peer: the process involved, if any.
+        tensor: the name of the tensor involved, if any.
+        hint: how to fix the problem.
+    """
 
     def __init__(
         self,
@@ -28,7 +36,8 @@ class GradsumError(Exception):
         return f"{self.message}\n  hint: {self.hint}" if self.hint else self.message
 
     def renew(self) -> GradsumError:
-        """A copy to raise in another thread, so that tracebacks do not accumulate on one object."""
+        """Return a copy to raise in another thread, so that tracebacks do not accumulate on one
+        object."""
         return type(self)(self.message, peer=self.peer, tensor=self.tensor, hint=self.hint)
 
 
@@ -49,7 +58,7 @@ class MismatchError(GradsumError):
 
 
 class Refused(GradsumError):
-    """The coordinator refuses this process: another job runs, its rank is taken, ..."""
+    """The coordinator rejected this process, for example because its rank is already taken."""
 
 
 class Unreachable(GradsumError):
@@ -57,19 +66,20 @@ class Unreachable(GradsumError):
 
 
 class PeerLost(GradsumError):
-    """A member died, left, or failed with an error of its own."""
+    """Another process of the job died, left, or reported an error."""
 
 
 class Evicted(GradsumError):
-    """This process was evicted, being silent or cut off for too long; the job continues."""
+    """This process was unresponsive or unreachable for too long, and the job continues without
+    it."""
 
 
 class StallTimeout(GradsumError, TimeoutError):
-    """A time limit has expired."""
+    """A wait for other processes timed out."""
 
 
 class NotBuilt(GradsumError, NotImplementedError):
-    """The value is not supported by this release."""
+    """This release does not support the requested feature or argument value."""
 
 
 class NonFinite(GradsumError, FloatingPointError):

@@ -1,6 +1,6 @@
-"""Modules under the names by which saved objects and scripts of earlier releases know them.
+"""Import aliases for modules that have moved, so that old scripts and checkpoints still load.
 
-``torch.save`` of a whole model, optimizer or sampler stores the modules of its classes.
+``torch.save`` of a whole model, optimizer or sampler stores the module paths of its classes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ MOVED: Final = MappingProxyType(
 
 
 class _Former(MetaPathFinder, Loader):
-    """Finds the former names only, as modules that pass on the attributes of the present ones."""
+    """An import hook that resolves an old module path to a proxy for the moved module."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -51,13 +51,13 @@ class _Former(MetaPathFinder, Loader):
         module.__dict__["__getattr__"] = passed_on
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """For ``python -m`` with a former name."""
+        """Return the code of the moved module, so that ``python -m`` accepts the old path."""
         spec = find_spec(MOVED[fullname])
         loader = None if spec is None else spec.loader
         return loader.get_code(MOVED[fullname]) if isinstance(loader, InspectLoader) else None
 
 
 def install() -> None:
-    """Add the finder behind all others."""
+    """Append the import hook for old module paths to ``sys.meta_path``, once."""
     if not any(isinstance(finder, _Former) for finder in sys.meta_path):
         sys.meta_path.append(_Former())

@@ -1,7 +1,7 @@
-"""Integers in arguments.
+"""Validation of integer arguments.
 
-Every value that Python accepts as an index is accepted (numpy integers, tensors of one integer,
-True) and becomes a plain int, which is all that can be sent. Texts and fractions are refused.
+Any value with ``__index__`` (NumPy integers, one-element integer tensors, True) is converted to a
+plain int, the only integer type that messages can carry. Strings and floats are rejected.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any, Final
 from gradsum.errors import UsageError
 
 LARGEST: Final = (1 << 62) - 1
-"""Largest accepted number; its messages have room for sums of it."""
+"""Largest accepted integer; it leaves headroom for additions in 64-bit message fields."""
 
 
 def index(value: Any) -> int | None:
-    """The value as a plain int; None if it is not an integer."""
+    """Return the value as a plain int; None if it is not an integer."""
     if type(value) is int:
         return value
     try:
@@ -26,7 +26,8 @@ def index(value: Any) -> int | None:
 
 
 def require_int(value: Any, what: str, least: int = -LARGEST, most: int = LARGEST) -> int:
-    """The value as a plain int, or a UsageError that names the argument ``what``."""
+    """Convert the argument named ``what`` to int. Raise UsageError unless it is an integer in
+    range."""
     found = index(value)
     if found is None or not least <= found <= most:
         some = "a whole number" if least == -LARGEST else f"a whole number from {least} on"

@@ -21,7 +21,7 @@ ROOT = "gradsum"
 
 
 class TextFormatter(logging.Formatter):
-    """``[w3] 12:00:01.250 WARNING worker.session: text``"""
+    """Formats log records as ``[w3] 12:00:01.250 WARNING worker.session: text``."""
 
     def __init__(self, prefix: str) -> None:
         super().__init__(datefmt="%H:%M:%S")
@@ -55,7 +55,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class _Stderr(logging.StreamHandler[TextIO]):
-    """Looks up sys.stderr for each line, since the program may have replaced it."""
+    """A log handler that looks up sys.stderr for each record, since the program may replace it."""
 
     def __init__(self) -> None:
         logging.Handler.__init__(self)
@@ -77,7 +77,8 @@ def setup(level: str, fmt: str, prefix: str) -> logging.Logger:
 
 
 class RateLimited:
-    """At most one line per key in ``interval`` seconds; the next one counts those left out."""
+    """Logs at most one line per key every ``interval`` seconds, with a count of suppressed
+    lines."""
 
     def __init__(
         self, logger: logging.Logger, interval: float, clock: Callable[[], float] = time.monotonic
@@ -85,10 +86,11 @@ class RateLimited:
         self._logger = logger
         self._interval = interval
         self._clock = clock
-        self._seen: dict[str, tuple[float, int]] = {}  # key -> (time of the last line, held since)
+        self._seen: dict[str, tuple[float, int]] = {}  # key -> (last logged, suppressed since)
 
     def log(self, level: int, key: str, text: str, *args: object) -> bool:
-        """Log ``text % args`` unless there was a recent line with this key; True if logged."""
+        """Log ``text % args`` unless there was a recent line with this key; return True if
+        logged."""
         now = self._clock()
         last, held = self._seen.get(key, (-self._interval, 0))
         if now - last < self._interval:
@@ -102,12 +104,12 @@ class RateLimited:
         return True
 
     def bug(self, what: str, error: Exception) -> bool:
-        """Log an unexpected error because of which ``what`` was skipped; True if logged."""
+        """Log an unexpected error because of which ``what`` was skipped; return True if logged."""
         trace = "".join(traceback.format_exception(error))
         text = "%s was skipped; this is a bug in gradsum, please report it:\n%s"
         return self.log(logging.ERROR, "bug", text, what, trace)
 
     def _forget(self, now: float) -> None:
-        """Drop old keys: other processes can create any number of them."""
+        """Drop expired rate-limit keys, since peers can create an unbounded number of them."""
         if len(self._seen) > 256:
             self._seen = {k: v for k, v in self._seen.items() if now - v[0] < self._interval}

@@ -1,4 +1,4 @@
-"""Numbers of ranks and servers as text for people."""
+"""Formats sets of ranks and server indices for messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 
 
 def format_ranges(numbers: Iterable[int]) -> str:
-    """``0-2, 5`` for 0, 1, 2, 5."""
+    """Format integers as sorted ranges, such as ``0-2, 5`` for 0, 1, 2, 5."""
     runs: list[list[int]] = []
     for number in sorted(numbers):
         if runs and number == runs[-1][1] + 1:
@@ -17,7 +17,7 @@ def format_ranges(numbers: Iterable[int]) -> str:
 
 
 def named(what: str, numbers: Collection[int], most: int = 24) -> str:
-    """``rank 1`` or ``ranks 0-2, 5``; ``12 ranks`` if the list is longer than ``most`` letters."""
+    """Format as ``rank 1`` or ``ranks 0-2, 5``, or as ``12 ranks`` beyond ``most`` characters."""
     text = format_ranges(numbers)
     if len(text) > most:
         return f"{len(numbers)} {what}s"

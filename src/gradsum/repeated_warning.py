@@ -1,4 +1,4 @@
-"""Reminder: repeats a log line about something that still waits, at growing intervals."""
+"""Backoff for warnings that repeat during a long wait."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import math
 from typing import Final
 
 GAPS: Final = (1.5, 5.0, 30.0, 120.0, 600.0)
-"""Seconds between a line and the next; the last interval repeats."""
+"""Seconds between successive warnings; the last interval repeats."""
 
 
 class Reminder:
-    """The intervals for one kind of wait, which may occur many times."""
+    """Schedules repeated warnings about a wait at growing intervals, restarting for each new
+    wait."""
 
     __slots__ = ("_due", "_gaps", "_said", "_since")
 
@@ -21,8 +22,8 @@ class Reminder:
         self._due = -math.inf
 
     def due(self, since: float, now: float) -> bool:
-        """Whether a line is due for the wait that began at ``since``; if so, it counts as logged.
-        The first line is due at once."""
+        """Return whether to warn now about the wait that began at ``since``, and if so advance the
+        schedule. The first warning is due immediately."""
         if since != self._since:
             self._since, self._said, self._due = since, 0, now
         if now < self._due:

@@ -1,8 +1,8 @@
 """The options of every ``gradsum`` command.
 
 ``-`` and ``_`` are equivalent in long options. Options that are settings come from the settings
-table and stay text here: ``config.load`` converts them, so that a flag, a variable and a file with
-the same invalid value give the same error.
+table and stay strings here: ``config.load`` converts them, so that a flag, a variable and a file
+with the same invalid value give the same error.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ WORKER = (
 
 
 def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
-    """Add options of the settings table; None if not given."""
+    """Add a flag for each named setting. A flag that is omitted parses as None."""
     group = parser.add_argument_group("settings", "also as GRADSUM_<NAME> or in gradsum.toml")
     group.add_argument("--config", metavar="FILE", help="TOML file with settings")
     for option in options():
@@ -92,7 +92,7 @@ def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
 
 
 def checked(kind: Kind) -> Callable[[str], object]:
-    """An argparse type for options that are not settings."""
+    """Return an argparse ``type`` function that parses and validates values of ``kind``."""
 
     def read(text: str) -> object:
         try:
@@ -157,7 +157,7 @@ def add_json(parser: argparse.ArgumentParser) -> None:
 
 
 def parse(words: Sequence[str]) -> argparse.Namespace:
-    """Parse ``words``. Invalid ones end the process with usage and exit code 2."""
+    """Parse the command line. If it is invalid, print the usage and exit with code 2."""
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
     parser, parsers = _parsers(lambda name: name not in _ELSEWHERE or [name] == list(words[:1]))
@@ -178,14 +178,18 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 
 
 def every_parser() -> Mapping[str, argparse.ArgumentParser]:
-    """The parsers of all commands, with all of their options."""
+    """Return the parsers of all commands, with all of their options."""
     return _parsers(lambda name: True)[1]
 
 
 def _parsers(
     complete: Callable[[str], bool],
 ) -> tuple[argparse.ArgumentParser, dict[str, argparse.ArgumentParser]]:
-    """The parser, and those of the commands. complete: whether a command needs its options."""
+    """Build the top-level parser and one parser per command.
+
+    Args:
+        complete: returns whether to add the options of the named command.
+    """
     parser = argparse.ArgumentParser(
         prog="gradsum", description="Sums the gradients of torch training jobs.", allow_abbrev=False
     )
@@ -202,7 +206,7 @@ def _parsers(
 
 
 def _meant(word: str, known: Iterable[str]) -> str:
-    """A question with the command or option that a misspelt or shortened one probably means."""
+    """Return a "did you mean" suffix for a misspelled or abbreviated command or option, or ""."""
     plain = word.partition("=")[0].lower().replace("_", "-")
     plain = "--nproc" if plain in ("-n", "-np") else plain  # as in mpirun and horovodrun
     names = [name for name in known if "_" not in name]
@@ -337,7 +341,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
 
 
 SHORTEST_INTERVAL: Final = 0.1
-"""Seconds between two questions to a coordinator, which has other work."""
+"""Minimum polling interval in seconds, which limits the load on the coordinator."""
 
 
 def add_status(parser: argparse.ArgumentParser) -> None:
@@ -448,7 +452,7 @@ def _completion_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _man_options(parser: argparse.ArgumentParser) -> None:
-    """It has none."""
+    """Add nothing: ``gradsum man`` takes no options."""
 
 
 def _files_options(parser: argparse.ArgumentParser) -> None:

@@ -1,7 +1,6 @@
-"""Commands and options of argparse parsers as plain data, for shell completion and the manual.
+"""The argparse commands and options as plain data, for shell completion and the man page.
 
-What a value is follows from its placeholder in the help: FILE and DIR are paths, ``auto|tcp|shm``
-are the words that are allowed.
+The metavar gives the type of a value: FILE and DIR are paths, and ``auto|tcp|shm`` lists choices.
 """
 
 from __future__ import annotations
@@ -13,12 +12,17 @@ from typing import Final, NamedTuple
 PATH: Final = "FILE"
 FOLDER: Final = "DIR"
 SETTINGS: Final = "settings"
-"""Title of the options that several commands share."""
+"""Title of the argparse group of settings, which several commands share."""
 
 
 class Argument(NamedTuple):
-    """An option, or without ``flags`` an operand. value: the placeholder of its value, or "".
-    words: the allowed values, if they are few. shared: it is a setting."""
+    """A command-line option, or a positional argument if ``flags`` is empty.
+
+    Attributes:
+        value: the metavar, or "" if it takes no value.
+        words: the choices, if any.
+        shared: whether it is a setting.
+    """
 
     flags: tuple[str, ...]
     value: str
@@ -29,12 +33,12 @@ class Argument(NamedTuple):
 
     @property
     def short(self) -> str:
-        """The beginning of its description, for a menu."""
+        """The help text, shortened for a completion menu."""
         return brief(self.text)
 
 
 class Command(NamedTuple):
-    """One command with its options and operands. usage: its words as argparse shows them."""
+    """A subcommand with its usage line, options and positional arguments."""
 
     name: str
     text: str
@@ -45,7 +49,7 @@ class Command(NamedTuple):
 
 
 def tree(parsers: Mapping[str, argparse.ArgumentParser]) -> tuple[Command, ...]:
-    """The commands whose parsers these are."""
+    """Convert argparse parsers, keyed by command name, to ``Command`` records."""
     return tuple(_command(name, parser) for name, parser in parsers.items())
 
 
@@ -62,7 +66,7 @@ def _command(name: str, parser: argparse.ArgumentParser) -> Command:
 
 
 def _usage(parser: argparse.ArgumentParser) -> str:
-    """Only operands and required options: the others are in the list."""
+    """Return a usage line that spells out only positional arguments and required options."""
     if parser.usage:
         return parser.usage
     parts = [parser.prog, "[options]"]
@@ -93,7 +97,7 @@ def _arguments(parser: argparse.ArgumentParser) -> Iterator[Argument]:
 
 
 def brief(text: str, width: int = 70) -> str:
-    """The first statement of a description, cut between words."""
+    """Return the first clause of a help text, truncated at a word boundary."""
     for end in ("; ", " (", ": "):
         text = text.partition(end)[0]
     if len(text) > width:

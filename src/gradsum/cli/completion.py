@@ -64,7 +64,7 @@ ZSH_COMMAND = (
     "*::command:{ if (( CURRENT > 1 )); then _normal; "
     "else _alternative 'commands::_command_names -e' 'files::_files'; fi }"
 )
-"""The user's own command. It may also be a script that is not executable."""
+"""The zsh completion spec for the launched command, which may be a non-executable script."""
 
 FISH = """# Completion of gradsum for fish: gradsum completion fish | source
 complete -c gradsum -f
@@ -73,7 +73,7 @@ complete -c gradsum -f
 
 
 def bash(commands: Sequence[Command]) -> str:
-    """The script for bash."""
+    """Generate the completion script for bash."""
     names = " ".join(command.name for command in commands)
     values, usual = [], [f'        "") words="{names} --help --version" ;;']
     for command in commands:
@@ -101,7 +101,7 @@ def _bash_value(argument: Argument) -> str:
 
 
 def zsh(commands: Sequence[Command]) -> str:
-    """The script for zsh."""
+    """Generate the completion script for zsh."""
     names = [f"        {shlex.quote(f'{c.name}:{c.text}')}" for c in commands]
     cases = []
     for command in commands:
@@ -135,7 +135,7 @@ def _zsh_value(argument: Argument) -> str:
 
 
 def fish(commands: Sequence[Command]) -> str:
-    """The script for fish."""
+    """Generate the completion script for fish."""
     lines = []
     for command in commands:
         lines.append(

@@ -34,7 +34,7 @@ from gradsum.tracing.trace import require_writable
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command in ``argv`` (default: the process's arguments); returns the exit code."""
+    """Run the command in ``argv`` (default: the process's arguments); return the exit code."""
     try:
         try:
             return _run(list(sys.argv[1:] if argv is None else argv))
@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def complain(what: object) -> None:
-    """Print an error. If nobody reads it, the exit code tells."""
+    """Print an error to stderr, ignoring write failures."""
     name = paint("gradsum:", "red", colour=coloured(sys.stderr))
     try:
         print(f"{name} {printable(what, keep=LINE_END)}", file=sys.stderr, flush=True)
@@ -62,8 +62,11 @@ def complain(what: object) -> None:
 
 
 def lost_output(error: OSError) -> int | None:
-    """The exit code if the error says that stdout is closed or its disk is full; None if it is
-    about something else."""
+    """Handle a closed stdout or a full disk and return the exit code; return None for other errors.
+
+    Readers such as ``head`` close the pipe early. That is not a failure, and Python must not report
+    it when it flushes the streams at exit.
+    """
     if isinstance(error, BrokenPipeError) and _reader_gone():
         _discard(1)
         return NOBODY_READS
@@ -75,14 +78,14 @@ def lost_output(error: OSError) -> int | None:
 
 
 def _discard(number: int) -> None:
-    """Send the rest of stdout (1) or stderr (2) nowhere."""
+    """Redirect stdout (1) or stderr (2) to /dev/null."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), number)
 
 
 def _reader_gone() -> bool:
-    """Whether nobody reads stdout any more."""
+    """Return whether the read end of stdout has been closed."""
     stdout = select.poll()
-    stdout.register(1, 0)  # errors are reported unasked
+    stdout.register(1, 0)  # poll always reports errors
     return any(event & (select.POLLERR | select.POLLHUP) for _, event in stdout.poll(0))
 
 
@@ -95,7 +98,7 @@ def _run(words: list[str]) -> int:
 
 
 def _split(words: list[str]) -> tuple[list[str], list[str]]:
-    """For ``launch``: gradsum's own words, and those after the first ``--``."""
+    """Split a ``launch`` command line at the first ``--`` into gradsum's arguments and the rest."""
     if words[:1] == ["launch"] and "--" in words:
         cut = words.index("--")
         return words[:cut], words[cut + 1 :]
@@ -175,7 +178,7 @@ def _launch(args: argparse.Namespace) -> int:
     _start_log(settings, "[launch]")
     if args.join:
         settings.require("coordinator")
-    for name in ("trace", "flight"):  # report a folder once, not in every child
+    for name in ("trace", "flight"):  # report a directory once, not in every child
         if (folder := getattr(settings, name)) is not None:
             require_writable(Path(folder), name)
     return run(
@@ -206,8 +209,9 @@ def _launch(args: argparse.Namespace) -> int:
 
 
 def _exported(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
-    """The variables that give child processes the same settings. Flags are passed as typed; paths
-    are made absolute, wherever they come from, since a child may change its working folder."""
+    """Return the variables that give child processes the same settings. Flags are passed as typed;
+    paths are made absolute, wherever they come from, since a child may change its working
+    directory."""
     given = {o.name: getattr(args, o.name, None) for o in options()}
     given |= {o.name: getattr(settings, o.name) for o in options() if o.kind in PATHS}
     found = {o.variable: given[o.name] for o in options() if given[o.name] is not None}
@@ -216,7 +220,8 @@ def _exported(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
 
 
 def _asking(args: argparse.Namespace) -> Settings:
-    """The settings of a command that asks a coordinator."""
+    """Load the settings of a query command, defaulting to the local standalone job's
+    coordinator."""
     from gradsum.deploy.commands.local_jobs import with_coordinator
 
     return with_coordinator(_load(args))
@@ -300,7 +305,7 @@ def _keygen(args: argparse.Namespace) -> int:
 
 
 def _describe(args: argparse.Namespace) -> int:
-    """``completion`` and ``man``, which are made from the options of all commands."""
+    """Print a completion script or the man page, generated from the argument parsers."""
     from gradsum.cli import command_tree, completion, man_page
 
     commands, version = command_tree.tree(every_parser()), __version__

@@ -35,5 +35,5 @@ _KINDS: Final[tuple[tuple[type[GradsumError], int], ...]] = (
 
 
 def code_of(error: GradsumError) -> int:
-    """The exit code of a command that ends with this error."""
+    """Return the exit code for a command that raised ``error``."""
     return next((code for kind, code in _KINDS if isinstance(error, kind)), 1)

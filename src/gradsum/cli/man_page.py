@@ -29,7 +29,11 @@ another failure. A process that was ended by signal N counts as 128 + N."""
 
 
 def page(commands: Sequence[Command], version: str, codes: Mapping[int, str]) -> str:
-    """The page as the macros of man(7). codes: the exit codes with their meanings."""
+    """Render the man page in man(7) format.
+
+    Args:
+        codes: the meaning of each exit code.
+    """
     return "\n".join(_lines(commands, version, codes)) + "\n"
 
 
@@ -67,7 +71,7 @@ def _command(command: Command) -> Iterator[str]:
 
 
 def _settings(commands: Sequence[Command]) -> list[Argument]:
-    """The shared options of all commands, by name."""
+    """Return the shared options of all commands, by name."""
     found = {
         option.flags: option for command in commands for option in command.options if option.shared
     }
@@ -82,7 +86,8 @@ def _argument(argument: Argument) -> Iterator[str]:
 
 
 def _text(text: str, *, whole_lines: bool = False) -> str:
-    """Text in which roff finds no commands, and in which - can be searched and copied."""
+    """Escape a string for roff, keeping hyphens as ASCII so that options can be searched and
+    copied."""
     text = text.replace("\\", r"\e").replace("-", r"\-")
     lines = text.split("\n") if whole_lines else [" ".join(text.split())]
     return "\n".join(rf"\&{line}" if line[:1] in (".", "'") else line for line in lines)

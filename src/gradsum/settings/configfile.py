@@ -39,13 +39,15 @@ _OF_COMMANDS: Final[Mapping[str, str]] = {
 
 
 def find(named: str | os.PathLike[str] | None) -> Path | None:
-    """The named file, else ./gradsum.toml if there is such an entry, even a broken link."""
+    """Return the given config path, else ./gradsum.toml if present (even as a broken link), or
+    None."""
     path = absolute(named or CONFIG_FILE)
     return path if named or os.path.lexists(path) else None
 
 
 def read(path: Path, known: Collection[str]) -> dict[str, Any]:
-    """The settings in a file. ConfigError if it cannot be read or has an unknown name."""
+    """Read settings from a TOML file. Raise ConfigError if it is unreadable or has an unknown
+    key."""
     try:
         whole = tomllib.loads(textfile.read(path))
     except OSError as error:
@@ -67,7 +69,7 @@ def read(path: Path, known: Collection[str]) -> dict[str, Any]:
 
 
 def _settings(whole: dict[str, Any], path: Path) -> dict[str, Any]:
-    """gradsum's part of a TOML document."""
+    """Extract gradsum's settings from a parsed TOML document."""
     tool = whole.get("tool")
     if isinstance(tool, dict) and isinstance(tool.get("gradsum"), dict):
         return dict(tool["gradsum"])
@@ -82,7 +84,8 @@ def _settings(whole: dict[str, Any], path: Path) -> dict[str, Any]:
 
 
 def require_known(names: Iterable[str], known: Collection[str], where: str = "") -> None:
-    """ConfigError for an unknown name, with the setting or command that was probably meant."""
+    """Raise ConfigError for an unknown name, with the setting or command that was probably
+    meant."""
     for name in names:
         if name in known:
             continue

@@ -1,4 +1,4 @@
-"""Variables that look like settings and have no effect: misspelt ones, and those of Horovod and
+"""Variables that look like settings and have no effect: misspelled ones, and those of Horovod and
 BytePS that would change training there.
 
 Each of them causes a warning, except for variables that no person has set: Kubernetes gives each
@@ -40,7 +40,7 @@ _OTHERWISE: Final[Mapping[str, str]] = {
 
 
 def unknown(env: Mapping[str, str], known: Collection[str]) -> Iterator[str]:
-    """The variables that are set and have no effect."""
+    """Yield the environment variables that look like settings but have no effect."""
     for name, value in sorted(env.items()):
         if name.startswith("GRADSUM_"):
             service = _SERVICE.fullmatch(name) or (name.endswith("_PORT") and "://" in value)
@@ -52,7 +52,7 @@ def unknown(env: Mapping[str, str], known: Collection[str]) -> Iterator[str]:
 
 
 def remedy(name: str, known: Collection[str]) -> str:
-    """What to do instead; "" if nothing is similar."""
+    """Return advice on what to use instead of an ignored variable, or "" if there is none."""
     if name in _OTHERWISE:
         return _OTHERWISE[name]
     if name in _SETTINGS:
@@ -62,7 +62,7 @@ def remedy(name: str, known: Collection[str]) -> str:
 
 
 def suggestion(name: str, known: Collection[str]) -> str | None:
-    """The variable that a misspelt one probably means."""
+    """Return the known variable that is closest to a misspelled name, or None."""
     plain = name.upper().replace("-", "_")
     close = difflib.get_close_matches(plain, known, n=1, cutoff=0.8)
     return close[0] if close else None

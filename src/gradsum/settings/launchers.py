@@ -5,7 +5,7 @@ set.
   leaves out, but only if both agree on rank and size.
 - A shell inside a Slurm allocation is not one of its tasks, whatever the allocation's variables
   say.
-- Values stay text: ``config.load`` converts them.
+- Values stay strings: ``config.load`` converts them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 
 class Said(NamedTuple):
-    """A value as text, and the variable that it came from."""
+    """An unparsed value and the environment variable that it came from."""
 
     variable: str
     text: str
@@ -31,9 +31,11 @@ _SPECIAL_STEPS: Final = 0xFFFF_FFF0
 
 
 def _named(*variables: str, mark: str = "") -> Callable[[Mapping[str, str]], Words]:
-    """A launcher with one variable for each of ``_PLACE``, or for the first of them.
+    """Return a function that reads a launcher's rank variables from an environment.
 
-    mark: a variable that must be set too; otherwise the others come from another launcher.
+    Args:
+        variables: their names, in the order of ``_PLACE``; trailing ones may be omitted.
+        mark: a variable that must also be set, to rule out another launcher with the same names.
     """
 
     def read(env: Mapping[str, str]) -> Words:
@@ -55,15 +57,17 @@ def _srun(env: Mapping[str, str]) -> Words:
 
 
 def _is_task(env: Mapping[str, str]) -> bool:
-    """Whether srun started this process. Containers may have only some of its variables; a batch
-    script has those of its first task, without a step id."""
+    """Return whether srun started this process. Containers may have only some of its variables; a
+    batch script has those of its first task, without a step ID."""
     step = env.get("SLURM_STEP_ID", "")
     return int(step) < _SPECIAL_STEPS if step.isdecimal() else env.get("ENVIRONMENT") != "BATCH"
 
 
 def _tasks_here(env: Mapping[str, str]) -> Words:
-    """Number of tasks of the step on this node, from texts such as ``4(x2),3``. The job's own
-    numbers are used only if the step's are not set, since a step may have others."""
+    """Return the number of Slurm tasks on this node, parsed from strings such as ``4(x2),3``.
+
+    The allocation's counts are only a fallback, since a job step may use different ones.
+    """
     counts: list[str] = []
     for part in env.get("SLURM_STEP_TASKS_PER_NODE", "").split(","):
         if match := re.fullmatch(r"(\d+)(?:\(x(\d{1,6})\))?", part):
@@ -122,10 +126,10 @@ _LAUNCHERS: Final[Mapping[str, Callable[[Mapping[str, str]], Words]]] = {
 
 
 def said(env: Mapping[str, str]) -> Words:
-    """This process's ranks and sizes, the name of the job, and its number of restarts."""
+    """Read the ranks, sizes, job name and restart count that launchers set in the environment."""
     found = place(env)
     run = env.get("TORCHELASTIC_RUN_ID", "")
-    # torchrun without a rendezvous id sets "none", which would be the name of every such job
+    # torchrun without a rendezvous ID sets "none", which would be the name of every such job
     for variable, text in (
         ("TORCHELASTIC_RUN_ID", "" if run == "none" else run),
         ("SLURM_JOB_ID", env.get("SLURM_JOB_ID", "")),
@@ -138,7 +142,7 @@ def said(env: Mapping[str, str]) -> Words:
 
 
 def place(env: Mapping[str, str]) -> Words:
-    """Rank, size, local rank and local size, as far as they are set."""
+    """Read whichever of rank, world size, local rank and local size the launchers have set."""
     if env.get("GRADSUM_LAUNCHER"):  # the coordinator provides the rest
         return _TORCHRUN(env)
     every = [read(env) for read in _LAUNCHERS.values()]
@@ -151,14 +155,14 @@ def place(env: Mapping[str, str]) -> Words:
 
 
 def company(env: Mapping[str, str]) -> str:
-    """Evidence that a process without a coordinator is one of several; "" if there is none."""
+    """Describe why the environment suggests a multi-process job, or return "" if it does not."""
     found, tasks = place(env), env.get("SLURM_NTASKS", "1")
     if "rank" not in found and env.get("SLURM_JOB_ID") and tasks != "1":
         return f"Slurm has room for {tasks} tasks, but srun did not start this process"
     if "rank" in found and "world_size" not in found:
         return f"{found['rank'].variable} is {found['rank'].text}, as if there were other ranks"
     if env.get("TORCHELASTIC_RUN_ID") or env.get("GRADSUM_LAUNCHER"):
-        return ""  # the user asked for one process, whatever runs around it
+        return ""  # the user asked for one process, regardless of outer launchers
     for launcher, read in _LAUNCHERS.items():
         size = read(env).get("world_size")
         if size and size.text != "1":

@@ -213,22 +213,23 @@ class Settings:
     )
     origins: tuple[tuple[str, str], ...] = field(default=(), repr=False, compare=False)
     unknown: tuple[str, ...] = field(default=(), repr=False, compare=False)
-    """Variables without effect: misspelt ones, and those of Horovod and BytePS."""
+    """Variables without effect: misspelled ones, and those of Horovod and BytePS."""
     file: str | None = field(default=None, repr=False, compare=False)
     """The TOML file that was read."""
     company: str = field(default="", repr=False, compare=False)
-    """Evidence that a worker without a coordinator was started as one of several; "" for none."""
+    """Why the environment suggests a multi-process job, for the "training alone" warning; or ""."""
     run: Run = field(default_factory=Run, repr=False, compare=False)
-    """The start of the job that this process belongs to."""
+    """Identifies the launch of the job that this process belongs to."""
     unnamed: bool = field(default=False, repr=False, compare=False)
     """Whether ``job`` is a fallback rather than the user's choice."""
 
     def origin(self, name: str) -> str:
-        """Where the value came from: ``flag --slice-bytes``, ``RANK``, ``gradsum.toml``, ..."""
+        """Return the source of a setting, such as ``flag --slice-bytes``, ``RANK`` or
+        ``default``."""
         return dict(self.origins).get(name, "default")
 
     def table(self) -> list[tuple[str, Any, str, str]]:
-        """(name, value, origin, doc) of every setting, without the text of secrets."""
+        """Return (name, value, origin, doc) for every setting, with secrets redacted."""
         return [(o.name, self._shown(o), self.origin(o.name), o.doc) for o in options()]
 
     def _shown(self, option: Option) -> Any:
@@ -236,14 +237,17 @@ class Settings:
         return "(secret)" if value and option.kind is SECRET else value
 
     def doubts(self) -> Iterator[str]:
-        """A line for each variable without effect, with a remedy."""
+        """Yield a warning, with advice, for each environment variable that has no effect."""
         for name in self.unknown:
             instead = foreign_variables.remedy(name, known_variables())
             yield f"{name} has no effect on gradsum" + (f"; {instead}" if instead else "")
 
     def alone(self) -> bool:
-        """Whether this worker trains alone. ConfigError if it is one of several workers, and no
-        coordinator is set."""
+        """Return whether this is a single-process job without a coordinator.
+
+        Raises:
+            ConfigError: If there are several workers and no coordinator is set.
+        """
         if self.coordinator is not None:
             return False
         if not self.rank and (self.world_size or 1) == 1:
@@ -263,7 +267,7 @@ class Settings:
         )
 
     def require(self, *names: str) -> None:
-        """ConfigError that lists all of these settings that are not set."""
+        """Raise ConfigError if any of the named settings is unset, listing all that are."""
         missing = [o for o in options() if o.name in names and getattr(self, o.name) is None]
         if missing:
             ways = "; ".join(
@@ -275,7 +279,7 @@ class Settings:
 
 
 def options() -> Iterator[Option]:
-    """The rows of the settings table, in the order of the fields."""
+    """Yield the rows of the settings table, in the order of the fields."""
     for entry in fields(Settings):
         if "kind" in entry.metadata:
             meta = entry.metadata
@@ -283,5 +287,5 @@ def options() -> Iterator[Option]:
 
 
 def known_variables() -> list[str]:
-    """All GRADSUM_ variables."""
+    """Return all GRADSUM_ variables."""
     return [CONFIG_VARIABLE, *(option.variable for option in options())]

@@ -23,7 +23,7 @@ _NO = ("0", "false", "no", "off")
 
 
 class Kind(NamedTuple):
-    """A type of settings; ``allowed`` completes the sentence "it is ..."."""
+    """The type of a setting: its metavar, a description of valid values, and its parser."""
 
     metavar: str
     allowed: str
@@ -31,7 +31,7 @@ class Kind(NamedTuple):
 
 
 def _integer(raw: Any) -> int:
-    """Integers, also written as ``4e6`` or with a unit (powers of 1024)."""
+    """Parse an integer, which may be written as ``4e6`` or with a binary unit such as ``4MiB``."""
     if isinstance(raw, bool) or not isinstance(raw, (str, int, float)):
         raise TypeError(raw)
     match = _SIZE.fullmatch(str(raw).strip())
@@ -54,13 +54,13 @@ def _between(low: int, read: Callable[[Any], int]) -> Callable[[Any], int]:
 
 
 def size(low: int) -> Kind:
-    """Bytes, at least ``low``."""
+    """Return the setting type for a size of at least ``low`` bytes."""
     allowed = f"a number of bytes from {low} on, such as 4000000, 4e6, 512K, 4MiB or 1G"
     return Kind("SIZE", allowed + " (units are powers of 1024)", _between(low, _integer))
 
 
 def automatic(kind: Kind) -> Kind:
-    """The same type or "auto", which is read as None."""
+    """Extend a setting type to also accept "auto", which parses as None."""
 
     def read(raw: Any) -> Any:
         return None if isinstance(raw, str) and raw.lower() == "auto" else kind.read(raw)
@@ -69,7 +69,7 @@ def automatic(kind: Kind) -> Kind:
 
 
 def count(low: int, high: int | None = None) -> Kind:
-    """An integer of at least ``low`` and at most ``high``, without a unit."""
+    """Return the setting type for an integer from ``low`` to ``high``."""
 
     def plain(raw: Any) -> int:
         if isinstance(raw, bool) or not isinstance(raw, (str, int)):
@@ -85,7 +85,7 @@ def count(low: int, high: int | None = None) -> Kind:
 
 
 def seconds() -> Kind:
-    """A finite time above zero, in seconds."""
+    """Return the setting type for a positive, finite duration in seconds."""
 
     def read(raw: Any) -> float:
         if isinstance(raw, bool) or not isinstance(raw, (str, int, float)):
@@ -101,7 +101,7 @@ def seconds() -> Kind:
 
 
 def choice(*words: str) -> Kind:
-    """One of these words, in upper or lower case."""
+    """Return the setting type for one of the given strings, ignoring case."""
 
     def read(raw: Any) -> str:
         for word in words:
@@ -171,7 +171,7 @@ def _ports(raw: Any) -> str:
 PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725", _ports)
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
 TEXT = Kind("TEXT", "printable text", _text)
-# config.load makes paths absolute, since it knows the folder that they refer to
+# config.load makes paths absolute, since it knows the directory that they refer to
 FOLDER = Kind("DIR", "the path of a folder", _path)
 FILE = Kind("FILE", "the path of a file", _path)
 PATHS = (FOLDER, FILE)

@@ -20,8 +20,11 @@ _KEEP: Final = 1 << 30  # free bytes that are kept
 
 
 def keep_freed_memory() -> bool:
-    """Raise the thresholds, and use one arena for all threads: the receiving thread then reuses
-    what another one has freed. False if the libc has no mallopt."""
+    """Configure glibc to keep freed memory for reuse. Return False if mallopt is unavailable.
+
+    This raises the mmap and trim thresholds and uses one arena for all threads, so that the
+    receiving thread reuses what other threads have freed.
+    """
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (OSError, AttributeError):

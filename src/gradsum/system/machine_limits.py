@@ -1,4 +1,4 @@
-"""Memory and processors that this process may use.
+"""Memory and CPUs that this process may use.
 
 The limits of a container are those of its control group and of all groups above it, up to the
 mounted root. Both cgroup versions are supported; a file that cannot be read sets no limit.
@@ -24,7 +24,7 @@ class Memory(NamedTuple):
 
 
 def memory(proc: Path = PROC) -> Memory:
-    """The machine's memory, or the limit of a control group if that is lower."""
+    """Return the machine's memory, or the limit of a control group if that is lower."""
     machine = psutil.virtual_memory()
     total, available = int(machine.total), int(machine.available)
     for group in _groups(proc, "memory"):
@@ -38,18 +38,19 @@ def memory(proc: Path = PROC) -> Memory:
 
 
 def load() -> float:
-    """The part of the machine's processor time that was in use since the last call; 0 at first."""
+    """Return the machine's CPU utilization (0 to 1) since the previous call; 0 on the first
+    call."""
     return float(psutil.cpu_percent()) / 100
 
 
 def resident() -> int:
-    """Bytes of this process that are in memory; 0 if that is unknown."""
+    """Return the resident set size of this process in bytes, or 0 if it is unknown."""
     pages = _read(PROC / "statm").split()[1:2]
     return int(pages[0]) * os.sysconf("SC_PAGE_SIZE") if pages else 0
 
 
 def cores(proc: Path = PROC) -> float:
-    """Processors that this process may run on, or the part of them that a quota allows."""
+    """Return the number of usable cores, given the CPU affinity and any cgroup quota."""
     most = float(len(os.sched_getaffinity(0)))
     for group in _groups(proc, "cpu"):
         quota, period = _quota(group)
@@ -59,7 +60,7 @@ def cores(proc: Path = PROC) -> float:
 
 
 def _quota(group: Path) -> tuple[int, int]:
-    """CPU time per period, both in microseconds; (0, 0) for no limit."""
+    """Return a cgroup's CPU quota and period in microseconds, or (0, 0) if it is unlimited."""
     words = _read(group / "cpu.max").split()
     if len(words) != 2:
         words = [_read(group / f"cpu.cfs_{what}_us") for what in ("quota", "period")]
@@ -70,14 +71,14 @@ def _quota(group: Path) -> tuple[int, int]:
 
 
 def _cached(group: Path) -> int:
-    """Bytes of cached files that the kernel frees when memory is needed."""
+    """Return the bytes of reclaimable page cache in a cgroup."""
     lines = (line.split() for line in _read(group / "memory.stat").splitlines())
     known = {words[0]: int(words[1]) for words in lines if len(words) == 2 and words[1].isdigit()}
     return known.get("total_inactive_file", known.get("inactive_file", 0))
 
 
 def _number(group: Path, *names: str) -> int | None:
-    """The number in the first of these files that has one."""
+    """Return the number in the first of these files that has one."""
     return next((int(text) for name in names if (text := _read(group / name)).isdigit()), None)
 
 
@@ -89,7 +90,7 @@ def _read(path: Path) -> str:
 
 
 def _groups(proc: Path, controller: str) -> Iterator[Path]:
-    """Folders of the control groups of this process, from its own to the mounted root."""
+    """Yield the cgroup directories of this process, from its own up to the mounted root."""
     places = dict(_places(proc))
     for root, mount, name in _mounts(proc, controller):
         place = places.get(name) or "/"
@@ -103,7 +104,7 @@ def _groups(proc: Path, controller: str) -> Iterator[Path]:
 
 
 def _places(proc: Path) -> Iterator[tuple[str, str]]:
-    """The process's group by controller; "" for version 2, where one group has all controllers."""
+    """Yield (controller, cgroup path) for this process. The controller is "" for cgroup v2."""
     for line in _read(proc / "cgroup").splitlines():
         controllers, _, place = line.partition(":")[2].partition(":")
         for controller in controllers.split(","):
@@ -111,7 +112,7 @@ def _places(proc: Path) -> Iterator[tuple[str, str]]:
 
 
 def _mounts(proc: Path, controller: str) -> Iterator[tuple[str, Path, str]]:
-    """(mounted group, mount point, key in ``_places``) of each tree with this controller."""
+    """Yield (root cgroup, mount point, key in ``_places``) for each mount with this controller."""
     for line in _read(proc / "mountinfo").splitlines():
         where, _, what = line.partition(" - ")
         fields, kind = where.split(), what.split()

@@ -14,12 +14,12 @@ OTHERS: Final = 50  # files of a daemon besides its workers' connections
 
 
 def wanted(workers: int) -> int:
-    """Files that a daemon needs for this many workers, with at least two connections each."""
+    """Return the file descriptors that a daemon needs to give each worker two connections."""
     return 2 * workers + OTHERS
 
 
 def allowed() -> int:
-    """Files that a daemon may have open: the hard limit."""
+    """Return the hard limit on open file descriptors."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return 1 << 30 if hard == resource.RLIM_INFINITY else hard
 
@@ -31,20 +31,21 @@ def data_connections(workers: int) -> int:
 
 
 def reserve(connections: int) -> None:
-    """Raise the soft limit if so many outgoing connections, at four files each, use half of it."""
+    """Raise the soft open-file limit if these connections, at four descriptors each, need over
+    half."""
     if 8 * connections > resource.getrlimit(resource.RLIMIT_NOFILE)[0]:
         take_all()
 
 
 def take_all() -> None:
-    """Raise the soft limit of this process to the hard one."""
+    """Raise this process's soft limit on open files to the hard limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with suppress(OSError, ValueError):  # the system-wide limit may be lower
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def lacking(workers: int) -> str:
-    """A warning if a daemon cannot serve this many workers; "" if it can."""
+    """Return a warning if the open-file limit is too low for this many workers, otherwise ""."""
     if wanted(workers) <= allowed():
         return ""
     return (

@@ -1,4 +1,4 @@
-"""The end of a process with that of its parent, however that comes. Linux only."""
+"""Terminates a child process when its parent dies. Linux only."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ _prctl: Final = ctypes.CDLL(None).prctl  # not to be looked up between fork and 
 
 
 def end_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
-    """Call this first in a new process of ``parent``: it will get this signal from the kernel. If
-    the parent has ended already, it exits."""
+    """Ask the kernel to send this process signal ``number`` when ``parent`` dies.
+
+    Call this first in a new child process. It exits immediately if the parent is already dead.
+    """
     _prctl(_PR_SET_PDEATHSIG, int(number), 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)

@@ -1,6 +1,5 @@
-"""Paths from flags and settings: ``~`` is the home folder, and relative paths keep their meaning
-even if the program changes its working folder.
-"""
+"""Paths from flags and settings: ``~`` is the home directory, and relative paths keep their meaning
+even if the program changes its working directory."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ def _current() -> Path | None:
 
 
 START: Final = _current()
-"""The folder in which gradsum was imported, most likely the one where the program started."""
+"""The directory in which gradsum was imported, most likely the one where the program started."""
 
 
 def typed(text: str | os.PathLike[str]) -> Path:
@@ -26,7 +25,8 @@ def typed(text: str | os.PathLike[str]) -> Path:
 
 
 def absolute(text: str | os.PathLike[str], typed_in: Path | None = START) -> Path:
-    """The path in the working folder, or in ``typed_in`` if it exists only there."""
+    """Resolve a path against the working directory, or against ``typed_in`` if it exists only
+    there."""
     path, current = typed(text), _current()
     places = [folder / path for folder in (current, typed_in) if folder is not None]
     return next((place for place in places if os.path.lexists(place)), (places or [path])[0])

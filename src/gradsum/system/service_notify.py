@@ -1,4 +1,4 @@
-"""What systemd is told of a daemon, if it is a service of ``Type=notify`` (sd_notify(3))."""
+"""Reports a daemon's readiness and status to systemd (``Type=notify``, see sd_notify(3))."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Final
 
 VARIABLE: Final = "NOTIFY_SOCKET"
 
-PAUSE: Final = 1.0  # s from a change to its report
-_PATIENCE: Final = 1.0  # s for a service manager that does not read
+PAUSE: Final = 1.0  # seconds from a change to its report
+_PATIENCE: Final = 1.0  # seconds; systemd may not be reading
 
 _LOG = logging.getLogger("gradsum")
 
 
 def notify(state: str = "", status: str = "") -> None:
-    """Send a state, such as ``READY=1``, and a status for people. Nothing without NOTIFY_SOCKET."""
+    """Send systemd a state such as ``READY=1`` and a status line, if NOTIFY_SOCKET is set."""
     path = os.environ.get(VARIABLE)
     if not path:
         return
@@ -33,8 +33,8 @@ def notify(state: str = "", status: str = "") -> None:
 
 
 class StatusLine:
-    """A status that follows ``text``, with one report for all that changes in PAUSE. It is used by
-    an asyncio loop."""
+    """Reports ``text()`` as the systemd status, at most once per PAUSE seconds. Needs an asyncio
+    loop."""
 
     def __init__(self, text: Callable[[], str]) -> None:
         self.text = text
@@ -42,7 +42,7 @@ class StatusLine:
         self._timer: asyncio.TimerHandle | None = None
 
     def soon(self) -> None:
-        """Something may have changed."""
+        """Schedule a status update for systemd, unless one is already pending."""
         if self._timer is None and VARIABLE in os.environ:
             self._timer = asyncio.get_running_loop().call_later(PAUSE, self._now)
 

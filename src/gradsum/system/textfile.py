@@ -1,4 +1,4 @@
-"""Text files in UTF-8, or in UTF-16 with a byte-order mark, with any line ends."""
+"""Text files in UTF-8, or in UTF-16 with a byte-order mark, with any line endings."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ _MARKS: Final = (
 
 
 def read(path: Path) -> str:
-    """The text of a file with ``\\n`` as line end. OSError, or ValueError as in ``decode``."""
+    """Read a text file and normalize its newlines. Raise OSError, or ValueError as ``decode``
+    does."""
     return decode(path.read_bytes())
 
 
 def decode(data: bytes) -> str:
-    """The text of these bytes. ValueError names the line with the first invalid byte."""
+    """Decode UTF-8 or UTF-16 text. Raise ValueError, naming the line, at the first invalid byte."""
     mark, encoding = next((pair for pair in _MARKS if data.startswith(pair[0])), (b"", "utf-8"))
     try:
         text = data[len(mark) :].decode(encoding)
@@ -35,8 +36,7 @@ def decode(data: bytes) -> str:
 
 
 def announce(path: Path, address: str) -> None:
-    """Write a ``--port-file``. Who waits for it never sees a part of the address. ConfigError if it
-    cannot be written."""
+    """Atomically write an address to a ``--port-file``. Raise ConfigError on failure."""
     new = path.with_name(f"{path.name}.{os.getpid()}")
     try:
         new.write_text(f"{address}\n", encoding="utf-8")

@@ -12,8 +12,14 @@ FORMAT: Final = 1  # version
 
 
 class Event(NamedTuple):
-    """An event. at: its time; key: of a unit or tensor, and ``tensor`` its name; peer: the server
-    for a worker, the rank for a server."""
+    """One event in a flight record.
+
+    Attributes:
+        at: the timestamp.
+        key: the key of the unit or tensor.
+        tensor: its name.
+        peer: the server index in a worker's record, the rank in a server's.
+    """
 
     at: float
     kind: str
@@ -26,9 +32,13 @@ class Event(NamedTuple):
 
 
 class Waiting(NamedTuple):
-    """A pending operation of a worker. missing: ranks that have not contributed, as far as servers
-    have reported; slices: number of slices by phase; lacks: tensors of the same buffer that this
-    rank has not pushed yet."""
+    """A pending operation of a worker.
+
+    Attributes:
+        missing: ranks that have not contributed, as far as servers have reported.
+        slices: number of slices by phase.
+        lacks: tensors of the same buffer that this rank has not pushed yet.
+    """
 
     tensor: str
     version: int
@@ -40,7 +50,8 @@ class Waiting(NamedTuple):
 
 
 class Round(NamedTuple):
-    """An open round of a server; ``slices``: how many slices lack the same ranks."""
+    """An incomplete sum on a server. ``slices`` counts the slices that are missing the same
+    ranks."""
 
     unit: int
     tensor: str
@@ -50,8 +61,12 @@ class Round(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """A member as the coordinator sees it. age: seconds since its last message; idle: seconds since
-    a worker's script last called gradsum."""
+    """A member as the coordinator sees it.
+
+    Attributes:
+        age: seconds since its last message.
+        idle: seconds since a worker's script last called gradsum.
+    """
 
     role: str
     number: int
@@ -63,7 +78,8 @@ class Seen(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The first line: the writer, its clocks, the reason, and the pending operations."""
+    """The header of a flight record: the process, its clocks, the trigger, and pending
+    operations."""
 
     format: int
     role: str
@@ -87,4 +103,4 @@ class Head(NamedTuple):
     seen: tuple[Seen, ...] = ()
     awaited: tuple[tuple[str, tuple[int, ...]], ...] = ()  # ranks, by gather or fence
     failure: str = ""
-    speaks_for: tuple[int, ...] = ()  # ranks, by a relay: its own record says which of them lack
+    speaks_for: tuple[int, ...] = ()  # the ranks behind a relay; its record says which are missing

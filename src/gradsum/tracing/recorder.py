@@ -3,7 +3,7 @@
 - An event costs a fraction of a microsecond. It holds no payload, key or token.
 - A file is complete or does not exist, and only its owner can read it. A process has one file,
   which the next record replaces.
-- Errors are only logged: the recorder must not end the process that it observes.
+- Errors are only logged: the recorder must not crash the process that it observes.
 - One thread records and writes. ``ask`` may be called by any thread and by signal handlers, so it
   takes no lock.
 """
@@ -32,15 +32,14 @@ from gradsum.tracing.trace import clock_name, require_writable
 
 EVENTS: Final = 4096  # events kept per process
 
-KEPT: Final = 100  # files kept in the default folder; other folders are never cleaned up
+KEPT: Final = 100  # files kept in the default directory; other directories are never cleaned up
 
-PAUSE: Final = 60.0  # s between two files because of stalls: slow rounds must not write one each
+PAUSE: Final = 60.0  # minimum seconds between two records triggered by stalls
 
-TOGETHER: Final = 1.0  # s in which processes that wait for the same ask each other for records
+TOGETHER: Final = 1.0  # seconds within which requests from peers count as the same stall
 
 PATIENCE: Final = 1.0
-"""Seconds that a process waits for its file to be written: less than a missing heartbeat is
-noticed."""
+"""Seconds to wait for a record to be written; too short for peers to notice a missed heartbeat."""
 
 FRAMES: Final = 20  # innermost stack frames recorded per thread
 
@@ -48,17 +47,17 @@ log = logging.getLogger("gradsum.flight")
 
 
 def default_folder() -> Path:
-    """The folder for files if the setting ``flight`` is not set."""
+    """Return the directory for flight records when the ``flight`` setting is unset."""
     return Path(tempfile.gettempdir()) / f"gradsum-flight-{os.getuid()}"
 
 
 class FlightRecorder:
-    """The latest events of a process, whose role is part of the file's name."""
+    """A ring buffer of a process's recent events that can be dumped to a file for debugging."""
 
     __slots__ = ("_announced", "_asked", "_events", "_folder", "_stall", "_writer", "role")
 
     def __init__(self, role: str, folder: str | None) -> None:
-        """ConfigError if a folder is given and cannot be written."""
+        """Raise ConfigError if a directory is given and cannot be written."""
         self.role = role
         self._folder = None if folder is None else Path(folder)
         self._events: deque[tuple[Any, ...]] = deque(maxlen=EVENTS)
@@ -82,20 +81,24 @@ class FlightRecorder:
         self._events.append((time.monotonic(), kind, key, slice_, version, peer, text))
 
     def ask(self, reason: str) -> None:
-        """Make the thread that owns this recorder write a file soon."""
+        """Request that the recorder's owning thread write a flight record. Safe in signal
+        handlers."""
         self._asked = reason
 
     def asked(self) -> str:
-        """The reason to write a file, returned once; "" if there is none."""
+        """Return and clear the reason of a pending request for a flight record, or "" if there is
+        none."""
         reason, self._asked = self._asked, ""
         return reason
 
     def stalled(self, since: float, now: float) -> bool:
-        """Whether an operation that waits since ``since`` needs a file: one each, rate-limited."""
+        """Return whether to write a record for a stall that began at ``since``: once each,
+        rate-limited."""
         return self._worth(self._stall < since and now - self._stall >= PAUSE, now)
 
     def told(self, now: float) -> bool:
-        """Whether another process's request for a record needs a file."""
+        """Return whether to honor a peer's request for a flight record; False if one was just
+        written."""
         return self._worth(now - self._stall >= TOGETHER, now)
 
     def _worth(self, due: bool, now: float) -> bool:
@@ -109,11 +112,13 @@ class FlightRecorder:
         about: Callable[[], Mapping[str, Any]],
         name: Callable[[int], str],
     ) -> None:
-        """Write the file in a thread of its own, so that a hanging disk delays the caller only for
-        PATIENCE.
+        """Write the flight record in a background thread, waiting at most PATIENCE seconds for it.
 
-        number: rank or server number, if there is one; about: returns the pending operations; name:
-        returns the tensor of a key.
+        Args:
+            reason: what triggered the record.
+            number: the rank or server index, if known.
+            about: returns the header fields, including pending operations.
+            name: maps a key to its tensor name.
         """
         if self._writer is not None and self._writer.is_alive():
             return
@@ -170,7 +175,7 @@ class FlightRecorder:
 
 
 def _stacks() -> dict[str, tuple[str, ...]]:
-    """The stacks of the other threads, innermost frame last."""
+    """Return the stacks of the other threads, innermost frame last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     found = {}
     for ident, frame in sys._current_frames().items():
@@ -183,8 +188,8 @@ def _stacks() -> dict[str, tuple[str, ...]]:
 
 
 def _own_folder(folder: Path) -> Path:
-    """The folder, created if necessary. Every user of this machine knows its name, so this is an
-    OSError unless it belongs to this user alone."""
+    """Create the directory if needed and return it. Raise OSError unless it is private to this
+    user, since other users can predict its name."""
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     found = folder.lstat()

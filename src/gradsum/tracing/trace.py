@@ -32,13 +32,13 @@ NEWEST: Final = 180_000  # latest spans that are kept; all spans take about 60 M
 KINDS: Final = ("step", "wait", "add", "gather", "queue", "push", "sum", "reply")
 """Kinds of spans, from the top row down."""
 
-GAP: Final = 1e-8  # s between two spans of a row, so that they do not overlap after rounding
+GAP: Final = 1e-8  # seconds between two spans of a row, so that they do not overlap after rounding
 
 log = logging.getLogger("gradsum.trace")
 
 
 class SliceArgs(NamedTuple):
-    """The slice that a span is about."""
+    """Trace span arguments that identify a slice of a tensor."""
 
     key: int
     slice: int
@@ -51,7 +51,7 @@ class SliceArgs(NamedTuple):
 
 
 class WaitArgs(NamedTuple):
-    """The tensor that the training thread waited for."""
+    """Trace span arguments that identify the tensor that the training thread waited for."""
 
     key: int
     version: int
@@ -60,15 +60,15 @@ class WaitArgs(NamedTuple):
 
 
 class StepArgs(NamedTuple):
-    """A step of a rank that trains alone, and how many steps of each other rank were missing in its
-    parameters."""
+    """Trace span arguments for an asynchronous step. ``missing`` is the staleness: how many steps
+    of each other rank the parameters did not yet include."""
 
     step: int
     missing: int
 
 
 class Flow(NamedTuple):
-    """One end of an arrow: "s" at the sender of a frame, "f" at its receiver, paired by
+    """One end of a Chrome trace flow arrow: "s" at the sender, "f" at the receiver, paired by
     ``ident``."""
 
     end: str
@@ -78,7 +78,7 @@ class Flow(NamedTuple):
 
 
 class Span(NamedTuple):
-    """An activity from ``start`` to ``end``."""
+    """A timed interval in a trace, from ``start`` to ``end`` in seconds."""
 
     kind: str
     name: str
@@ -89,14 +89,17 @@ class Span(NamedTuple):
 
 
 def arrow(run: str, incarnation: int, args: SliceArgs, rank: int, direction: str) -> str:
-    """The id of a frame's arrow, the same at both ends and for repeated frames. run and incarnation
-    separate jobs whose files are in one folder."""
+    """Return the trace flow ID of a frame, identical at both ends and for retransmissions.
+
+    ``run`` and ``incarnation`` distinguish jobs that write to the same directory.
+    """
     frame = f"k{args.key}.{args.slice} v{args.version} r{rank}"
     return f"{run[:8]}.{incarnation} {frame} {direction}"
 
 
 def clock_name() -> str:
-    """An id that two processes share if they have one monotonic clock: boot and time namespace."""
+    """Return an ID that two processes share if they have one monotonic clock: boot and time
+    namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
@@ -111,7 +114,7 @@ class Trace:
     """The spans of one process. ``number``: its rank or server number, once that is known."""
 
     def __init__(self, folder: Path, role: str, first: int = FIRST, newest: int = NEWEST) -> None:
-        """ConfigError if the folder cannot be written."""
+        """Raise ConfigError if the directory cannot be written."""
         self.role = role
         self.number: int | None = None
         self._folder = folder
@@ -125,7 +128,7 @@ class Trace:
 
     @classmethod
     def of(cls, folder: str | None, role: str) -> Trace | None:
-        """The trace for the setting ``trace``; None if that is not set."""
+        """Create a trace that writes to ``folder``, or return None if tracing is off."""
         return None if folder is None else cls(Path(folder), role)
 
     @property
@@ -143,9 +146,9 @@ class Trace:
                 self._newest.append(span)
 
     def write(self) -> Path | None:
-        """Write the file if there are new spans; returns its path, or None.
+        """Write the file if there are new spans; return its path, or None.
 
-        Errors are only logged: a trace must not end the process that it observes.
+        Errors are only logged: a trace must not crash the process that it observes.
         """
         with self._lock:
             if self.number is None or self._total == self._written:
@@ -176,7 +179,7 @@ class Trace:
 
 
 def require_writable(folder: Path, setting: str = "trace") -> None:
-    """Create the folder if necessary; ConfigError unless a file can be written there."""
+    """Create the directory if necessary; raise ConfigError unless a file can be written there."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=folder):
@@ -190,7 +193,7 @@ def require_writable(folder: Path, setting: str = "trace") -> None:
 
 
 def replace(path: Path, lines: Iterable[str]) -> None:
-    """Write a file and put it in the place of an older one at once. Raises OSError."""
+    """Atomically write ``lines`` to ``path``, replacing any existing file. Raises OSError."""
     partial = path.with_name(f".{path.name}.{os.getpid()}.part")
     try:
         with partial.open("w", encoding="utf-8") as file:
@@ -201,7 +204,7 @@ def replace(path: Path, lines: Iterable[str]) -> None:
 
 
 def document(about: dict[str, Any], found: Iterable[dict[str, Any]]) -> Iterator[str]:
-    """The lines of a Chrome trace, with one event per line."""
+    """Yield the lines of a Chrome trace, with one event per line."""
     yield '{"displayTimeUnit": "ms", "otherData": ' + json.dumps(about) + ', "traceEvents": ['
     comma = "\n"
     for event in found:
@@ -211,7 +214,7 @@ def document(about: dict[str, Any], found: Iterable[dict[str, Any]]) -> Iterator
 
 
 def rows(spans: Iterable[Span]) -> Iterator[tuple[int, Span]]:
-    """Each span with the first row that is free when it starts, in order of start times."""
+    """Assign each span to the first free timeline row, and yield (row, span) by start time."""
     free: list[int] = []
     taken: list[tuple[float, int]] = []
     count = 0
@@ -227,7 +230,7 @@ def rows(spans: Iterable[Span]) -> Iterator[tuple[int, Span]]:
 
 
 def events(spans: list[Span], pid: int, process: str) -> Iterator[dict[str, Any]]:
-    """Chrome trace events: names of rows, spans, and the ends of arrows in them."""
+    """Convert spans to Chrome trace events: row labels, durations and flow arrows."""
     yield _label("process_name", pid, 0, process)
     tid = 0
     for kind in KINDS:
@@ -271,5 +274,5 @@ def _rendered(span: Span, pid: int, tid: int) -> Iterator[dict[str, Any]]:
 
 
 def microseconds(seconds: float) -> float:
-    """Seconds as a trace's microseconds, rounded to the nanosecond."""
+    """Convert seconds to microseconds, rounded to the nanosecond."""
     return round(seconds * 1e6, 3)
