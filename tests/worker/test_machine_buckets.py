@@ -42,7 +42,15 @@ def test_buckets_are_the_same_whatever_order_a_rank_registers_in(
     rows = [tracked(0, 3), tracked(1, 8), tracked(2, 5, half), tracked(3, 4), tracked(4, 1)]
     found = [assign_buckets(list(enumerate(order)), "opt0", 7) for order in (rows, rows[::-1])]
     shown = [
-        [(b.name, b.wire, b.values, [(p.offset, p.shape.numel()) for p in b.pieces]) for b in each]
+        [
+            (
+                b.name,
+                b.wire,
+                b.layout.numel,
+                [(at, s.numel()) for at, s in zip(b.layout.offsets, b.layout.shapes, strict=True)],
+            )
+            for b in each
+        ]
         for each in found
     ]
     assert (
@@ -54,8 +62,8 @@ def test_buckets_are_the_same_whatever_order_a_rank_registers_in(
             ("opt0/bucket 9", "float32", 3, [(0, 3)]),
         ]
     )
-    assert [piece.parameter for piece in found[0][0].pieces] == [4, 3, 1]
-    assert [piece.parameter for piece in found[1][0].pieces] == [0, 1, 3]
+    assert list(found[0][0].parameters) == [4, 3, 1]
+    assert list(found[1][0].parameters) == [0, 1, 3]
 
 
 class Sums:

@@ -13,7 +13,7 @@ that never comes. Rules:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -23,18 +23,16 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.interfaces import Session
+from gradsum.worker.tensors.flat_buffer import (
+    FlatBuffer,
+    FlatBufferPool,
+    FlatLayout,
+    HostFlatBuffer,
+)
 from gradsum.worker.tensors.wire_bytes import SUMMABLE
 
 if TYPE_CHECKING:
     from gradsum.worker.calls.client import Client
-
-
-class Buffer(NamedTuple):
-    """The memory of a fused tensor: as a whole (``flat``) and as views of its tensors."""
-
-    flat: torch.Tensor
-    pieces: list[torch.Tensor]
-    shared: bool
 
 
 class FusedRound:
@@ -45,7 +43,7 @@ class FusedRound:
     def __init__(
         self,
         fused: FusedTensor,
-        buffer: Buffer,
+        buffer: FlatBuffer,
         tensors: list[torch.Tensor],
         found: Sum,
         inplace: bool,
@@ -70,10 +68,10 @@ class FusedRound:
                     hint="call synchronize() before you change it",
                 )
             with torch.inference_mode():  # in this mode every tensor can be written
-                torch._foreach_copy_(self._tensors, buffer.pieces)
+                torch._foreach_copy_(self._tensors, buffer.views)
             results = self._tensors
         else:
-            results = [piece.clone() for piece in buffer.pieces]
+            results = [view.clone() for view in buffer.views]
         self._fused.release(buffer)
         return dict(zip(self._fused.places, results, strict=True))
 
@@ -91,13 +89,12 @@ def _device(tensors: Sequence[torch.Tensor]) -> torch.device:
 class FusedTensor:
     """The tensors at ``places`` of a list, summed as one tensor."""
 
-    __slots__ = ("_entry", "_free", "_shapes", "places")
-
     def __init__(self, entry: Entry, places: list[int], shapes: list[torch.Size]) -> None:
         self.places = places
         self._entry = entry
-        self._shapes = shapes
-        self._free: list[Buffer] = []
+        self._layout = FlatLayout(shapes)
+        self._dtype: torch.dtype = getattr(torch, entry.spec.dtype)
+        self._pool = FlatBufferPool(self._layout, self._dtype)
 
     def begin(
         self,
@@ -108,52 +105,30 @@ class FusedTensor:
         inplace: bool,
     ) -> FusedRound:
         """Copy the tensors into a buffer and push it."""
-        device = _device(tensors)
-        buffer = self._take(session) if device.type == "cpu" else self._on(device)
+        buffer = self._acquire_buffer(session, _device(tensors))
         entry, flat = self._entry, buffer.flat
         with torch.no_grad():
-            torch._foreach_copy_(buffer.pieces, tensors)
+            torch._foreach_copy_(buffer.views, tensors)
         found = entry.sum(session, flat, flat, average=average, priority=priority)
         return FusedRound(self, buffer, tensors, found, inplace)
 
-    def _take(self, session: Session) -> Buffer:
-        """A free buffer, or a new one. Buffers from before servers on this host could read this
-        process's memory are dropped."""
-        while self._free:
-            buffer = self._free.pop()
-            if buffer.shared == session.sharing:
-                return buffer
-        dtype, shared = self._dtype, session.sharing
-        memory = session.buffer(self._entry.spec.shape[0] * dtype.itemsize)
-        with torch.inference_mode(False), torch.no_grad():  # the next call may be outside
-            return self._cut(torch.frombuffer(memory, dtype=dtype), shared)
-
-    def _on(self, device: torch.device) -> Buffer:
-        """A buffer on another device. Torch keeps its memory, and knows which streams use it."""
+    def _acquire_buffer(self, session: Session, device: torch.device) -> FlatBuffer:
+        """Return a pooled host buffer, or a device buffer from torch's stream-aware allocator."""
+        if device.type == "cpu":
+            return self._pool.acquire(session)
         with torch.inference_mode(False), torch.no_grad():
-            return self._cut(torch.empty(self._entry.spec.shape, dtype=self._dtype, device=device))
+            flat = torch.empty(self._layout.numel, dtype=self._dtype, device=device)
+            return FlatBuffer(self._layout, flat)
 
-    @property
-    def _dtype(self) -> torch.dtype:
-        dtype: torch.dtype = getattr(torch, self._entry.spec.dtype)
-        return dtype
-
-    def _cut(self, flat: torch.Tensor, shared: bool = False) -> Buffer:
-        parts = flat.split([shape.numel() for shape in self._shapes])
-        pieces = [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
-        return Buffer(flat, pieces, shared)
-
-    def release(self, buffer: Buffer) -> None:
+    def release(self, buffer: FlatBuffer) -> None:
         """The buffer can be used for another round."""
-        if buffer.flat.device.type == "cpu":
-            self._free.append(buffer)
+        if isinstance(buffer, HostFlatBuffer):
+            self._pool.release(buffer)
 
 
 class Fusion:
     """The division of one list, made at its first call: ``fused`` tensors, and those that are
     summed ``alone``."""
-
-    __slots__ = ("_signature", "alone", "fused")
 
     def __init__(
         self, client: Client, specs: list[TensorSpec], tensors: Sequence[torch.Tensor], name: str

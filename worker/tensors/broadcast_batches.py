@@ -13,12 +13,14 @@ import torch
 
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.flat_buffer import (
+    FlatLayout,
+)
 from gradsum.worker.tensors.host_buffers import (
     Pinned,
     align_size,
     block_size,
     shared_staging,
-    typed,
 )
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.sinks import BitSink
@@ -49,7 +51,7 @@ class Batch:
         self._lanes: Lanes | None = None
         self._staging = shared_staging()
         self._pinned: Pinned | None = None
-        self._offsets: dict[int, int] = {}  # of the device's tensors, by index
+        self._indices: list[int] = []  # of the tensors that are on the device
         self._views: dict[int, torch.Tensor] = {}
         self._cpu_sinks: list[BitSink] = []
 
@@ -60,7 +62,7 @@ class Batch:
             if self._lanes not in (None, lanes) or self._used + tensor.nbytes > self._capacity:
                 return False
             self._lanes = lanes
-            self._offsets[len(self.tensors)] = self._used
+            self._indices.append(len(self.tensors))
             self._used += align_size(tensor.nbytes)
         self.tensors.append(tensor)
         return True
@@ -68,8 +70,9 @@ class Batch:
     def _take_buffer(self) -> None:
         if self._lanes is not None:
             self._pinned = self._staging.take(self._lanes, self._capacity)
-            host = self._pinned.host
-            self._views = {i: typed(host[at:], self.tensors[i]) for i, at in self._offsets.items()}
+            staged = [self.tensors[index] for index in self._indices]
+            layout = FlatLayout([t.shape for t in staged], [t.dtype for t in staged])
+            self._views = dict(zip(self._indices, layout.split(self._pinned.host), strict=True))
 
     def read_tensors(self) -> list[tuple[memoryview, Ready | None]]:
         """On the root: return the bytes of each tensor, and the event that makes them valid."""

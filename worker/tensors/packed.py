@@ -10,14 +10,22 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Session
 from gradsum.worker.protocol.rounds import Ready, Sink
-from gradsum.worker.tensors.host_buffers import ALIGNED, Pinned, Staging, align_size, typed
+from gradsum.worker.tensors.flat_buffer import (
+    FlatBuffer,
+    FlatBufferPool,
+    FlatLayout,
+    HostFlatBuffer,
+    pack_to_host,
+    unpack_from_host,
+)
+from gradsum.worker.tensors.host_buffers import Pinned, Staging, align_size
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.sinks import ARRAY_DTYPES, ArraySink, TensorSink
 from gradsum.worker.tensors.staging import PushSource, Target, wire_type
@@ -63,37 +71,30 @@ class _Round:
         self._sources = [part.tensor.detach() for part in parts]
         self._targets = [part.target for part in parts]
         casts = [wire_type(part.tensor, part.spec) for part in parts]
-        out = _offsets([part.spec.nbytes for part in parts])
-        back = _offsets([each.numel() * each.element_size() for each in self._sources])
-        self._out = out[-1]
-        self._back = out[-1] if any(casts) else 0  # sums overwrite the pushed bytes
-        self._pinned = staging.take(lanes, self._back + back[-1])
-        self._end = self._back + back[-1]
-        self._offsets = back[:-1]
-        self._pieces = list(zip(out[:-1], self._sources, casts, strict=True))
-        host = self._pinned.host
-        self.pushed = [typed(host[at:], like, cast) for at, like, cast in self._pieces]
-        self.sums = self._views(host[self._back :], range(len(parts)))
+        shapes = [source.shape for source in self._sources]
+        dtypes = [source.dtype for source in self._sources]
+        self._push_layout = self._sum_layout = FlatLayout(shapes, dtypes)
+        start = 0  # offset of the sums, which overwrite the pushed bytes unless those are cast
+        if any(casts):
+            sent = [cast or dtype for cast, dtype in zip(casts, dtypes, strict=True)]
+            self._push_layout = FlatLayout(shapes, sent)
+            start = self._push_layout.numel
+        stop = start + self._sum_layout.numel
+        self._pinned = staging.take(lanes, stop)
+        self._sum_memory = self._pinned.host[start:stop]
+        self.pushed = self._push_layout.split(self._pinned.host)
+        self.sums = self._sum_layout.split(self._sum_memory)
         self._computed = [*computed]
         self._waiting = set(range(len(parts)))
         self._ends: dict[int, Ready] = {}
         self._lock = threading.Lock()  # the I/O thread and one that waits for a single tensor
 
-    def _views(self, memory: torch.Tensor, numbers: Sequence[int]) -> list[torch.Tensor]:
-        return [typed(memory[self._offsets[n] :], self._sources[n]) for n in numbers]
-
     def leave(self) -> Ready:
         """Pack the tensors on the device and start to copy them to the host."""
-        device, landed = self._sources[0].device, self._pinned.landed
-
-        def work() -> None:
-            flat = torch.empty(self._out, dtype=torch.uint8, device=device)
-            views = [typed(flat[at:], like, cast) for at, like, cast in self._pieces]
-            torch._foreach_copy_(views, self._sources)
-            self._lanes.copy(self._pinned.host[: self._out], flat)
-
+        layout, landed = self._push_layout, self._pinned.landed
         after = self._computed if landed is None else [*self._computed, landed]
-        return self._lanes.run_outbound(work, self._sources, after)
+        host = self._pinned.host[: layout.numel]
+        return pack_to_host(self._lanes, layout, host, dict(enumerate(self._sources)), after)
 
     def arrived(self, number: int) -> None:
         """The sum of a tensor is in. The last one starts the copy to the device."""
@@ -108,19 +109,10 @@ class _Round:
 
     def _land(self, numbers: Sequence[int]) -> None:
         """Start to copy the sums of some tensors to the device."""
-        targets = [self._target(number).data for number in numbers]
-        memory = self._pinned.host[self._back : self._end]
-        views = self._views
-
-        def work() -> None:
-            if len(numbers) == 1:
-                self._lanes.copy(targets[0], self.sums[numbers[0]])
-                return
-            flat = torch.empty(memory.shape, dtype=torch.uint8, device=targets[0].device)
-            self._lanes.copy(flat, memory)
-            torch._foreach_copy_(targets, views(flat, numbers))
-
-        end = self._pinned.landed = self._lanes.run_inbound(work, targets, self._computed)
+        targets = {number: self._target(number).data for number in numbers}
+        end = self._pinned.landed = unpack_from_host(
+            self._lanes, self._sum_layout, self._sum_memory, targets, self._computed
+        )
         self._ends.update(dict.fromkeys(numbers, end))
 
     def _target(self, number: int) -> torch.Tensor:
@@ -157,62 +149,35 @@ class _Place:
         return self._round.settle(self._number)
 
 
-def _offsets(sizes: Sequence[int]) -> list[int]:
-    """Return the aligned offset of each piece, followed by the total size."""
-    found = [0]
-    for size in sizes:
-        found.append(found[-1] + align_size(size))
-    return found
+class PackedTensors:
+    """The layout and reusable memory of tensors that are submitted as one operation.
 
-
-class HostMemory(NamedTuple):
-    """A buffer to push, as bytes, as a tensor and as views. sink: writes the sum to the same
-    memory; None if elements are cast. shared: servers on this host can read it."""
-
-    source: memoryview
-    flat: torch.Tensor
-    views: list[torch.Tensor]
-    sink: Sink | None
-    shared: bool
-
-
-class FlatBuffer:
-    """The layout of a buffer, and the memory that it keeps between rounds.
-
-    like: tensors with the shapes, dtype and device. wire: the element type that is sent.
+    Args:
+        like: Tensors with the required shapes, all of one dtype and device.
+        wire: The element type that is sent.
+        average: Whether to divide the sums by the number of ranks.
     """
 
     def __init__(self, like: Sequence[torch.Tensor], wire: str, average: bool) -> None:
         self.dtype, self.device = like[0].dtype, like[0].device
         self.shapes = [tensor.shape for tensor in like]
-        self.numel = sum(shape.numel() for shape in self.shapes)
+        self.layout = FlatLayout(self.shapes)
         self.wire = wire
-        self.nbytes = self.numel * WIRE[wire].itemsize
+        self.nbytes = self.layout.numel * WIRE[wire].itemsize
         self.average = average
         self.staging = Staging()
-        self.free: HostMemory | None = None
-        self._templates = [torch.empty(shape, device="meta") for shape in self.shapes]
+        self.pool = FlatBufferPool(self.layout, WIRE[wire])
 
-    def split(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        """Return a view of ``flat`` for each tensor."""
-        utils: Any = torch._utils
-        return list(utils._unflatten_dense_tensors(flat, self._templates))
-
-    def take_memory(self, session: Session) -> HostMemory:
-        """Take the free host memory, or allocate some."""
-        memory, self.free = self.free, None
-        shared = session.sharing
-        if memory is not None and memory.shared == shared:
-            return memory
-        source = session.buffer(self.nbytes)
-        with torch.inference_mode(False):  # later rounds may run outside of it
-            flat = torch.frombuffer(source, dtype=WIRE[self.wire])
-            sink: Sink | None = None
-            if flat.dtype == self.dtype and flat.dtype in ARRAY_DTYPES:
-                sink = ArraySink(flat.numpy(), self.average)
-            elif flat.dtype == self.dtype:
-                sink = TensorSink(flat, self.wire, self.average)
-            return HostMemory(source, flat, self.split(flat), sink, shared)
+    def acquire_buffer(self, session: Session) -> HostFlatBuffer:
+        """Return a host buffer. Unless elements are cast, it has a sink that writes in place."""
+        memory = self.pool.acquire(session)
+        if memory.sink is None and memory.flat.dtype == self.dtype:
+            if self.dtype in ARRAY_DTYPES:
+                memory.sink = ArraySink(memory.flat.numpy(), self.average)
+            else:
+                with torch.inference_mode(False):  # the sink is reused outside inference mode
+                    memory.sink = TensorSink(memory.flat, self.wire, self.average)
+        return memory
 
 
 class HostTransfer:
@@ -222,23 +187,20 @@ class HostTransfer:
     sink: Sink
 
     def __init__(
-        self, buffer: FlatBuffer, tensors: dict[int, torch.Tensor], session: Session
+        self, buffer: PackedTensors, tensors: dict[int, torch.Tensor], session: Session
     ) -> None:
         self._buffer = buffer
-        self._places = list(tensors)
-        self._tensors = [tensor.data for tensor in tensors.values()]
-        self._memory = memory = buffer.take_memory(session) if tensors else None
+        self._tensors = {index: tensor.data for index, tensor in tensors.items()}
+        self._memory = memory = buffer.acquire_buffer(session) if tensors else None
         self.source = None if memory is None else memory.source
         if memory is not None:
-            if len(tensors) < len(memory.views):
-                memory.flat.zero_()
-            torch._foreach_copy_([memory.views[place] for place in tensors], self._tensors)
-        self._sums: TensorSink | list[torch.Tensor]
+            memory.pack(self._tensors)
+        self._sums: TensorSink | FlatBuffer
         if memory is not None and memory.sink is not None:
-            self.sink, self._sums = memory.sink, memory.views
+            self.sink, self._sums = memory.sink, memory
         else:
             self.sink = self._sums = TensorSink(
-                lambda: torch.zeros(buffer.numel, dtype=buffer.dtype, device="cpu"),
+                lambda: torch.zeros(buffer.layout.numel, dtype=buffer.dtype, device="cpu"),
                 buffer.wire,
                 buffer.average,
             )
@@ -246,13 +208,11 @@ class HostTransfer:
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
         """Copy the sums to the pushed tensors and to ``others``. Call it once, after the round."""
         sums = self._sums
-        if not isinstance(sums, list):
-            sums = self._buffer.split(sums.finish())
-        torch._foreach_copy_(
-            [*self._tensors, *others.values()], [sums[place] for place in (*self._places, *others)]
-        )
+        if not isinstance(sums, FlatBuffer):
+            sums = FlatBuffer(self._buffer.layout, sums.finish())
+        sums.unpack(self._tensors | others)
         if self._memory is not None:
-            self._buffer.free = self._memory
+            self._buffer.pool.release(self._memory)
 
     def await_copy(self, tensor: torch.Tensor) -> None:
         """Do nothing: copies on the host are synchronous."""
@@ -266,19 +226,18 @@ class DeviceTransfer:
 
     def __init__(
         self,
-        buffer: FlatBuffer,
+        buffer: PackedTensors,
         tensors: dict[int, torch.Tensor],
         lanes: Lanes,
         computed: Sequence[Ready],
     ) -> None:
         self._buffer = buffer
         self._lanes = lanes
-        self._places = list(tensors)
-        self._tensors = [tensor.data for tensor in tensors.values()]
+        self._tensors = {index: tensor.data for index, tensor in tensors.items()}
         self._computed = computed
         cast = WIRE[buffer.wire] != buffer.dtype
-        self._start = -(-buffer.nbytes // ALIGNED) * ALIGNED if cast else 0  # of the sums
-        self._stop = self._start + buffer.numel * buffer.dtype.itemsize
+        self._start = align_size(buffer.nbytes) if cast else 0  # of the sums
+        self._stop = self._start + buffer.layout.numel * buffer.dtype.itemsize
         self._landed: Ready | None = None
         self.source: memoryview | None = None
         self.ready: Ready | None = None
@@ -298,16 +257,8 @@ class DeviceTransfer:
     def _copy_to_host(self) -> None:
         buffer, landed = self._buffer, self._pinned.landed
         host = self._pinned.host[: buffer.nbytes].view(WIRE[buffer.wire])
-
-        def work() -> None:
-            create = torch.empty if len(self._places) == len(buffer.shapes) else torch.zeros
-            flat = create(buffer.numel, dtype=host.dtype, device=buffer.device)
-            views = buffer.split(flat)
-            torch._foreach_copy_([views[place] for place in self._places], self._tensors)
-            self._lanes.copy(host, flat)
-
         after = self._computed if landed is None else [*self._computed, landed]
-        self.ready = self._lanes.run_outbound(work, self._tensors, after)
+        self.ready = pack_to_host(self._lanes, buffer.layout, host, self._tensors, after)
         self.source = wire_bytes(host)
 
     @property
@@ -322,26 +273,18 @@ class DeviceTransfer:
     def whole(self) -> None:
         """Start to copy the sums to the pushed tensors. Called on the I/O thread."""
         if self._tensors:
-            self._copy_to_device(self._places, self._tensors, self._computed)
+            self._copy_to_device(self._tensors, self._computed)
 
-    def _copy_to_device(
-        self, places: list[int], targets: list[torch.Tensor], after: Sequence[Ready]
-    ) -> None:
-        buffer, host = self._buffer, self.dense
-
-        def work() -> None:
-            flat = torch.empty(buffer.numel, dtype=buffer.dtype, device=buffer.device)
-            self._lanes.copy(flat, host)
-            views = buffer.split(flat)
-            torch._foreach_copy_(targets, [views[place] for place in places])
-
-        self._landed = self._pinned.landed = self._lanes.run_inbound(work, targets, after)
+    def _copy_to_device(self, targets: dict[int, torch.Tensor], after: Sequence[Ready]) -> None:
+        self._landed = self._pinned.landed = unpack_from_host(
+            self._lanes, self._buffer.layout, self.dense, targets, after
+        )
 
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
         """Start to copy sums to ``others``, and free the memory. Call it once, after the round."""
         if others:
-            targets = [tensor.data for tensor in others.values()]
-            self._copy_to_device(list(others), targets, [self._lanes.record_event()])
+            targets = {index: tensor.data for index, tensor in others.items()}
+            self._copy_to_device(targets, [self._lanes.record_event()])
         self._buffer.staging.give(self._pinned)
 
     def await_copy(self, tensor: torch.Tensor) -> None:

@@ -22,7 +22,7 @@ from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder
-from gradsum.worker.tensors.host_buffers import ALIGNED, DevicePlace, Pinned, Staging, typed
+from gradsum.worker.tensors.host_buffers import DevicePlace, Pinned, Staging, align_size, typed
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
@@ -66,7 +66,7 @@ def stage_tensor(
         return TensorSink(target, spec.wire, average), PushSource(source_bytes(tensor, spec), None)
     source = tensor.detach()
     cast = wire_type(source, spec)
-    offset = 0 if cast is None else -(-spec.nbytes // ALIGNED) * ALIGNED
+    offset = 0 if cast is None else align_size(spec.nbytes)
     pinned = staging.take(lanes, offset + source.numel() * source.element_size())
     start = lanes.record_event()
     leaving = _leave(lanes, source, cast, pinned, start)

@@ -92,8 +92,8 @@ class BucketPushes(Pushes):
             if self._in_bucket(tracked.parameter)
         ]
         for bucket in assign_buckets(fresh, group, len(self._buckets)):
-            for place, piece in enumerate(bucket.pieces):
-                self._places[piece.parameter] = (len(self._buckets), place)
+            for place, index in enumerate(bucket.parameters):
+                self._places[index] = (len(self._buckets), place)
             self._buckets.append(bucket)
             self._rounds.append(BucketRound(bucket))
 
@@ -146,15 +146,17 @@ class BucketPushes(Pushes):
 
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
-        priority = min(self._urgency.get(p.parameter, p.parameter) for p in round_.bucket.pieces)
+        priority = min(self._urgency.get(index, index) for index in round_.bucket.parameters)
         prepare = partial(self._prepare_coder, round_.bucket)
         round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
         self._begun += 1
 
     def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:
         """Set up the coder of this rank's part of a bucket, which starts at element ``first``."""
-        segments = []
-        for index, offset, shape in bucket.pieces:
+        segments, layout = [], bucket.layout
+        for index, offset, shape in zip(
+            bucket.parameters, layout.offsets, layout.shapes, strict=True
+        ):
             elements = slice(max(offset - first, 0), max(offset + shape.numel() - first, 0))
             segments.append(self._tracked[index].segment._replace(elements=elements))
         name = f"{bucket.name.partition('/')[2]}/{self._sums.place}"

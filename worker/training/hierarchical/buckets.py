@@ -15,6 +15,10 @@ from gradsum.errors import UsageError
 from gradsum.proto.dtypes import numbers_of
 from gradsum.worker.protocol.rounds import Outcome, Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.flat_buffer import (
+    FlatBuffer,
+    FlatLayout,
+)
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.training.hierarchical.two_level_sums import Prepare, SumInFlight, TwoLevelSums
 from gradsum.worker.training.optimizer.parameters import Tracked
@@ -23,24 +27,15 @@ BUCKET_BYTES: Final = 25 << 20
 """A bucket is full with this size, which is also the default of torch's DistributedDataParallel."""
 
 
-class BucketEntry(NamedTuple):
-    """A gradient's place in its bucket. parameter: its index in registration order."""
-
-    parameter: int
-    offset: int
-    shape: torch.Size
-
-
 class MachineBucket(NamedTuple):
     """The gradients of some parameters of one dtype. wire: the type in which they are sent."""
 
     name: str
     dtype: torch.dtype
     wire: str
-    pieces: tuple[BucketEntry, ...]
-    values: int
-    """Elements of all gradients. The numbers that say who has them follow, or travel alone if
-    coding would change them."""
+    parameters: tuple[int, ...]
+    """The index of each parameter in registration order."""
+    layout: FlatLayout
 
 
 def assign_buckets(
@@ -63,12 +58,10 @@ def assign_buckets(
 
 
 def _bucket(name: str, row: list[tuple[int, Tracked]]) -> MachineBucket:
-    pieces, offset = [], 0
-    for index, each in row:
-        pieces.append(BucketEntry(index, offset, each.parameter.shape))
-        offset += each.parameter.numel()
+    indices = tuple(index for index, _ in row)
+    layout = FlatLayout([each.parameter.shape for _, each in row])
     tracked = row[0][1]
-    return MachineBucket(name, tracked.parameter.dtype, tracked.spec.wire, tuple(pieces), offset)
+    return MachineBucket(name, tracked.parameter.dtype, tracked.spec.wire, indices, layout)
 
 
 class BucketRound:
@@ -87,7 +80,7 @@ class BucketRound:
     @property
     def complete(self) -> bool:
         """Whether this rank has all gradients of the bucket."""
-        return len(self.given) == len(self.bucket.pieces)
+        return len(self.given) == len(self.bucket.parameters)
 
     def give(self, parameter: int, gradient: torch.Tensor) -> None:
         """This rank has a gradient, which the device may still compute on the current stream."""
@@ -102,27 +95,26 @@ class BucketRound:
         """Start the sum. Gradients that were not given are zeros."""
         bucket = self.bucket
         together = numbers_of(bucket.wire) == 1
-        length = bucket.values + len(bucket.pieces)
+        length = bucket.layout.numel + len(bucket.parameters)
         for lanes, computed, gradient in self._computed:
             lanes.wait_event(computed, gradient)
         with torch.no_grad():  # and without values from the host, for which it would have to wait
             whole = sums.blank(length, bucket.dtype)
-            whole[bucket.values : length].fill_(1)
-            views = {piece.parameter: _view(whole, piece) for piece in bucket.pieces}
-            if self.given:
-                torch._foreach_copy_([views[index] for index in self.given], [*self.given.values()])
-            for place, piece in enumerate(bucket.pieces):
-                if piece.parameter not in self.given:
-                    views[piece.parameter].zero_()
-                    whole[bucket.values + place].zero_()
+            whole[bucket.layout.numel : length].fill_(1)
+            FlatBuffer(bucket.layout, whole).pack(
+                {i: self.given[p] for i, p in enumerate(bucket.parameters) if p in self.given}
+            )
+            for place, parameter in enumerate(bucket.parameters):
+                if parameter not in self.given:
+                    whole[bucket.layout.numel + place].zero_()
         if not together:
-            counts = sums.blank(len(bucket.pieces), torch.float32)
-            counts[: len(bucket.pieces)].copy_(whole[bucket.values : length])
-            length = bucket.values
+            counts = sums.blank(len(bucket.parameters), torch.float32)
+            counts[: len(bucket.parameters)].copy_(whole[bucket.layout.numel : length])
+            length = bucket.layout.numel
             whole = sums.cut(whole, length)
             self.counts = sums.begin(
                 counts,
-                len(bucket.pieces),
+                len(bucket.parameters),
                 f"{bucket.name} counts",
                 average=average,
                 priority=priority,
@@ -143,12 +135,8 @@ class BucketRound:
         if not self._counts and self.counts is not None:
             self._counts = self.counts.finish().tolist()
         elif not self._counts and self.sum is not None:
-            self._counts = self.sum.finish()[self.bucket.values :].tolist()
+            self._counts = self.sum.finish()[self.bucket.layout.numel :].tolist()
         return self._counts[place] > 0
-
-
-def _view(whole: torch.Tensor, piece: BucketEntry) -> torch.Tensor:
-    return whole[piece.offset : piece.offset + piece.shape.numel()].view(piece.shape)
 
 
 class GradientInBucket:
@@ -189,8 +177,8 @@ class GradientInBucket:
         outcome = self._sum().wait(timeout)
         if self._round.counts is not None:
             self._round.counts.wait(timeout)
-        piece = self._round.bucket.pieces[self._place]
-        present = piece.parameter in self._round.given or self._round.anybody(self._place)
+        parameter = self._round.bucket.parameters[self._place]
+        present = parameter in self._round.given or self._round.anybody(self._place)
         return outcome._replace(present=present)
 
     def tell(self, call: Callable[[], None]) -> None:
@@ -200,7 +188,7 @@ class GradientInBucket:
 
     def finish(self) -> torch.Tensor:
         """After ``wait``: the gradient, which holds the mean."""
-        mean = _view(self._sum().finish(), self._round.bucket.pieces[self._place])
+        mean = self._round.bucket.layout.view(self._sum().finish(), self._place)
         target = self._target if isinstance(self._target, torch.Tensor) else self._target()
         with torch.inference_mode():  # not a change by the user (V4)
             target.copy_(mean)

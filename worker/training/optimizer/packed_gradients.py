@@ -18,7 +18,7 @@ from gradsum.scheduler.plan.slicing import Layout, UnitMember
 from gradsum.worker.interfaces import PackedHandle, Session
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
-from gradsum.worker.tensors.packed import DeviceTransfer, FlatBuffer, HostTransfer
+from gradsum.worker.tensors.packed import DeviceTransfer, HostTransfer, PackedTensors
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import WIRE, changed_error
@@ -38,7 +38,7 @@ class GradientBuffer:
         self.members = members
         self.indices = indices
         self.tracked = tracked
-        self.flat = FlatBuffer([t.parameter for t in tracked], tracked[0].spec.wire, average)
+        self.flat = PackedTensors([t.parameter for t in tracked], tracked[0].spec.wire, average)
         self.lanes = devices.lanes_of(self.flat.device)
         self.submitted = 0  # the last window
         self.clear()
