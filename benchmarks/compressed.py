@@ -30,7 +30,7 @@ def main() -> None:
     api.init()
     dist.init_process_group("gloo")
     session: Any = default.get().session
-    core = session.member.io_thread.core
+    core = session.io_thread.core
     everyone = [
         torch.randn(args.bytes // 4, generator=torch.Generator().manual_seed(rank))
         for rank in range(api.size())

@@ -54,7 +54,7 @@ def main() -> None:
     api.init()
     dist.init_process_group("gloo")
     session: Any = default.get().session
-    core, text = session.member.io_thread.core, words()
+    core, text = session.io_thread.core, words()
     found: dict[str, dict[str, Any]] = {}
     for name in ("rows", "dense"):
         seconds, touched, wrong = [], [], 0

@@ -69,8 +69,8 @@ def main() -> None:
     torch.set_num_threads(1)
     api.init()
     dist.init_process_group("gloo")
-    member: Any = default.get().session.member  # type: ignore[attr-defined]
-    counters, waited = member.io_thread.core.counters, member.job.waited
+    session: Any = default.get().session
+    counters, waited = session.io_thread.core.counters, session.job.waited
     found: dict[str, dict[str, Any]] = {}
     for how, steps in (("lockstep", args.steps), ("diloco", 2 * EVERY), ("streaming", 2 * EVERY)):
         pushed = counters["pushed"]

@@ -56,7 +56,7 @@ POINTS: Final = {
     "broadcast": Point(
         "worker", "worker.protocol.receiver", "Receiver._complete_broadcast", at="root"
     ),
-    "leave": Point("worker", "worker.session.member", "Member._leave", at="end"),
+    "leave": Point("worker", "worker.session.session", "Session._leave", at="end"),
     "count": Point("server", "server.protocol.slot", "Slot._count"),
     "counted": Point("server", "server.protocol.slot", "Slot._count", after=True),
     "sum": Point("server", "server.network.workers", "Workers.send_frame"),
@@ -178,7 +178,7 @@ def move_to(machine: str) -> None:
     """Let this process share no memory with those of other machines, and have their relays."""
     segment = importlib.import_module("gradsum.proto.shm.segment")
     here = f"{segment.machine()}:{machine}"
-    for name in ("proto.shm.segment", "server.network.shard", "worker.session.member"):
+    for name in ("proto.shm.segment", "server.network.shard", "worker.session.session"):
         importlib.import_module(f"gradsum.{name}").machine = lambda: here
 
 

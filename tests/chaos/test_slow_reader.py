@@ -40,13 +40,13 @@ def deaf(plain: Plain) -> Iterator[None]:
         try:
             yield
         finally:
-            plain.call_in_io_thread(partial(poll_with, plain.session.member.io_thread._poller))
+            plain.call_in_io_thread(partial(poll_with, plain.session.io_thread._poller))
             del connection.expire
 
 
 def push_large(plain: Plain, name: str, **policy: Any) -> Push:
     """Push 16 MiB, and wait until they are sent: a deaf worker misses the credit on data frames."""
-    counters = plain.session.member.io_thread.core.counters
+    counters = plain.session.io_thread.core.counters
     wanted = counters["pushed"] + 16 * MIB
     push = plain.push(name, np.full(4 * MIB, 4.0**plain.session.rank, np.float32), **policy)
     until(lambda: counters["pushed"] >= wanted, 20.0, "the push is sent")

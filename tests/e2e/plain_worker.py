@@ -105,12 +105,12 @@ class Plain:
     @property
     def connections(self) -> list[Any]:
         """The connection to each server."""
-        return list(self.session.member.io_thread.server_io.servers.by_server.values())
+        return list(self.session.io_thread.server_io.servers.by_server.values())
 
     def call_in_io_thread(self, function: Callable[[float], Any]) -> Any:
         """Return ``function(now)``, called in the thread that owns the connections."""
         result: Future[Any] = Future()
-        self.session.member.io_thread.post(lambda now: result.set_result(function(now)))
+        self.session.io_thread.post(lambda now: result.set_result(function(now)))
         return result.result(20.0)
 
     def close(self) -> None:

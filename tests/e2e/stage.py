@@ -197,15 +197,15 @@ class Stage:
 
     def open_rounds(self) -> int:
         """Operations of this rank that are not complete."""
-        return len(self.session.member.io_thread.core.operations.waiting())
+        return len(self.session.io_thread.core.operations.waiting())
 
     def epoch(self) -> int:
         """Of the plan that this rank follows."""
-        return int(self.session.member.io_thread.core.plan.epoch)
+        return int(self.session.io_thread.core.plan.epoch)
 
     def placement(self) -> list[tuple[str, list[int]]]:
         """The server of every slice, by the name of the unit's first tensor."""
-        core = self.session.member.io_thread.core
+        core = self.session.io_thread.core
         units = core.operations.layout.units
         return [
             (core.table[unit.key].name, [s.server for s in unit.slices]) for unit in units.values()
@@ -236,7 +236,7 @@ class Stage:
 
 def read_counters(session: Any) -> dict[str, int]:
     """Return what a session has sent and received so far."""
-    return dict(session.member.io_thread.core.counters)
+    return dict(session.io_thread.core.counters)
 
 
 def publish(file: Path, value: Any) -> None:

@@ -199,10 +199,10 @@ def test_connections_that_are_no_peers(service: Daemons, job: list[Plain]) -> No
 
 def originals(job: list[Plain]) -> list[bytes]:
     """Messages as members send them; what they hold of rank 0 is right but for the token."""
-    hello = job[0].session.member.protocol.hello
+    hello = job[0].session.protocol.hello
     await_connections(job)
     attach = job[0].connections[0]._attach._replace(token=b"guess", generation=1 << 40)
-    epoch = job[0].session.member.io_thread.core.plan.epoch
+    epoch = job[0].session.io_thread.core.plan.epoch
     accept = peer.Accept((peer.Ticket(bytes(16), b"guess", b"guess"),), False, False, False)
     channel = Channel(0, accept, None, server=False)
     messages = (
@@ -240,7 +240,7 @@ def bad_messages(rng: random.Random, job: list[Plain]) -> Iterator[Sequence[byte
         yield from ([original], [original, bytes(16)], [original, bytes(16), b""])
         yield from ([mutated(rng, original), bytes(16)] for _ in range(10))
         yield from ([mutated(rng, original)] for _ in range(60))
-    newer = job[0].session.member.protocol.hello._replace(protocol=PROTOCOL + 1)
+    newer = job[0].session.protocol.hello._replace(protocol=PROTOCOL + 1)
     yield from ([CONTROL.encode(newer)] for _ in range(100))
     for _ in range(300):
         yield [rng.randbytes(rng.randrange(200)) for _ in range(rng.randrange(1, 4))]

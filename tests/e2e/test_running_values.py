@@ -43,7 +43,7 @@ def add(plain: Plain, times: int) -> Array:
 
 def keeps(plain: Plain) -> bool:
     """Whether a rank has the values that it keeps for others."""
-    core = plain.session.member.io_thread.core
+    core = plain.session.io_thread.core
     assert core is not None
     spares = [stream.spare for stream in core.operations.streams.values()]
     return any(spare and all(flight.sum for flight in spare.flights) for spare in spares)

@@ -17,8 +17,7 @@ import zmq
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address
 from gradsum.proto.transport.authenticator import Authenticator
-from gradsum.proto.transport.disconnects import Disconnects
-from gradsum.proto.transport.handshakes import Handshakes
+from gradsum.proto.transport.disconnects import Disconnects, Handshakes
 from gradsum.proto.transport.keys import ROLES, Keys, generate, keys_of
 from gradsum.proto.transport.sockets import bind_router, connect_dealer, new_context
 from gradsum.settings.table import Settings

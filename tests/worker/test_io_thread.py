@@ -46,15 +46,15 @@ def unanswered():
 def test_an_error_inside_the_core_settles_the_operation_that_met_it(unanswered) -> None:
     session = Session(load({"coordinator": unanswered}, {}, None))
     session._specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
-    session.member.io_thread.server_io.core = BrokenCore()  # type: ignore[assignment]
-    session.member.io_thread.start()
+    session.io_thread.server_io.core = BrokenCore()  # type: ignore[assignment]
+    session.io_thread.start()
     handle = session.submit(0, 1, memoryview(bytes(8)), None)
     with pytest.raises(ProtocolError, match="planted"):
         handle.wait(5.0)
     with pytest.raises(GradsumError):
         session.submit(0, 2, memoryview(bytes(8)), None)
-    session.member.io_thread.join(5.0)
-    assert not session.member.io_thread.is_alive()
+    session.io_thread.join(5.0)
+    assert not session.io_thread.is_alive()
 
 
 @pytest.mark.slow
@@ -62,17 +62,17 @@ def test_e6_who_came_late_and_goes_before_it_took_part_leaves_in_peace(unanswere
     """It has no plan, and may have heard nothing of the job but the welcome."""
     values = {"coordinator": unanswered, "shutdown_timeout": "0.1"}
     session = Session(load(values, {}, None))
-    session.member.protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 10.0, late=True)
-    session.member.job.knocked(3)
-    session.member.io_thread.start()
+    session.protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 10.0, late=True)
+    session.job.knocked(3)
+    session.io_thread.start()
     session.close()
-    session.member.io_thread.join(5.0)
-    assert session.member.job.failure is None
+    session.io_thread.join(5.0)
+    assert session.job.failure is None
 
 
 def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> None:
     """By a call that keeps the interpreter's lock: what others have sent is still to be read."""
-    comm = Session(load({"coordinator": unanswered}, {}, None)).member.io_thread
+    comm = Session(load({"coordinator": unanswered}, {}, None)).io_thread
     told: list[float] = []
     comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now)
     comm._coordinator = Mock(next_deadline=lambda: 0.0, at_fence=False)

@@ -24,7 +24,6 @@ class Asked:
 
     def __init__(self) -> None:
         self.leaving = 0
-        self.member = self
 
     def leave_soon(self) -> None:
         self.leaving += 1

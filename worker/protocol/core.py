@@ -42,8 +42,7 @@ from gradsum.worker.protocol.events import (
     Submit,
 )
 from gradsum.worker.protocol.failover import Failover
-from gradsum.worker.protocol.operation_errors import gone_error
-from gradsum.worker.protocol.operations import Operations
+from gradsum.worker.protocol.operations import Operations, gone_error
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.receiver import Receiver
 from gradsum.worker.protocol.rounds import Allocate, Op, private

@@ -16,8 +16,7 @@ from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.levels import speaks_for
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
-from gradsum.worker.protocol.operation_errors import gone_error, refusal_error
-from gradsum.worker.protocol.operations import Operations
+from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
 from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender

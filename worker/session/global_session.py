@@ -110,11 +110,11 @@ class GlobalSession:
             session = Networked.open(settings)
         except Refused as error:
             raise translated(error, settings) from None
-        self._record_signal.answer(session.member.record)
+        self._record_signal.answer(session.record)
         if session.elastic:
             leave_on_sigterm(session)
-        elif session.member.timeline is not None:
-            write_on_sigterm(session.member.timeline.trace)
+        elif session.timeline is not None:
+            write_on_sigterm(session.timeline.trace)
         return session
 
 

@@ -6,31 +6,43 @@ Any thread may call any method. The I/O thread has the sockets. Every wait has a
 from __future__ import annotations
 
 import logging
+import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
-from gradsum.errors import GradsumError, StallTimeout, UsageError
+from gradsum.errors import ConfigError, GradsumError, StallTimeout, UsageError
 from gradsum.proto import control
+from gradsum.proto.address import parse_addresses
 from gradsum.proto.codec import pack, unpack
-from gradsum.proto.limits import MAX_GATHER
+from gradsum.proto.codings.names import form_of
+from gradsum.proto.limits import MAX_GATHER, PROTOCOL
+from gradsum.proto.shm.segment import machine
+from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.plan import slicing
-from gradsum.scheduler.plan.policy import SUM
-from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.scheduler.plan.plan import Plan
+from gradsum.scheduler.plan.policy import SUM, validate_policy
+from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
+from gradsum.tracing.trace import Trace
 from gradsum.worker.interfaces import Era
-from gradsum.worker.network.timeline import handle_of
+from gradsum.worker.network.io_thread import Condition, IOThread
+from gradsum.worker.network.job_state import JobState
+from gradsum.worker.network.timeline import Timeline, handle_of
+from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Join
-from gradsum.worker.protocol.handle import Handle
+from gradsum.worker.protocol.handle import Handle, Ticket
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
-from gradsum.worker.session.member import Member
-from gradsum.worker.session.push_speed import PushSpeed
-from gradsum.worker.session.spec_checks import require_valid
+from gradsum.worker.session.run_id import resolve_run_id
 
 log = logging.getLogger("gradsum.worker")
 
+SETTLE: Final = 2.0
+"""Seconds that a leaver waits for its last sums to become stable (E6)."""
 REGISTER_AT_ONCE: Final = 2_000  # tensors in a request, which has to fit a control message
 
 
@@ -45,10 +57,52 @@ class Session:
         self.local_size = settings.local_size
         self.joined = False
         self.turns: dict[str, int] = {}
-        self.member = Member(settings)
-        self.notes, self.trace = self.member.job.notes, self.member.trace
-        self.memory = self.member.memory
-        self._job = self.member.job
+        self._pid = os.getpid()
+        if settings.coordinator is None:
+            raise ConfigError(
+                "no coordinator address",
+                hint="set GRADSUM_COORDINATOR=HOST:PORT, or start with: gradsum launch",
+            )
+        addresses = parse_addresses(settings.coordinator, "coordinator")
+        here = f"{socket.gethostname()} {machine()}"
+        run = resolve_run_id(settings.run, here, settings.connect_timeout)
+        trace = Trace.of(settings.trace, "worker")
+        self.trace = trace
+        self.timeline = None if trace is None else Timeline(trace)
+        self.memory = SharedMemory(settings.transport != "tcp")
+        hello = control.Hello(
+            protocol=PROTOCOL,
+            role="worker",
+            job=settings.job,
+            rank=settings.rank,
+            world=settings.world_size,
+            host=socket.gethostname(),
+            pid=self._pid,
+            restart=settings.restart_count,
+            data="",
+            control="",
+            token=b"",
+            home=self.memory.home,
+            launcher=settings.launcher or "",
+            machine=machine(),
+            pulse=new_name(),
+            local="" if settings.local == "auto" else settings.local,
+            run=run,
+            unnamed=settings.unnamed,
+        )
+        require_sendable(hello, "what this process says of itself")
+        self.protocol = WorkerProtocol(
+            hello,
+            ",".join(map(str, addresses)),
+            settings.connect_timeout,
+            settings.suspect,
+            settings.request_timeout,
+        )
+        self.job = JobState(self.protocol)
+        self.io_thread = IOThread(
+            settings, self.job, self.protocol, addresses, self.memory, self.timeline
+        )
+        self.notes = self.job.notes
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with sizes of a push
         self._groups = 0
@@ -58,54 +112,164 @@ class Session:
     def open(cls, settings: Settings) -> Self:
         """Join the job: blocks until all members are there. Raises what ``Member.join`` does."""
         session = cls(settings)
-        session.member.join()
+        session._connect()
         return session
+
+    def _connect(self) -> None:
+        """Join the job: blocks until all members are there.
+
+        Raises Unreachable, Refused or StallTimeout, each naming the address or who is missing.
+        """
+        self.io_thread.start()
+        if not self.job.ready.wait(self.settings.start_timeout + 10.0):
+            self.io_thread.stop()
+            raise StallTimeout(
+                f"the job did not start in {self.settings.start_timeout:g} s",
+                hint="gradsum status shows who is missing",
+            )
+        if self.job.failure is not None:
+            self._end()
+            raise self.job.failure.renew()
+
+    @property
+    def closed(self) -> bool:
+        """Whether this process has left, or is leaving."""
+        return self.job.closed
+
+    def record(self, reason: str) -> None:
+        """Have the flight record written within a second; may be called from a signal handler."""
+        self.io_thread.recorder.ask(reason)
+
+    def leave_soon(self) -> None:
+        """End this process in peace at the next fence, which the coordinator opens for it."""
+        self.job.step_gate.leave_soon()
+
+    # -- ends ---------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise the job's failure, or UsageError after shutdown or in a forked child; SystemExit
+        when the job goes on without this rank in peace, or is over."""
+        if self.job.closed:
+            raise UsageError("gradsum has been shut down", hint="call gradsum.init() again")
+        if self.job.failure is not None:
+            raise self.job.failure.renew()
+        if self.protocol.gone:
+            told = self.job.step_gate.told
+            log.info("leaving the job as asked" if told else "the job is over for this rank")
+            raise SystemExit(0)
+        if os.getpid() != self._pid:
+            raise UsageError(
+                "gradsum was initialised in another process (fork)",
+                hint="call gradsum.init() after the fork, or start workers by spawn",
+            )
+
+    def abort(self, message: str) -> None:
+        """Tell the others that this process ends by an error of its own, and stop."""
+        if self.closed or os.getpid() != self._pid:
+            return
+        self.job.closed = True
+        if self.job.failure is None:
+            self.io_thread.post(lambda now: self.io_thread.abort(message, now))
+        self._end()
+
+    def fail(self, error: GradsumError) -> None:
+        """End the job by this error, whatever other threads are doing."""
+
+        def end(now: float) -> None:
+            raise error
+
+        self.io_thread.post(end)
+
+    def close(self) -> None:
+        """Leave in peace (E6); a second call does nothing."""
+        if self.closed or os.getpid() != self._pid:
+            return
+        self.job.closed = True
+        if self.job.failure is None:
+            self._leave()
+        self._end()
+
+    def _leave(self) -> None:
+        if self.protocol.gone:  # at a fence, with all sums in
+            return
+        try:
+            self.wait_until(lambda core: core.settled(), SETTLE, "the last sums")
+        except GradsumError as error:
+            log.info("leaving while %s", error.message)
+        self.io_thread.post(self.protocol.leave)
+        try:
+            self.wait_until(
+                lambda core: self.protocol.gone or self.protocol.unreachable,
+                self.settings.shutdown_timeout,
+                "goodbye",
+            )
+        except GradsumError as error:
+            log.warning("%s", error.message)
+
+    def _end(self) -> None:
+        self.io_thread.stop()
+        self.io_thread.join(self.settings.shutdown_timeout)
+        hint = "wait for what other threads do before shutdown()"
+        self.job.settle(UsageError("gradsum was shut down meanwhile", hint=hint))
+        if self.timeline is not None:
+            self.timeline.trace.write()
+
+    # -- waiting ------------------------------------------------------------------------------
+
+    def ask(self, message: Any, what: str) -> Any:
+        """The coordinator's answer to a request; blocking."""
+        return self.answer(self.request(message, what), self.settings.stall_timeout)
+
+    def request(self, message: Any, what: str) -> Ticket:
+        """Send a request; ``answer`` waits for what it brings."""
+        require_sendable(message, what)
+        ticket = self.job.ticket(what)
+        self.io_thread.post(lambda now: self.protocol.ask(message, ticket, now))
+        return ticket
+
+    def answer(self, ticket: Ticket, limit: float) -> Any:
+        """What a request has brought, within so many seconds; else the error of the job."""
+        try:
+            return self.job.wait(ticket, limit)
+        except GradsumError:
+            self.check()
+            raise
+
+    def wait_until(self, condition: Condition, limit: float, what: str) -> None:
+        """Wait until ``condition(core)`` holds on the I/O thread."""
+        ticket = self.job.ticket(what)
+        self.io_thread.watch(condition, ticket)
+        self.job.wait(ticket, limit)
 
     # -- the membership -----------------------------------------------------------------------
 
     @property
-    def closed(self) -> bool:
-        return self.member.closed
-
-    def check(self) -> None:
-        self.member.check()
-
-    def abort(self, message: str) -> None:
-        self.member.abort(message)
-
-    def fail(self, error: GradsumError) -> None:
-        self.member.fail(error)
-
-    def close(self) -> None:
-        self.member.close()
-
-    @property
     def rank(self) -> int:
-        return self._job.rank
+        return self.job.rank
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        return self._job.ranks
+        return self.job.ranks
 
     @property
     def size(self) -> int:
-        return self._job.size
+        return self.job.size
 
     @property
     def era(self) -> Era:
-        return self._job.era
+        return self.job.era
 
     @property
     def pack_bytes(self) -> int:
-        return self._job.pack_bytes
+        return self.job.pack_bytes
 
     @property
     def elastic(self) -> bool:
-        return self._job.elastic
+        return self.job.elastic
 
     @property
     def outside(self) -> bool:
-        return self._job.outside
+        return self.job.outside
 
     # -- tensors ------------------------------------------------------------------------------
 
@@ -117,7 +281,7 @@ class Session:
         Raises MismatchError with both sides when ranks disagree, NotBuilt for a policy of later.
         """
         self.check()
-        core = self.member.io_thread.core
+        core = self.io_thread.core
         for spec in specs:
             require_valid(spec, None if core is None else core.plan)
         keys: list[int] = []
@@ -125,7 +289,7 @@ class Session:
             part = tuple(specs[start : start + REGISTER_AT_ONCE])
             last = start + REGISTER_AT_ONCE >= len(specs)
             message = control.Register(0, group, part, last, pool)
-            keys += self.member.ask(message, f"registering {len(part)} tensors")
+            keys += self.ask(message, f"registering {len(part)} tensors")
         with self._lock:
             for key, spec in zip(keys, specs, strict=True):
                 self._specs[key] = spec, (spec.nbytes, spec.held)
@@ -156,7 +320,7 @@ class Session:
 
     @property
     def layout(self) -> slicing.Layout | None:
-        core = self.member.io_thread.core
+        core = self.io_thread.core
         return None if core is None else core.operations.layout
 
     def submit_packed(
@@ -169,9 +333,9 @@ class Session:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        if self._job.refusals:  # the I/O thread checks only the first name
+        if self.job.refusals:  # the I/O thread checks only the first name
             for tensor in tensors:
-                if error := self._job.refused(self._specs[tensor.key][0].name):
+                if error := self.job.refused(self._specs[tensor.key][0].name):
                     raise error.renew()
         spec, _ = self._specs[tensors[0].key]
         op = PackedOp(tensors, pushed, spec.name, version, source, sink, priority, ready)
@@ -179,17 +343,17 @@ class Session:
 
     def _start(self, op: Op, spec: TensorSpec) -> Handle:
         """Pass an operation to the I/O thread, if this rank may push."""
-        self.member.check()
-        if self._job.outside:
+        self.check()
+        if self.job.outside:
             self._require_inside(f"tensor {spec.name!r}")
         if self.joined and spec.policy.kind == SUM:
             raise UsageError(
                 f"tensor {spec.name!r}: this rank has joined and pushes no more", tensor=spec.name
             )
-        job, timeout = self._job, self.settings.stall_timeout
-        handle = op.handle = handle_of(op, timeout, self.member.timeline, job.waited)
+        job, timeout = self.job, self.settings.stall_timeout
+        handle = op.handle = handle_of(op, timeout, self.timeline, job.waited)
         job.called = time.monotonic()
-        self.member.io_thread.submit(op)
+        self.io_thread.submit(op)
         if job.failure is not None:  # it came meanwhile: nobody will settle this one
             handle.finish(job.failure)
         return handle
@@ -209,10 +373,10 @@ class Session:
             raise UsageError(f"gather {tag!r}: {len(packed)} bytes, limit {MAX_GATHER}")
         with self._lock:
             turn = self.turns[tag] = self.turns.get(tag, 0) + 1
-        ticket = self.member.request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")
+        ticket = self.request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")
 
         def answer(limit: float) -> dict[int, Any]:
-            return {rank: unpack(raw) for rank, raw in self.member.answer(ticket, limit).items()}
+            return {rank: unpack(raw) for rank, raw in self.answer(ticket, limit).items()}
 
         return answer
 
@@ -226,62 +390,62 @@ class Session:
         """Tell the coordinator what window 1 of an optimizer showed (V4, E8)."""
         self.check()
         message = control.WindowReport(group, counts, tuple(order))
-        self.member.io_thread.post(lambda now: self.member.protocol.report(message, now))
+        self.io_thread.post(lambda now: self.protocol.report(message, now))
 
     def firings(self, group: str) -> dict[int, int] | None:
         """Hook firings a window, merged over the ranks; None until all have reported."""
         self.check()
-        return self._job.firings.get(group)
+        return self.job.firings.get(group)
 
     def mark_step(self, *, call: bool = False) -> None:
         """A fence point, if steps or blocking calls are. Elastic jobs have theirs in the loop."""
-        if self._job.step_gate.counts(call) and not (call and self._job.least):
+        if self.job.step_gate.counts(call) and not (call and self.job.least):
             self.pass_point()
         else:
-            self.member.check()
+            self.check()
 
     def loop(self) -> None:
         """From now on only ``pass_point`` is a fence point: there others may come."""
         self.check()
-        self._job.step_gate.loops = True
+        self.job.step_gate.loops = True
 
     def enter(self) -> None:
         """Take part in the running job from its next fence on; blocks until then. SystemExit when
         the job ends before."""
         self.loop()
-        self.member.io_thread.post(self.member.protocol.enter)
+        self.io_thread.post(self.protocol.enter)
         limit = self.settings.start_timeout
-        if not self._job.entered.wait(limit):
+        if not self.job.entered.wait(limit):
             hint = "gradsum status shows what the others wait for"
             raise StallTimeout(f"the running job did not come to a fence in {limit:g} s", hint=hint)
         self.check()
 
     def begun(self, key: int) -> int:
         """Versions of a tensor that were over when this rank began."""
-        return self._job.clocks.get(key, 0)
+        return self.job.clocks.get(key, 0)
 
     def pass_point(self) -> None:
         """A fence point; blocks while a planned epoch begins here (E1). SystemExit if this process
         was asked to leave: all of its sums are in, and it begins no more (E6)."""
-        self.member.check()
-        step_gate, now = self._job.step_gate, time.monotonic()
-        self._job.called, told, before = now, step_gate.told, self._job.era.fence
+        self.check()
+        step_gate, now = self.job.step_gate, time.monotonic()
+        self.job.called, told, before = now, step_gate.told, self.job.era.fence
         release = step_gate.arrive(now)
         if release is not None:
             self._stand(release)
         # After an abandoned fence the others go on with a share for this rank.
-        if (told and self._job.era.fence != before) or step_gate.leaves(now):
+        if (told and self.job.era.fence != before) or step_gate.leaves(now):
             log.info("leaving the job as asked")
             raise SystemExit(0)
 
     def _stand(self, release: threading.Event) -> None:
         """Wait at a fence until the planned epoch begins."""
         self.check()  # a failure that came before has set an older event
-        self.member.io_thread.post(lambda now: None)
+        self.io_thread.post(lambda now: None)
         limit = self.settings.stall_timeout
         if not release.wait(limit):
             raise StallTimeout(
-                f"fence at step {self._job.step_gate.step}: not all ranks came in {limit:g} s",
+                f"fence at step {self.job.step_gate.step}: not all ranks came in {limit:g} s",
                 hint="all ranks must take the same number of steps; see gradsum status",
             )
         self.check()
@@ -293,12 +457,12 @@ class Session:
         """
         self.check()
         limit = self.settings.stall_timeout
-        self.member.wait_until(lambda core: core.operations.idle(), limit, "open rounds")
+        self.wait_until(lambda core: core.operations.idle(), limit, "open rounds")
         self.joined = True
         # before any round continues without this rank
-        ticket = self.member.request(control.Joined(0), "join")
-        self.member.io_thread.post(lambda now: self.member.io_thread.server_io.feed(Join(), now))
-        found = self.member.answer(ticket, self.settings.stall_timeout)
+        ticket = self.request(control.Joined(0), "join")
+        self.io_thread.post(lambda now: self.io_thread.server_io.feed(Join(), now))
+        found = self.answer(ticket, self.settings.stall_timeout)
         return int(next(iter(found)))
 
     def next_group(self, kind: str = "opt") -> str:
@@ -308,7 +472,7 @@ class Session:
 
     def speed(self) -> tuple[int, float]:
         """Wall time in ms and MB/s of pushed bytes since the last call."""
-        core = self.member.io_thread.core
+        core = self.io_thread.core
         return self._speed.since(0 if core is None else core.counters["pushed"])
 
     @property
@@ -317,17 +481,63 @@ class Session:
 
     @property
     def relayed(self) -> bool:
-        return self.member.io_thread.relayed
+        return self.io_thread.relayed
 
     def buffer(self, nbytes: int) -> memoryview:
         return self.memory.allocate(nbytes)
 
     def transports(self) -> dict[int, str]:
-        return self.member.io_thread.transports()
+        return self.io_thread.transports()
 
     def _require_inside(self, what: str) -> None:
-        if self._job.outside:
+        if self.job.outside:
             raise UsageError(
                 f"{what}: this rank has come to a running job and takes no part in it yet",
                 hint="run the training loop by gradsum.State: its first step lets this rank in",
             )
+
+
+def require_sendable(message: Any, what: str) -> None:
+    """UsageError for a value that no message can hold: here it ends a call, in the I/O thread it
+    would end the job."""
+    try:
+        control.CONTROL.encode(message)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise UsageError(f"{what} cannot be sent: {error}", hint="pass plain numbers") from None
+
+
+def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
+    """Raise NotBuilt for a policy of later, and UsageError for a name that cannot be sent, or for a
+    compression that this job's plan rules out."""
+    validate_policy(spec.policy, spec.name)
+    wrong = name_error(spec.name)
+    if wrong:
+        raise UsageError(wrong, hint=NAME_HINT)
+    form = form_of(spec.wire)
+    if form is None or plan is None or not plan.relayed:
+        return
+    if form.feedback or form.momentum:
+        raise UsageError(
+            f"tensor {spec.name!r}: compression {spec.wire.rpartition('/')[0]!r} remembers what a "
+            "rank has sent, but relays sum the ranks of each machine first",
+            tensor=spec.name,
+            hint="set GRADSUM_LOCAL=group, or off, for all workers; or leave out +ef and +nesterov",
+        )
+
+
+class PushSpeed:
+    """Measures from call to call."""
+
+    __slots__ = ("_before", "_then")
+
+    def __init__(self) -> None:
+        self._then = 0.0
+        self._before = 0
+
+    def since(self, pushed: int) -> tuple[int, float]:
+        """Wall time in ms and MB/s since the last call. pushed: bytes so far."""
+        now = time.monotonic()
+        seconds = max(now - self._then, 1e-9) if self._then else float("inf")
+        rate = (pushed - self._before) / seconds / 1e6
+        self._then, self._before = now, pushed
+        return int(time.time() * 1000), rate

@@ -49,7 +49,7 @@ def leave_on_sigterm(session: Session) -> None:
     def leave() -> bool:
         if session.closed:
             return False
-        session.member.leave_soon()
+        session.leave_soon()
         return True
 
     _handle(_Term(leave))

@@ -214,7 +214,7 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         lambda: "auto     compression int8, because" in "\n".join(describe(stage.status())),
         "the status says so",
     )
-    core = stage.session.member.io_thread.core
+    core = stage.session.io_thread.core
     assert {spec.wire for spec in core.table.since(0)} == {"float32", "int8/256"}
 
 

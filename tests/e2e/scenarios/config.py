@@ -151,7 +151,7 @@ def gradients_are_packed_anew_in_the_middle_of_a_window(stage: Stage) -> None:
             push(p, 3.0 * (step + i))
         if pack_bytes and stage.rank == 0:
             request(parse_address(stage.place.coordinator or ""), Replan(1, 16, pack_bytes), 30.0)
-        core, deadline = stage.session.member.io_thread.core, time.monotonic() + 30.0
+        core, deadline = stage.session.io_thread.core, time.monotonic() + 30.0
         while pack_bytes and core.plan.message.pack_bytes != pack_bytes:
             assert time.monotonic() < deadline, "no fence"
             gradsum.barrier()

@@ -294,7 +294,7 @@ def optimizers_are_summed_by_machine(stage: Stage) -> None:
             stage.again(local=local)
             found[local] = [[p.detach() for p in loop(stage).parameters()] for loop in loops]
             if local == "group":
-                table = stage.session.member.io_thread.core.table
+                table = stage.session.io_thread.core.table
                 assert table.nbytes < 8 * 4 * ELEMENTS, "seven models, each counted once"
                 with pytest.raises(UsageError, match=r"join\(\) with GRADSUM_LOCAL=group"):
                     gradsum.join()

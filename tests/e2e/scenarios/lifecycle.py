@@ -99,7 +99,7 @@ def results_belong_to_the_caller(stage: Stage) -> None:
 def init_and_shutdown_again_and_again(stage: Stage) -> None:
     def count_files():
         """Count once the handshakes have opened all sockets."""
-        stage.session.member.wait_until(
+        stage.session.wait_until(
             lambda core: core.plan and all(link.connected for link in core.links.by_peer.values()),
             30.0,
             "connections",
@@ -134,7 +134,7 @@ def thousands_of_results_outstanding(stage: Stage) -> None:
     gradsum.push_pull(given, average=False, name="x")
     with within(20.0, "3000 results"):
         handle = gradsum.push_pull_async(given, average=False, name="x")
-        thread = stage.session.member.io_thread
+        thread = stage.session.io_thread
         thread.post(lambda now: time.sleep(2.0))  # nothing is read meanwhile
         results = gradsum.synchronize(handle)
     wrong = [i for i, r in enumerate(results) if not torch.equal(r, torch.full((4,), 2.0 * i + 1))]

@@ -62,7 +62,7 @@ def weights_are_those_of_a_job_without_relays_and_of_one_process(stage: Stage) -
         stage.again(**settings)
         found.append(_train(stage))
         servers = 2 if settings.get("local") == "off" or "shards" in stage.name else 1
-        equal(len(stage.session.member.io_thread.core.plan.alive), servers, "servers")
+        equal(len(stage.session.io_thread.core.plan.alive), servers, "servers")
     alone = Whole()
     plain = torch.optim.SGD(alone.parameters(), lr=0.5)
     for step in range(STEPS):
