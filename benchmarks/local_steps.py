@@ -17,7 +17,7 @@ from benchmarks.cases import COMPUTE, EVERY
 from benchmarks.rank import arguments, publish
 from examples.char_transformer import CharTransformer
 from gradsum.worker import api, wrappers
-from gradsum.worker.protocol.handle import Waited
+from gradsum.worker.protocol.handle import WaitTimer
 from gradsum.worker.session.global_session import default
 
 CONTEXT: Final = 64
@@ -28,7 +28,7 @@ def outer(model: torch.nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
 
 
-def train(how: str, steps: int, waited: Waited) -> tuple[float, float]:
+def train(how: str, steps: int, waited: WaitTimer) -> tuple[float, float]:
     """Seconds of a step on average, and the part of them that waits for sums: of the rank for which
     it is the most."""
     torch.manual_seed(0)

@@ -48,7 +48,7 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if literal is None else literal.is_loopback
 
 
-def require_fit(host: str, literal: str, *, safe: bool) -> None:
+def check_bind_address(host: str, literal: str, *, safe: bool) -> None:
     """ConfigError unless a process may listen on ``host``, whose numeric address is ``literal``.
 
     safe: connections are authenticated, or the user has chosen ``insecure``.

@@ -32,7 +32,7 @@ HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
 """The Header without its mask; the grant; sequence number, form and length of the mask. The mask
 and the releases follow."""
 
-ReadPlace = Callable[[memoryview, int], memoryview]
+ReadReference = Callable[[memoryview, int], memoryview]
 """Returns a payload in the peer's shared memory, given its encoded place and its length."""
 
 
@@ -48,7 +48,7 @@ class Channel:
         self,
         peer: int,
         accept: Accept,
-        read: ReadPlace,
+        read: ReadReference,
         *,
         server: bool,
         spent: SpentBuffers | None = None,

@@ -134,8 +134,6 @@ def _mapping(key: Reader, item: Reader) -> Reader:
 class Codec:
     """Encodes NamedTuples of a fixed set as ``[kind, *fields]``; the kind is the class name."""
 
-    __slots__ = ("_kinds", "_least", "_maps", "_plain", "_readers")
-
     def __init__(self, kinds: tuple[type[Any], ...]) -> None:
         self._kinds = {kind.__name__: kind for kind in kinds}
         self._readers: dict[str, list[tuple[str, Reader]]] = {}

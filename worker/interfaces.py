@@ -169,7 +169,7 @@ class Session(Protocol):
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
         """Collect a value from every rank: msgpack types, at most 64 KiB."""
 
-    def ask_all(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
+    def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         """``gather`` without waiting. Returns a function that waits for the given number of
         seconds; after a StallTimeout it can be called again."""
 

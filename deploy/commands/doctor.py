@@ -24,11 +24,11 @@ from gradsum.deploy.terminal_text import coloured, paint, printable
 from gradsum.errors import ConfigError, GradsumError, Unreachable
 from gradsum.proto import kernels
 from gradsum.proto.address import (
+    check_bind_address,
     is_loopback,
     is_unspecified,
     parse_address,
     parse_addresses,
-    require_fit,
 )
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import ROLES, keys_of
@@ -188,7 +188,9 @@ def _listening(look: Look) -> Iterator[Finding]:
             why = error.message if isinstance(error, Unreachable) else error.strerror
             yield Finding("listen", FAIL, f"cannot listen on {host}: {why}", hint)
     try:
-        require_fit(settings.bind, literal, safe=settings.insecure or settings.keys is not None)
+        check_bind_address(
+            settings.bind, literal, safe=settings.insecure or settings.keys is not None
+        )
     except ConfigError as error:
         yield Finding("listen", WARN, f"daemons: {error.message}", error.hint or "")
 
@@ -211,7 +213,7 @@ def _keys(look: Look) -> Iterator[Finding]:
     for role in roles:
         try:
             keys = keys_of(look.settings, role)
-            allowed = 0 if keys is None else len(keys.everybody())
+            allowed = 0 if keys is None else len(keys.allowed_keys())
             yield Finding("keys", OK, f"{role}: valid, {allowed} public keys are allowed")
         except GradsumError as error:
             yield Finding("keys", FAIL, error.message, error.hint or "")

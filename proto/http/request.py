@@ -74,7 +74,7 @@ def parse(head: bytes) -> Request | None:
     return Request(words[0], target.path, token, headers)
 
 
-def objection(request: Request, token: str | None) -> Answer | None:
+def check_access(request: Request, token: str | None) -> Answer | None:
     """Why a request is refused, whatever it asks for; None if it is not."""
     if request.method not in ("GET", "HEAD"):
         return say(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD", Allow="GET, HEAD")

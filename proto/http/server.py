@@ -21,18 +21,20 @@ from typing import Final
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.log import RateLimited
 from gradsum.proto.address import Address, is_loopback, parse_address
-from gradsum.proto.http.request import Answer, encode, objection, parse, say
+from gradsum.proto.http.request import Answer, check_access, encode, parse, say
 from gradsum.proto.transport.sockets import resolve
 from gradsum.settings.table import Settings
 
 OPEN: Final = 16  # connections at the same time
 RATE: Final = 20.0  # connections in a second, on average
 BURST: Final = 20  # connections at once after a pause
-LARGEST: Final = 8 << 10  # bytes of a request
-PATIENCE: Final = 5.0  # s for a request and its answer
-FRESH: Final = 0.5  # s for which an answer serves further requests
-OLDEST: Final = 2.0  # s for one that took long to make
-SPARING: Final = 20  # times as long as that is how old it may get: it costs a twentieth of the time
+MAX_REQUEST_BYTES: Final = 8 << 10  # bytes of a request
+REQUEST_TIMEOUT: Final = 5.0  # s for a request and its answer
+MIN_CACHE_AGE: Final = 0.5  # s for which an answer serves further requests
+MAX_CACHE_AGE: Final = 2.0  # s for one that took long to make
+CACHE_COST_FACTOR: Final = (
+    20  # times as long as that is how old it may get: it costs a twentieth of the time
+)
 
 Route = Callable[[], Awaitable[Answer]]
 
@@ -49,8 +51,8 @@ class HttpServer:
         self._socket = _listen(host, port, safe=insecure or token is not None)
         self.address = Address(*self._socket.getsockname()[:2])
         self._routes: Mapping[str, Route] = {}
-        self._kept: dict[str, tuple[float, Answer]] = {}
-        self._making: dict[str, asyncio.Lock] = {}
+        self._cache: dict[str, tuple[float, Answer]] = {}
+        self._locks: dict[str, asyncio.Lock] = {}
         self._limited = RateLimited(_LOG, 60.0)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="gradsum-http", daemon=True)
@@ -59,14 +61,14 @@ class HttpServer:
     def start(self, routes: Mapping[str, Route]) -> None:
         """Answer requests. routes: by path; they run in the thread of this object."""
         self._routes = routes
-        self._making = {path: asyncio.Lock() for path in routes}
+        self._locks = {path: asyncio.Lock() for path in routes}
         self._thread.start()
 
     def close(self) -> None:
         """Close the port and all connections."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stop.set)
-            self._thread.join(PATIENCE)
+            self._thread.join(REQUEST_TIMEOUT)
         self._socket.close()
         if not self._thread.is_alive():
             self._loop.close()
@@ -87,15 +89,15 @@ class HttpServer:
 
     async def _accept(self) -> None:
         """Accept connections as the limits allow. asyncio's own servers accept all that come."""
-        places, tasks = asyncio.Semaphore(OPEN), set[asyncio.Task[None]]()
+        slots, tasks = asyncio.Semaphore(OPEN), set[asyncio.Task[None]]()
         left, since = float(BURST), time.monotonic()
 
         def over(task: asyncio.Task[None]) -> None:
             tasks.discard(task)
-            places.release()
+            slots.release()
 
         while True:
-            await places.acquire()
+            await slots.acquire()
             now = time.monotonic()
             left, since = min(left + (now - since) * RATE, BURST), now
             if left < 1:
@@ -105,21 +107,21 @@ class HttpServer:
                 connection, _ = await self._loop.sock_accept(self._socket)
             except OSError as error:  # no descriptor is free, or the client is gone already
                 self._limited.log(logging.WARNING, "accept", "%s", error)
-                places.release()
+                slots.release()
                 continue
-            task = asyncio.create_task(self._converse(connection))
+            task = asyncio.create_task(self._handle_connection(connection))
             tasks.add(task)
             task.add_done_callback(over)
 
-    async def _converse(self, connection: socket.socket) -> None:
+    async def _handle_connection(self, connection: socket.socket) -> None:
         """One request and its answer."""
         try:
-            reader, writer = await asyncio.open_connection(sock=connection, limit=LARGEST)
+            reader, writer = await asyncio.open_connection(sock=connection, limit=MAX_REQUEST_BYTES)
         except OSError:
             connection.close()
             return
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(REQUEST_TIMEOUT):
                 writer.write(await self._reply(reader))
                 await writer.drain()
                 writer.close()
@@ -134,10 +136,10 @@ class HttpServer:
             request = parse((await reader.readuntil(b"\r\n\r\n"))[:-4])
         except asyncio.LimitOverrunError:
             status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
-            return encode(say(status, f"a request has at most {LARGEST} bytes"))
+            return encode(say(status, f"a request has at most {MAX_REQUEST_BYTES} bytes"))
         if request is None:
             return encode(say(HTTPStatus.BAD_REQUEST, "this is no valid request"))
-        answer = objection(request, self._token)
+        answer = check_access(request, self._token)
         if answer is None:
             answer = await self._answer(request.path)
         return encode(answer, head=request.method == "HEAD")
@@ -146,18 +148,21 @@ class HttpServer:
         route = self._routes.get(path)
         if route is None:
             return say(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._routes)}")
-        async with self._making[path]:
+        async with self._locks[path]:
             since = time.monotonic()
-            until, answer = self._kept.get(path, (0.0, None))
+            until, answer = self._cache.get(path, (0.0, None))
             if answer is None or since > until:
                 answer = await self._make(route)
                 now = time.monotonic()
-                self._kept[path] = now + max(FRESH, min(SPARING * (now - since), OLDEST)), answer
+                self._cache[path] = (
+                    now + max(MIN_CACHE_AGE, min(CACHE_COST_FACTOR * (now - since), MAX_CACHE_AGE)),
+                    answer,
+                )
             return answer
 
     async def _make(self, route: Route) -> Answer:
         try:
-            async with asyncio.timeout(PATIENCE / 2):
+            async with asyncio.timeout(REQUEST_TIMEOUT / 2):
                 return await route()
         except TimeoutError:
             return say(HTTPStatus.SERVICE_UNAVAILABLE, "this process is busy")

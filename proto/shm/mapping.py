@@ -18,14 +18,14 @@ from typing import Final
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.memory_reference import (
-    MAX_PLACE,
+    MAX_REFERENCE,
     OFFSET_BYTES,
-    Place,
-    decode_place,
+    MemoryRef,
+    decode_reference,
     encode_prefix,
 )
 
-MOST: Final = 4096  # segments of one peer; a peer that names more is refused
+MAX_SEGMENTS: Final = 4096  # segments of one peer; a peer that names more is refused
 
 _Key = tuple[int, int, int, int]
 
@@ -33,9 +33,7 @@ _Key = tuple[int, int, int, int]
 class Mappings:
     """Views of one peer's memory, for one thread. A view stays valid without this object."""
 
-    __slots__ = ("_maps", "_most", "_prefixes")
-
-    def __init__(self, most: int = MOST) -> None:
+    def __init__(self, most: int = MAX_SEGMENTS) -> None:
         self._maps: dict[_Key, memoryview] = {}
         self._prefixes: dict[bytes, tuple[int, memoryview]] = {}  # owner and memory of a segment
         self._most = most
@@ -43,19 +41,19 @@ class Mappings:
     def read(self, data: bytes | memoryview, length: int, pid: int | None) -> memoryview:
         """Return the ``view`` of an encoded place, which must belong to ``pid`` if that is given.
         A place in a segment that is mapped already is not decoded."""
-        raw = bytes(data[:MAX_PLACE])
+        raw = bytes(data[:MAX_REFERENCE])
         known = self._prefixes.get(raw[:-OFFSET_BYTES])
         if known is not None:
             owner, memory = known
             offset = int.from_bytes(raw[-OFFSET_BYTES:])
             if pid in (None, owner) and offset + length <= memory.nbytes:
                 return memory[offset : offset + length]
-        place = decode_place(data)
+        place = decode_reference(data)
         if pid is not None and place.pid != pid:
             raise ProtocolError(f"a place of process {place.pid}, not of {pid}")
         return self.view(place, length)
 
-    def view(self, place: Place, length: int) -> memoryview:
+    def view(self, place: MemoryRef, length: int) -> memoryview:
         """The ``length`` bytes at a place, read-only. They stay mapped as long as the view exists.
 
         Raises ProtocolError with the reason if they cannot be read.
@@ -75,7 +73,7 @@ class Mappings:
         return found[place.offset : place.offset + length]
 
 
-def _map(place: Place) -> memoryview:
+def _map(place: MemoryRef) -> memoryview:
     path = f"/proc/{place.pid}/fd/{place.fd}"
     try:
         # check before opening: to open a device or a pipe can have side effects
@@ -95,7 +93,7 @@ def _map(place: Place) -> memoryview:
         os.close(fd)
 
 
-def _require_segment(known: os.stat_result, place: Place) -> None:
+def _require_segment(known: os.stat_result, place: MemoryRef) -> None:
     if not stat.S_ISREG(known.st_mode):
         raise _refusal(place, "is not a file in memory")
     if (known.st_dev, known.st_ino) != (place.device, place.inode):
@@ -104,7 +102,7 @@ def _require_segment(known: os.stat_result, place: Place) -> None:
         raise _refusal(place, "belongs to another user")
 
 
-def _refusal(place: Place, why: str) -> ProtocolError:
+def _refusal(place: MemoryRef, why: str) -> ProtocolError:
     return ProtocolError(
         f"segment {place.fd} of process {place.pid} {why}", peer=f"process {place.pid}"
     )

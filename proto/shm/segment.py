@@ -24,7 +24,7 @@ from typing import Any, Final
 import numpy as np
 
 from gradsum.proto import kernels
-from gradsum.proto.memory_reference import OFFSET_BYTES, Place, decode_place, encode_prefix
+from gradsum.proto.memory_reference import OFFSET_BYTES, MemoryRef, decode_reference, encode_prefix
 
 PAGE: Final = 4096  # bytes; blocks begin at a page
 _FUTURE_WRITE: Final = 0x10  # F_SEAL_FUTURE_WRITE, Linux 5.1; Python's fcntl does not name it
@@ -79,7 +79,7 @@ class _Segment:
         except (OSError, ValueError):
             os.close(self.fd)
             raise
-        self.prefix = encode_prefix(Place(os.getpid(), self.fd, known.st_dev, known.st_ino, 0))
+        self.prefix = encode_prefix(MemoryRef(os.getpid(), self.fd, known.st_dev, known.st_ino, 0))
         self.base = int(np.frombuffer(self.map, np.uint8).ctypes.data)
 
 
@@ -174,10 +174,10 @@ class Arena:
         segment.top += size
         return segment, segment.top - size
 
-    def place(self, buffer: Any) -> Place | None:
+    def place(self, buffer: Any) -> MemoryRef | None:
         """Where a buffer lies; None if it is not wholly inside one of these segments."""
         encoded = self.locate(buffer)
-        return None if encoded is None else decode_place(encoded)
+        return None if encoded is None else decode_reference(encoded)
 
     def locate(self, buffer: Any) -> bytes | None:
         """Return the ``place`` of a buffer in its encoded form."""
@@ -194,7 +194,7 @@ class Arena:
                 return segment.prefix + offset.to_bytes(OFFSET_BYTES)
         return None
 
-    def probe(self) -> Place | None:
+    def probe(self) -> MemoryRef | None:
         """A place that lets a peer test whether it can read this memory."""
         block = self.take(1)
         return None if block is None else self.place(block)

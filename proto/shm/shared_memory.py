@@ -20,7 +20,7 @@ import numpy as np
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import kernels
-from gradsum.proto.memory_reference import decode_place, encode_place
+from gradsum.proto.memory_reference import decode_reference, encode_reference
 from gradsum.proto.shm.mapping import Mappings
 from gradsum.proto.shm.segment import Arena, home
 from gradsum.system import machine_limits
@@ -30,8 +30,6 @@ SHARE: Final = 2  # a process lays at most 1/SHARE of the memory that it may use
 
 class SharedMemory:
     """This process's own shared memory, and its views of other processes'."""
-
-    __slots__ = ("_arena", "_mappings", "active", "home")
 
     def __init__(self, wanted: bool) -> None:
         """wanted: False means that no peer is local."""
@@ -44,7 +42,7 @@ class SharedMemory:
     def offer(self) -> tuple[str, bytes]:
         """(home, probe) for a peer; both empty if no memory can be shared."""
         place = self._arena.probe() if self.home else None
-        return ("", b"") if place is None else (self.home, encode_place(place))
+        return ("", b"") if place is None else (self.home, encode_reference(place))
 
     def accept(self, peer: Hashable, home: str, probe: bytes) -> int | None:
         """The process id that a peer's offer names, None if its memory cannot be read. The peer may
@@ -56,7 +54,7 @@ class SharedMemory:
             self.read(peer, probe, 1)
         except ProtocolError:
             return None
-        return decode_place(probe).pid
+        return decode_reference(probe).pid
 
     def take(self, nbytes: int) -> np.ndarray[Any, Any] | None:
         """Writable bytes that peers can read; None if no peer would, or none are left."""
@@ -67,7 +65,7 @@ class SharedMemory:
         block = self.take(nbytes)
         return memoryview(bytearray(nbytes)) if block is None else block.data
 
-    def lay(self, payload: Any) -> bytes | None:
+    def locate(self, payload: Any) -> bytes | None:
         """The encoded place of memory from ``take``; None for other memory."""
         return self._arena.locate(payload)
 

@@ -80,13 +80,17 @@ class Authenticator:
         begin = key[:8].decode("ascii", "replace")
         if role is None:
             remedy = f"if it may connect, put its ROLE.public into {self.keys.folder / 'allowed'}"
-            self.turned_away(self._zap.host, f"with unknown key {begin}... was refused", remedy)
+            self.record_rejection(
+                self._zap.host, f"with unknown key {begin}... was refused", remedy
+            )
         else:
             remedy = f"a {domain} accepts keys of: {', '.join(allowed)}"
-            self.turned_away(self._zap.host, f"with key {begin}... of a {role} was refused", remedy)
+            self.record_rejection(
+                self._zap.host, f"with key {begin}... of a {role} was refused", remedy
+            )
         return False
 
-    def turned_away(self, host: str, outcome: str, remedy: str) -> None:
+    def record_rejection(self, host: str, outcome: str, remedy: str) -> None:
         """Count and log a connection that was not authenticated."""
         self.refused += 1
         self._limited.log(

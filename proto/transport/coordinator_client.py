@@ -16,7 +16,7 @@ from gradsum.proto.address import Address
 from gradsum.proto.control import CONTROL
 from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.transport.dealer import Dealer
-from gradsum.proto.transport.fork_safety import let_go_in_children
+from gradsum.proto.transport.fork_safety import close_in_forked_children
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import Liveness
 from gradsum.proto.transport.name_lookup import NameLookup
@@ -26,8 +26,6 @@ from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, NOW, Contex
 
 class CoordinatorLink:
     """pulse: routing id of the pulse connection, which Hello tells the coordinator."""
-
-    __slots__ = ("__weakref__", "_dealer", "_pulse")
 
     def __init__(
         self,
@@ -70,7 +68,7 @@ class CoordinatorLink:
     def _moved(self) -> None:
         places = self._dealer.places
         self._pulse.answer(places)
-        let_go_in_children(self, *places)
+        close_in_forked_children(self, *places)
 
     def close(self, linger: int) -> None:
         """linger: milliseconds for the last messages to go out."""

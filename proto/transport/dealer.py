@@ -17,8 +17,6 @@ class Dealer:
     """``places``: the numeric addresses that ``socket`` is connected to. While there are none, it
     accepts no message."""
 
-    __slots__ = ("_addresses", "_names", "_unusable", "places", "socket")
-
     def __init__(
         self,
         context: Context,

@@ -51,14 +51,12 @@ _CLOSED: Final = (
 class Handshakes:
     """The handshakes of one ROUTER."""
 
-    __slots__ = ("_authenticator", "_failed", "_hosts")
-
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
         self._hosts: dict[int, str] = {}  # by descriptor
         self._failed: tuple[str, str] | None = None
 
-    def saw(self, event: Mapping[str, Any]) -> None:
+    def record_event(self, event: Mapping[str, Any]) -> None:
         """Take an event of the monitor; they must come in order."""
         kind, value = event["event"], int(event["value"])
         if kind == zmq.EVENT_ACCEPTED:
@@ -72,7 +70,7 @@ class Handshakes:
             host, failed = self._hosts.pop(value, ""), self._failed
             self._failed = None
             if failed is not None:
-                self._authenticator.turned_away(host, *failed)
+                self._authenticator.record_rejection(host, *failed)
 
 
 def _host_of(descriptor: int) -> str:
@@ -87,17 +85,6 @@ def _host_of(descriptor: int) -> str:
 class Disconnects:
     """Watches one ROUTER. ``descriptor`` becomes readable (edge-triggered) when events are pending,
     and so does the socket ``monitor``."""
-
-    __slots__ = (
-        "_accepted",
-        "_closed",
-        "_fds",
-        "_handshakes",
-        "_news",
-        "_peers",
-        "_router",
-        "monitor",
-    )
 
     def __init__(
         self,
@@ -118,7 +105,7 @@ class Disconnects:
         self._fds: dict[int, list[bytes]] = {}
         self._peers: set[bytes] = set()
         self._closed: OrderedDict[bytes, None] = OrderedDict()
-        self._news: list[bytes] = []
+        self._unreported: list[bytes] = []
 
     @property
     def descriptor(self) -> int:
@@ -140,8 +127,8 @@ class Disconnects:
     def take(self) -> list[bytes]:
         """The routing ids whose connections have closed since the last call."""
         self._drain()
-        news, self._news = self._news, []
-        return news
+        closed, self._unreported = self._unreported, []
+        return closed
 
     def close(self) -> None:
         """Stop watching."""
@@ -152,7 +139,7 @@ class Disconnects:
         while int(self.monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self.monitor.recv_multipart(zmq.NOBLOCK))
             if self._handshakes is not None:
-                self._handshakes.saw(event)
+                self._handshakes.record_event(event)
             if self._accepted is not None and event["event"] == zmq.EVENT_ACCEPTED:
                 self._accepted(int(event["value"]))
             if event["event"] != zmq.EVENT_DISCONNECTED:
@@ -160,7 +147,7 @@ class Disconnects:
             for peer in self._fds.pop(int(event["value"]), ()):
                 self._peers.remove(peer)
                 self._remember(peer)
-                self._news.append(peer)
+                self._unreported.append(peer)
 
     def _remember(self, peer: bytes) -> None:
         """Queued messages of a closed connection must not make it look open again."""

@@ -15,7 +15,7 @@ from gradsum.proto.address import Address
 from gradsum.proto.transport.sockets import resolve
 
 
-def let_go_in_children(owner: object, *addresses: Address) -> None:
+def close_in_forked_children(owner: object, *addresses: Address) -> None:
     """Make later children close connections to these addresses, as long as ``owner`` exists."""
     peers = {(_number(resolve(address.host)), address.port) for address in addresses}
     alive = weakref.ref(owner)

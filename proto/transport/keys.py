@@ -45,8 +45,6 @@ _File: TypeAlias = tuple[Path, int, int, int, int]
 class Keys:
     """The keys of one process: its own pair, and the allowed ones."""
 
-    __slots__ = ("_allowed", "_files", "folder", "public", "role", "secret")
-
     def __init__(self, folder: Path, role: str) -> None:
         """ConfigError if a file is missing or damaged, or if other users can read the secret."""
         self.folder = folder
@@ -64,20 +62,20 @@ class Keys:
 
     def role_of(self, key: bytes) -> str | None:
         """The role of a public key, None if it has none. Reads the folder if that has changed."""
-        return self.everybody().get(key)
+        return self.allowed_keys().get(key)
 
-    def everybody(self) -> dict[bytes, str]:
+    def allowed_keys(self) -> dict[bytes, str]:
         """The role of every allowed key."""
         paths = sorted((self.folder / _ALLOWED).iterdir())
         # check each file: overwriting one does not change the folder's time
-        files = [_seen(path) for path in paths if path.suffix == ".public"]
+        files = [_fingerprint(path) for path in paths if path.suffix == ".public"]
         if files != self._files:
             self._allowed = {_read(path): re.split("[-.]", path.name)[0] for path, *_ in files}
             self._files = files
         return self._allowed
 
 
-def _seen(path: Path) -> _File:
+def _fingerprint(path: Path) -> _File:
     info = path.stat()
     return path, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
@@ -119,7 +117,7 @@ def _read_secret(path: Path) -> bytes:
     found = _read(path)
     info = path.stat()
     mode = stat.S_IMODE(info.st_mode)
-    if mode & (0o037 if _is_lent(info) else 0o077):
+    if mode & (0o037 if _is_mounted_secret(info) else 0o077):
         raise ConfigError(
             f"key file {path} can be read by others (mode {mode:04o})",
             hint=f"chmod 600 {path}; where it is mounted read-only, have it belong to root and to "
@@ -129,7 +127,7 @@ def _read_secret(path: Path) -> bytes:
     return found
 
 
-def _is_lent(info: os.stat_result) -> bool:
+def _is_mounted_secret(info: os.stat_result) -> bool:
     """Whether root has lent the file to a group of this process, as for mounted secrets. A process
     of root accepts that only for files without write permission."""
     in_group = info.st_gid in (os.getegid(), *os.getgroups())

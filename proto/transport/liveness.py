@@ -41,8 +41,6 @@ def new_name() -> bytes:
 class Liveness:
     """The pulse connection, which the coordinator knows by the routing id ``name``."""
 
-    __slots__ = ("_context", "_heartbeat", "_keys", "_name")
-
     def __init__(self, name: bytes, heartbeat: float, keys: Keys | None) -> None:
         self._name = name
         self._heartbeat = heartbeat

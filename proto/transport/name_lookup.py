@@ -17,15 +17,13 @@ from typing import Final
 from gradsum.errors import Unreachable
 from gradsum.proto.transport import sockets
 
-AGAIN: Final = 1.0  # s between two look-ups of a name
+LOOKUP_INTERVAL: Final = 1.0  # s between two look-ups of a name
 
 log = logging.getLogger("gradsum.names")
 
 
 class NameLookup:
     """Returns known addresses at once. wake: called in another thread when one has changed."""
-
-    __slots__ = ("_due", "_found", "_lock", "_missing", "_wake")
 
     def __init__(self, wake: Callable[[], object] = lambda: None) -> None:
         self._wake: Callable[[], object] | None = wake
@@ -51,7 +49,7 @@ class NameLookup:
         try:
             thread.start()
         except RuntimeError:  # the interpreter is shutting down, or there are too many threads
-            self._due[host] = time.monotonic() + AGAIN
+            self._due[host] = time.monotonic() + LOOKUP_INTERVAL
 
     def _ask(self, host: str) -> None:
         before = self._found.get(host, "")
@@ -67,7 +65,7 @@ class NameLookup:
                 log.info("host %r is at %s%s", host, found, before and f", it was at {before}")
             self._found[host] = found
             self._missing.pop(host, None)
-        self._due[host] = time.monotonic() + AGAIN
+        self._due[host] = time.monotonic() + LOOKUP_INTERVAL
         with self._lock:
             if self._wake is not None:
                 self._wake()

@@ -26,40 +26,38 @@ class Poller:
     """The sockets and descriptors that one thread reads. used: sockets to ask at the next ``poll``;
     who sends on one adds it."""
 
-    __slots__ = ("_epoll", "_monitors", "_waits", "used")
-
     def __init__(self, *watched: Any) -> None:
         self._epoll = select.epoll()
-        self._waits: dict[int, Any] = {}
+        self._sources: dict[int, Any] = {}
         self._monitors: dict[Any, int] = {}  # descriptor of the monitor, by socket
         self.used: set[Any] = set()
-        for waits in watched:
-            self.register(waits)
+        for source in watched:
+            self.register(source)
 
-    def register(self, waits: Any, *, monitor: Any = None) -> None:
+    def register(self, source: Any, *, monitor: Any = None) -> None:
         """Watch a ZeroMQ socket, or a descriptor. monitor: also report the socket when this one
         has news, until the caller has read the monitor's EVENTS."""
         if monitor is not None:
-            number = self._monitors[waits] = int(monitor.getsockopt(zmq.FD))
-            self._waits[number] = waits
+            number = self._monitors[source] = int(monitor.getsockopt(zmq.FD))
+            self._sources[number] = source
             self._epoll.register(number, select.EPOLLIN)
-        if isinstance(waits, int):
-            number = waits
+        if isinstance(source, int):
+            number = source
         else:
-            number = int(waits.getsockopt(zmq.FD))
-            self.used.add(waits)  # what has arrived before is no news any more
-        self._waits[number] = waits
+            number = int(source.getsockopt(zmq.FD))
+            self.used.add(source)  # what has arrived before is no news any more
+        self._sources[number] = source
         self._epoll.register(number, select.EPOLLIN)
 
     def unregister(self, socket: Any) -> None:
         """Stop watching a socket, which must still be open."""
         for number in (int(socket.getsockopt(zmq.FD)), self._monitors.pop(socket, -1)):
-            if self._waits.pop(number, None) is not None:
+            if self._sources.pop(number, None) is not None:
                 self._epoll.unregister(number)
         self.used.discard(socket)
 
     def __len__(self) -> int:
-        return len(self._waits) - len(self._monitors)
+        return len(self._sources) - len(self._monitors)
 
     def take(self, socket: Any) -> list[zmq.Frame] | None:
         """The frames of the socket's next message, or None if there is none."""
@@ -82,18 +80,18 @@ class Poller:
             if socket.get(_EVENTS) & _IN:
                 self.used.add(socket)
         news = self._epoll.poll(
-            0 if self.used else min(timeout, LATEST) / 1000, len(self._waits) + 1
+            0 if self.used else min(timeout, LATEST) / 1000, len(self._sources) + 1
         )
         ready = set()
         for number, _ in news:
-            waits = self._waits[number]
-            if type(waits) is int:
-                ready.add(waits)
-            elif waits in self._monitors or waits.get(_EVENTS) & _IN:
-                self.used.add(waits)
+            source = self._sources[number]
+            if type(source) is int:
+                ready.add(source)
+            elif source in self._monitors or source.get(_EVENTS) & _IN:
+                self.used.add(source)
         ready |= self.used
         if not news and not ready and timeout >= IDLE:  # a sender may not have updated ``used``
-            self.used = {waits for waits in self._waits.values() if not isinstance(waits, int)}
+            self.used = {source for source in self._sources.values() if not isinstance(source, int)}
         return ready
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ import zmq
 import zmq.utils.garbage  # early, so that its atexit handler runs last: zero-copy sends need it
 
 from gradsum.errors import ConfigError, Unreachable
-from gradsum.proto.address import Address, is_loopback, require_fit
+from gradsum.proto.address import Address, check_bind_address, is_loopback
 from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE
 from gradsum.proto.transport.keys import Keys
 from gradsum.system.machine_limits import cores
@@ -47,7 +47,7 @@ On a link the kernel chooses the size: the buffer holds what is not acknowledged
 would limit a connection to one buffer per round trip. An urgent slice does not wait longer for
 that, since the bytes in flight are bounded before they reach a socket."""
 
-_COPIED: Final = 128 << 10
+_COPY_THRESHOLD: Final = 128 << 10
 """Bytes up to which payloads are copied for ZeroMQ. Lending them costs more: when they have left, a
 thread of Python's is woken to take them back."""
 
@@ -67,7 +67,7 @@ def new_context(io_threads: int | None = 1) -> Context:
 
 
 def _set_limits(socket: Any, max_message: int) -> None:
-    socket.copy_threshold = _COPIED + 1
+    socket.copy_threshold = _COPY_THRESHOLD + 1
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.MAXMSGSIZE, max_message)
     socket.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
@@ -76,19 +76,19 @@ def _set_limits(socket: Any, max_message: int) -> None:
     socket.setsockopt(zmq.RCVHWM, most)
 
 
-def _fit_buffer(socket: Any, host: str) -> None:
+def _set_send_buffer(socket: Any, host: str) -> None:
     """Set the send buffer for further connections, all to this host; -1: the kernel chooses."""
     socket.setsockopt(zmq.SNDBUF, _SEND_BUFFER if is_loopback(host) else -1)
 
 
-def _beat(socket: Any, heartbeat: float) -> None:
+def _enable_heartbeat(socket: Any, heartbeat: float) -> None:
     """Make ZeroMQ detect a dead peer."""
     if heartbeat > 0:
         socket.setsockopt(zmq.HEARTBEAT_IVL, int(heartbeat * 1000))
         socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(heartbeat * 20_000))
 
 
-def _probe(socket: Any, heartbeat: float) -> None:
+def _enable_keepalive(socket: Any, heartbeat: float) -> None:
     """Make the kernel detect a dead peer, in the same time."""
     if heartbeat > 0:
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
@@ -134,14 +134,14 @@ def bind_router(
         literal = "0.0.0.0" if host == "*" else resolve(host)
     except Unreachable as error:
         raise ConfigError(f"cannot listen: {error.message}", hint=error.hint) from None
-    require_fit(host, literal, safe=insecure or authenticator is not None)
+    check_bind_address(host, literal, safe=insecure or authenticator is not None)
     socket = context.socket(zmq.ROUTER)
     try:
         socket.setsockopt(zmq.IPV6, int(":" in literal))
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         _set_limits(socket, max_message)
-        _fit_buffer(socket, literal)
-        _probe(socket, heartbeat)
+        _set_send_buffer(socket, literal)
+        _enable_keepalive(socket, heartbeat)
         if tickets:
             socket.setsockopt(zmq.PLAIN_SERVER, 1)
             socket.setsockopt(zmq.ZAP_DOMAIN, b"data")
@@ -191,7 +191,7 @@ def new_dealer(
     if name:
         socket.setsockopt(zmq.ROUTING_ID, name)
     _set_limits(socket, max_message)
-    _beat(socket, heartbeat)
+    _enable_heartbeat(socket, heartbeat)
     if keys is not None:
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)
@@ -205,7 +205,7 @@ def new_dealer(
 def connect(socket: Socket, place: Address) -> None:
     """Connect to a numeric address. Returns at once; ZeroMQ connects, and reconnects, by itself."""
     socket.setsockopt(zmq.IPV6, int(":" in place.host))  # applies to this connection
-    _fit_buffer(socket, place.host)
+    _set_send_buffer(socket, place.host)
     socket.connect(place.endpoint)
 
 

@@ -131,7 +131,7 @@ class Workers:
         generation = self._by_rank.get(frame.peer)
         if generation is not None:
             channel = generation.channel
-            place = self._memory.lay(frame.payload) if channel.local and frame.payload else None
+            place = self._memory.locate(frame.payload) if channel.local and frame.payload else None
             index, head, body = channel.encode(frame, place)
             if not self.data.send(head, body, generation.data_routes[index]):
                 self.disconnect(frame.peer, now)

@@ -60,7 +60,7 @@ class MachineRound(UnitRound):
         )
         return Frame(slice_.server, header, part.payload)
 
-    def give_back(self) -> None:
+    def release_source(self) -> None:
         self.parts.clear()
 
 
@@ -204,7 +204,7 @@ class RelayCore(Core, Delivery):
         round_ = flight.round
         return (GoneAbove(round_.stream.unit.key, flight.slice.number, round_.version),)
 
-    def unasked(self, header: Header) -> None:
+    def handle_unrequested_sum(self, header: Header) -> None:
         """A broadcast of another machine, or a sum to which a lost relay has contributed."""
         stream = self.operations.stream(header.key)
         if stream is not None and header.version > stream.base:

@@ -51,7 +51,7 @@ POINTS: Final = {
     "plan": Point(
         "worker", "worker.network.coordinator_handler", "CoordinatorHandler._adopt", at="fence"
     ),
-    "fence": Point("worker", "worker.protocol.fence", "Passage.say", at="fence"),
+    "fence": Point("worker", "worker.protocol.fence", "FenceProgress.next_message", at="fence"),
     "register": Point("worker", "worker.session.session", "Session.register", at="new"),
     "broadcast": Point(
         "worker", "worker.protocol.receiver", "Receiver._complete_broadcast", at="root"

@@ -14,7 +14,7 @@ import pytest
 from gradsum.errors import ConfigError, PeerLost, ProtocolError
 from gradsum.proto import control
 from gradsum.proto.address import parse_address
-from gradsum.proto.memory_reference import Place, decode_place, encode_place
+from gradsum.proto.memory_reference import MemoryRef, decode_reference, encode_reference
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.client import request
 from tests.e2e.daemons import Daemons, running, until
@@ -89,14 +89,14 @@ def test_memory_that_is_taken_again_and_again_stays_bounded(service: Daemons) ->
             assert server.rss - before < 4e6
 
 
-def unsealed(place: Place) -> Place:
+def unsealed(place: MemoryRef) -> MemoryRef:
     fd = os.memfd_create("naked", os.MFD_ALLOW_SEALING)  # stays open until the process ends
     os.ftruncate(fd, 1 << 20)
     known = os.fstat(fd)
-    return Place(place.pid, fd, known.st_dev, known.st_ino, 0)
+    return MemoryRef(place.pid, fd, known.st_dev, known.st_ino, 0)
 
 
-LIES: dict[str, Callable[[Place], Place]] = {
+LIES: dict[str, Callable[[MemoryRef], MemoryRef]] = {
     "no seals": unsealed,
     "not the file that was named": lambda place: place._replace(inode=place.inode + 1),
     "no such descriptor": lambda place: place._replace(fd=100_000),
@@ -105,8 +105,8 @@ LIES: dict[str, Callable[[Place], Place]] = {
 }
 
 
-def lying(change: Callable[[Place], Place]) -> Callable[[bytes], bytes]:
-    return lambda raw: encode_place(change(decode_place(raw)))
+def lying(change: Callable[[MemoryRef], MemoryRef]) -> Callable[[bytes], bytes]:
+    return lambda raw: encode_reference(change(decode_reference(raw)))
 
 
 @pytest.mark.parametrize("lie", LIES)

@@ -9,7 +9,7 @@ import torch
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import kernels
-from gradsum.proto.memory_reference import decode_place
+from gradsum.proto.memory_reference import decode_reference
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, wire_bytes
@@ -62,10 +62,10 @@ def test_shared_memory_copies_and_reads_in_few_calls(memory, native, monkeypatch
     contents = [np.random.default_rng(size).bytes(size) for size in (1, 5000, 2_000_003)]
     copies = [memory.copy(content) for content in contents]
     for content, (block, place) in zip(contents, copies, strict=True):
-        assert memory.lay(block) == place
-        assert decode_place(place).pid == os.getpid()
+        assert memory.locate(block) == place
+        assert decode_reference(place).pid == os.getpid()
         assert memory.read(0, memoryview(place), len(content), os.getpid()) == content
-    assert memory.lay(contents[1]) is None
+    assert memory.locate(contents[1]) is None
     memory.copy(b"freed at once")
     assert len(python_calls(lambda: memory.copy(b"reused"))) <= 4
     assert len(python_calls(lambda: memory.read(0, place, 1))) <= 2

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gradsum.proto.memory_reference import decode_place
+from gradsum.proto.memory_reference import decode_reference
 
 PROGRAM = """
 import sys
@@ -37,7 +37,7 @@ class Lender:
     def mapped(self) -> bool:
         """Whether this process maps its memory, so that the kernel must keep it."""
         lines = map(str.split, Path("/proc/self/maps").read_text().splitlines())
-        return str(decode_place(self.place).inode) in {
+        return str(decode_reference(self.place).inode) in {
             line[4] for line in lines if "/memfd:gradsum" in line
         }
 

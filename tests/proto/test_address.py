@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from gradsum.errors import ConfigError
 from gradsum.proto.address import (
     Address,
+    check_bind_address,
     is_loopback,
     is_unspecified,
     parse_address,
     parse_addresses,
-    require_fit,
 )
 from gradsum.proto.transport.ports import numeric
 
@@ -99,10 +99,10 @@ def test_all_ways_to_write_all_interfaces(host: str) -> None:
 
 
 def test_the_address_that_a_name_stands_for_decides_who_may_listen() -> None:
-    require_fit("vm", "127.0.0.1", safe=False)
-    require_fit("node7", "10.0.0.7", safe=True)
+    check_bind_address("vm", "127.0.0.1", safe=False)
+    check_bind_address("node7", "10.0.0.7", safe=True)
     with pytest.raises(ConfigError, match=r"on node7, which is 10\.0\.0\.7 without authentication"):
-        require_fit("node7", "10.0.0.7", safe=False)
+        check_bind_address("node7", "10.0.0.7", safe=False)
     for safe in (False, True):
         with pytest.raises(ConfigError, match=r"all interfaces \(any, which is 0\.0\.0\.0\)"):
-            require_fit("any", "0.0.0.0", safe=safe)
+            check_bind_address("any", "0.0.0.0", safe=safe)

@@ -46,7 +46,7 @@ class Book:
 def book(monkeypatch: pytest.MonkeyPatch) -> Book:
     found = Book("127.0.0.1")
     monkeypatch.setattr(sockets, "resolve", found.resolve)
-    monkeypatch.setattr("gradsum.proto.transport.name_lookup.AGAIN", 0.01)
+    monkeypatch.setattr("gradsum.proto.transport.name_lookup.LOOKUP_INTERVAL", 0.01)
     return found
 
 

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from gradsum.proto.address import Address
-from gradsum.proto.transport.fork_safety import let_go_in_children
+from gradsum.proto.transport.fork_safety import close_in_forked_children
 
 
 @pytest.mark.parametrize("kind", [socket.AF_INET, socket.AF_INET6])
@@ -28,7 +28,7 @@ def test_children_hold_no_copy_of_the_connection_and_keep_all_others(kind: int) 
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
     connections = [connect(each.getsockname()[1]) for each in listeners]
     ours, other = (each.accept()[0] for each in listeners)
-    let_go_in_children(owner, Address("localhost", listeners[0].getsockname()[1]))
+    close_in_forked_children(owner, Address("localhost", listeners[0].getsockname()[1]))
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.proto.http.request import encode, objection, parse, say
+from gradsum.proto.http.request import check_access, encode, parse, say
 
 TOKEN = "0123456789abcdef"
 
@@ -14,7 +14,7 @@ def status(target: str = "/metrics", *lines: str, method: str = "GET", token: st
     request = parse("\r\n".join((f"{method} {target} HTTP/1.1", *lines)).encode())
     if request is None:
         return -1
-    refusal = objection(request, token or None)
+    refusal = check_access(request, token or None)
     return 0 if refusal is None else refusal.status
 
 

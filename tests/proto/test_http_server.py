@@ -55,7 +55,7 @@ def test_it_answers_and_leaves_nothing_behind(no_leaks: None) -> None:
 def test_silent_clients_are_cut_off_and_then_others_have_their_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http_server, "PATIENCE", 0.2)
+    monkeypatch.setattr(http_server, "REQUEST_TIMEOUT", 0.2)
     monkeypatch.setattr(http_server, "OPEN", 3)
     with serving() as server:
         silent = [connect(server) for _ in range(3)]
@@ -82,7 +82,7 @@ def test_an_answer_serves_all_who_ask_soon_after(monkeypatch: pytest.MonkeyPatch
         made.append(1)
         return say(200, str(len(made)))
 
-    monkeypatch.setattr(http_server, "FRESH", 1000.0)
+    monkeypatch.setattr(http_server, "MIN_CACHE_AGE", 1000.0)
     with serving(count) as server:
         assert {ask(server)[-2:] for _ in range(5)} == {b"1\n"}
 

@@ -292,7 +292,7 @@ def test_a_failed_handshake_is_that_of_the_connection_which_ends_next(
 ) -> None:
     seen: list[tuple[str, str]] = []
     monkeypatch.setattr(
-        Authenticator, "turned_away", lambda _, host, who, __: seen.append((host, who))
+        Authenticator, "record_rejection", lambda _, host, who, __: seen.append((host, who))
     )
     with bsd.create_server(("127.0.0.1", 0)) as server:
         with bsd.create_connection(server.getsockname()), server.accept()[0] as member:
@@ -308,7 +308,7 @@ def test_a_failed_handshake_is_that_of_the_connection_which_ends_next(
                 (zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH),
                 (zmq.EVENT_DISCONNECTED, 1 << 30),
             ):
-                handshakes.saw({"event": event, "value": value})
+                handshakes.record_event({"event": event, "value": value})
     assert seen == [
         ("127.0.0.1", "with the keys of another service was refused"),
         ("", "ended during the handshake"),

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_INT
-from gradsum.proto.memory_reference import Place, decode_place, encode_place
+from gradsum.proto.memory_reference import MemoryRef, decode_reference, encode_reference
 from gradsum.proto.shm.mapping import Mappings
 from gradsum.proto.shm.segment import PAGE, Arena, home
 from tests.proto.strategies import junk
@@ -44,7 +44,7 @@ def block(arena: Arena, nbytes: int) -> Any:
     return taken
 
 
-def place_of(arena: Arena, buffer: Any) -> Place:
+def place_of(arena: Arena, buffer: Any) -> MemoryRef:
     found = arena.place(buffer)
     assert found is not None
     return found
@@ -70,7 +70,7 @@ class Peer:
         self.process = subprocess.Popen(
             [sys.executable, "-c", PEER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
-        self.place = Place(*map(int, self.line().split()))
+        self.place = MemoryRef(*map(int, self.line().split()))
 
     def line(self) -> str:
         assert self.process.stdout is not None
@@ -168,7 +168,7 @@ def test_the_limit_and_what_is_larger_than_a_segment() -> None:
     rest = [block(arena, 10 * PAGE) for _ in range(2)]
     assert arena.take(1) is None and (arena.used, arena.capacity) == (40 * PAGE, 40 * PAGE)
     for each in (large, *rest):
-        assert decode_place(encode_place(place_of(arena, each))) == arena.place(each)
+        assert decode_reference(encode_reference(place_of(arena, each))) == arena.place(each)
     arena.close()
     assert arena.take(1) is None
     large[:] = 1  # memory that is in use stays
@@ -239,12 +239,12 @@ def test_home_is_one_text_on_this_host() -> None:
 # -- what is refused ---------------------------------------------------------------------------
 
 
-def own(fd: int, offset: int = 0) -> Place:
+def own(fd: int, offset: int = 0) -> MemoryRef:
     known = os.fstat(fd)
-    return Place(os.getpid(), fd, known.st_dev, known.st_ino, offset)
+    return MemoryRef(os.getpid(), fd, known.st_dev, known.st_ino, offset)
 
 
-def refused(place: Place, why: str, length: int = 1) -> None:
+def refused(place: MemoryRef, why: str, length: int = 1) -> None:
     with pytest.raises(ProtocolError, match=why):
         Mappings().view(place, length)
 
@@ -307,7 +307,7 @@ PATTERN = np.arange(SEGMENT, dtype=np.uint32).view(np.uint8)[:SEGMENT]
 
 
 @pytest.fixture(scope="module")
-def filled() -> Iterator[tuple[Mappings, Place]]:
+def filled() -> Iterator[tuple[Mappings, MemoryRef]]:
     arena = Arena(SEGMENT, SEGMENT)
     whole = block(arena, SEGMENT)
     whole[:] = PATTERN
@@ -325,7 +325,7 @@ NUMBERS = st.one_of(st.integers(0, 2 * SEGMENT), st.integers(0, MAX_INT))
     to=NUMBERS,
 )
 def test_any_place_is_read_rightly_or_refused(
-    filled: tuple[Mappings, Place], offset: int, length: int, change: str, to: int
+    filled: tuple[Mappings, MemoryRef], offset: int, length: int, change: str, to: int
 ) -> None:
     mappings, place = filled
     asked = place._replace(offset=offset)
@@ -343,7 +343,7 @@ def test_any_place_is_read_rightly_or_refused(
 @given(junk())
 def test_junk_is_no_place(raw: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_place(raw)
+        decode_reference(raw)
 
 
 @given(st.lists(st.one_of(st.integers(-5, MAX_INT), st.text(), st.booleans()), max_size=7))
@@ -353,10 +353,10 @@ def test_only_five_numbers_in_range_are_a_place(fields: list[Any]) -> None:
     good = len(fields) == 5 and all(type(f) is int and f >= 0 for f in fields)
     raw = pack(fields)
     if good and len(raw) <= 64:
-        assert decode_place(raw) == tuple(fields)
+        assert decode_reference(raw) == tuple(fields)
     else:
         with pytest.raises(ProtocolError):
-            decode_place(raw)
+            decode_reference(raw)
 
 
 @pytest.mark.parametrize("known", [True, False])

@@ -172,7 +172,7 @@ def test_keys_stay_valid(tmp_path: Path) -> None:
         keys = Keys(folder, role)
         assert keys.public == keys.pinned(role)
         assert keys.role_of(keys.public) == role
-    assert len(keys.everybody()) == len(ROLES)
+    assert len(keys.allowed_keys()) == len(ROLES)
 
 
 @pytest.mark.parametrize("named", [{}, {"GRADSUM_CONFIG": str(SAMPLES / "gradsum.toml")}])

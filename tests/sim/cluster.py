@@ -277,7 +277,7 @@ class Cluster:
             core = rank.port.core
             if rank.killed or core.plan is None:
                 continue
-            if not core.settled() or core.operations.waiting():
+            if not core.is_drained() or core.operations.waiting():
                 raise Hang(f"rank {core.rank} is not settled")
 
         for name, one in self._lanes().items():

@@ -40,7 +40,7 @@ class Pool:
         memory[:] = bytes([GARBAGE]) * len(memory)
         self._free[len(memory)].append(memory)
 
-    def lay(self, payload: Any) -> Any:
+    def locate(self, payload: Any) -> Any:
         """A function that reads the payload later, without keeping its block alive."""
         view = np.frombuffer(payload, np.uint8) if memoryview(payload).nbytes else None
         for address, memory in self._blocks:

@@ -116,7 +116,7 @@ class ServerPort(Port):
         self.engine = engine
         self.incarnation = incarnation
         self.data, self.control = Router(self), Router(self)
-        memory = Memory(self.network, shares, pool.lay)
+        memory = Memory(self.network, shares, pool.locate)
         self.workers = Workers(
             self.data,
             self.control,

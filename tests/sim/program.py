@@ -114,7 +114,7 @@ class Rank:
         self._hand_over(len(coordinator.table) - 1, 1, 99)
         yield lambda: not self._open
         coordinator.published.add(self.rank)
-        yield core.settled
+        yield core.is_drained
 
     def _fence(self, window: int) -> Program:
         core, coordinator = self.port.core, self.coordinator
@@ -125,7 +125,7 @@ class Rank:
         if self.rng.random() < 0.2:
             self.port.step(working.Resume())
             self.port.step(working.Pause())
-        yield core.operations.resting
+        yield core.operations.broadcasts_delivered
         over = coordinator.aborted
         if window not in over:
             coordinator.fence = window

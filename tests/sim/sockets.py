@@ -124,7 +124,7 @@ class Memory:
         self.peers.add(peer)
         return 1 if home and self._shared else None
 
-    def lay(self, payload):
+    def locate(self, payload):
         self._places.append(self._reader(payload))
         return b"%d" % (len(self._places) - 1)
 

@@ -146,9 +146,9 @@ def test_s4_the_worker_repeats_its_release_on_new_connections_until_stable() -> 
     assert worker.released() == [(0, 0, 1)]
     worker.connect()
     assert worker.released() == [(0, 0, 1)] * 2
-    assert not worker.core.settled()
+    assert not worker.core.is_drained()
     worker.tell(0, release(0, 0, 1))
-    assert worker.core.settled()
+    assert worker.core.is_drained()
     worker.connect()
     assert len(worker.released()) == 2
 

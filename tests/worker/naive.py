@@ -293,9 +293,9 @@ class NaiveSession:
         )
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
-        return self.ask_all(tag, value)(LIMIT)
+        return self.gather_async(tag, value)(LIMIT)
 
-    def ask_all(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
+    def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         turn = self.turns[tag] = self.turns.get(tag, 0) + 1
         return self.cluster.ask((tag, turn), self.rank, value)
 

@@ -10,7 +10,7 @@ from gradsum.errors import GradsumError, PeerLost, Unreachable
 from gradsum.proto import control, plans
 from gradsum.proto.limits import PROTOCOL
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
-from gradsum.worker.protocol.handle import Ticket
+from gradsum.worker.protocol.handle import Future
 
 HELLO = control.Hello(PROTOCOL, "worker", "job", 0, 2, "host", 1, 0, "", "", b"")
 WELCOME = control.Welcome("c1", 0, 2, 7, b"token", 0.5, 10.0)
@@ -55,15 +55,15 @@ def test_a_silent_coordinator_is_a_word_in_the_log_and_no_error() -> None:
 
 
 def test_a_request_is_repeated_and_ends_after_its_time() -> None:
-    found, ticket = member(), Ticket("barrier")
+    found, future = member(), Future("barrier")
     pass_time(found, 0.0, 30.0)
-    found.ask(control.Gather(0, "barrier", 1, b""), ticket, 30.0)
+    found.ask(control.Gather(0, "barrier", 1, b""), future, 30.0)
     sent = pass_time(found, 30.0, 89.0)
     assert sum(isinstance(message, control.Gather) for message in sent) >= 58
-    assert not ticket.done()
+    assert not future.done()
     pass_time(found, 89.0, 91.0)
     with pytest.raises(Unreachable, match="h:9 has been silent for 90"):
-        ticket.wait(0.0)
+        future.wait(0.0)
     assert not found.ended, "the job goes on"
 
 

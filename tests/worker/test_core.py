@@ -199,7 +199,7 @@ def test_stable_before_stored_is_as_good() -> None:
     worker.tell(0, release(0, 0, 1))
     worker.tell(0, peer.Stored(0, 0, 1))
     assert worker.done == [op]
-    assert worker.core.settled()
+    assert worker.core.is_drained()
 
 
 def test_urgent_slices_leave_first_when_credit_comes() -> None:

@@ -65,12 +65,14 @@ def test_a_batch_left_out_on_one_rank_ends_the_job_by_name(
 def test_a_loop_that_throws_away_in_each_step_asks_ever_more_rarely() -> None:
     asked: list[int] = []
 
-    def ask_all(_: str, window: int) -> Callable[[float], dict[int, int]]:
+    def gather_async(_: str, window: int) -> Callable[[float], dict[int, int]]:
         asked.append(window)
         return lambda limit: {0: window, 1: window}
 
     settings = SimpleNamespace(stall_timeout=60.0)
-    session: Any = SimpleNamespace(rank=0, settings=settings, elastic=False, ask_all=ask_all)
+    session: Any = SimpleNamespace(
+        rank=0, settings=settings, elastic=False, gather_async=gather_async
+    )
     discards = DiscardCheck(session, "opt0")
     for window in range(1, 101):
         discards.add(window)

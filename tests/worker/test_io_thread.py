@@ -63,7 +63,7 @@ def test_e6_who_came_late_and_goes_before_it_took_part_leaves_in_peace(unanswere
     values = {"coordinator": unanswered, "shutdown_timeout": "0.1"}
     session = Session(load(values, {}, None))
     session.protocol.welcome = Welcome("c1", 3, 2, 7, b"token", 0.5, 10.0, late=True)
-    session.job.knocked(3)
+    session.job.record_late_join(3)
     session.io_thread.start()
     session.close()
     session.io_thread.join(5.0)

@@ -11,7 +11,7 @@ from gradsum.proto import control, plans
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.plans import Fence
 from gradsum.worker.network.job_state import JobState
-from gradsum.worker.network.step_gate import PARTING, StepGate
+from gradsum.worker.network.step_gate import LEAVE_TIMEOUT, StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.rounds import Op
@@ -30,7 +30,7 @@ def job_of(**welcome: Any) -> JobState:
 
 def test_a_failure_ends_every_wait_and_those_that_begin_after_it() -> None:
     job = job_of()
-    handle, before = Handle(Op(0, "x", 1, None, None, 0), 9.0), job.ticket("barrier")
+    handle, before = Handle(Op(0, "x", 1, None, None, 0), 9.0), job.create_future("barrier")
     job.handles.add(handle)
     job.step_gate.announce(Fence(1, 1, 1))
     release = job.step_gate.arrive(1.0)
@@ -38,7 +38,7 @@ def test_a_failure_ends_every_wait_and_those_that_begin_after_it() -> None:
     assert not release.is_set()
     job.fail(PeerLost("rank 1 was lost"))
     job.fail(PeerLost("and then rank 2"))
-    after = job.ticket("gather")
+    after = job.create_future("gather")
     for wait in (handle.wait, lambda: job.wait(before, 0.0), lambda: job.wait(after, 0.0)):
         with pytest.raises(PeerLost, match="rank 1 was lost"):
             wait()
@@ -49,7 +49,7 @@ def test_a_failure_ends_every_wait_and_those_that_begin_after_it() -> None:
 
 def test_who_comes_late_is_outside_until_a_plan_says_where_the_others_are() -> None:
     job = job_of(late=True)
-    job.knocked(3, 2)
+    job.record_late_join(3, 2)
     assert (job.outside, job.rank, job.ranks) == (True, 3, (3,))
     assert job.size == 4, "a sampler that is made now wants the rank to be below it"
     job.adopt(PLAN._replace(fence=4, step=12, versions=((5, 11),)))
@@ -61,17 +61,17 @@ def test_who_comes_late_is_outside_until_a_plan_says_where_the_others_are() -> N
 
 def test_e6_answers_do_not_come_once_the_job_is_over_but_a_goodbye_is_waited_for() -> None:
     job = job_of()
-    ticket = job.ticket("barrier")
-    job.gone()
+    future = job.create_future("barrier")
+    job.mark_left()
     with pytest.raises(UsageError, match="over for this rank"):
-        job.wait(ticket, 0.0)
+        job.wait(future, 0.0)
     job._coordinator_protocol.gone = True
-    late = job.ticket("gather")  # asked for in the same moment
+    late = job.create_future("gather")  # asked for in the same moment
     with pytest.raises(UsageError, match="over for this rank"):
         job.wait(late, 0.0)
     job.closed = True
-    goodbye = job.ticket("goodbye")
-    job.gone()
+    goodbye = job.create_future("goodbye")
+    job.mark_left()
     assert not goodbye.done()
 
 
@@ -83,6 +83,6 @@ def test_a_process_that_is_to_leave_says_so_and_waits_some_seconds_for_a_fence()
     assert not gate.told
     assert gate.describe()["leaves"]
     assert gate.told
-    now = gate._leaving - PARTING
-    assert not gate.leaves(now + 0.9 * PARTING)
-    assert gate.leaves(now + 1.1 * PARTING)
+    now = gate._leaving - LEAVE_TIMEOUT
+    assert not gate.must_leave(now + 0.9 * LEAVE_TIMEOUT)
+    assert gate.must_leave(now + 1.1 * LEAVE_TIMEOUT)

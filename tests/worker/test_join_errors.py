@@ -11,7 +11,7 @@ import pytest
 
 from gradsum.config import load
 from gradsum.errors import ConfigError, Refused
-from gradsum.worker.session.join_errors import translated, uninitialised
+from gradsum.worker.session.join_errors import not_initialized_error, with_launcher_hint
 
 TORCHRUN = {"RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "0"}
 
@@ -33,7 +33,7 @@ def test_a_taken_rank_is_told_in_the_words_that_the_user_has_typed(
     flags: dict[str, int], env: dict[str, str], said: str
 ) -> None:
     error = Refused("rank 0 is taken", peer="there:1", hint="give every process its own RANK")
-    found = translated(error, load(flags, env, Path("/dev/null")))
+    found = with_launcher_hint(error, load(flags, env, Path("/dev/null")))
     assert said in str(found)
     assert (found.message, found.peer) == ("rank 0 is taken", "there:1")
     assert ("RANK" in str(found).replace("GRADSUM_RANK", "RANK")) is ("RANK" in said)
@@ -52,7 +52,7 @@ def test_a_wrong_number_of_workers_is_told_by_the_options_that_make_it(
     env: dict[str, str], said: str
 ) -> None:
     hint = "start 2 processes in all, or the coordinator with --workers 1"
-    assert said in str(translated(Refused("", hint=hint), load({}, env, Path("/dev/null"))))
+    assert said in str(with_launcher_hint(Refused("", hint=hint), load({}, env, Path("/dev/null"))))
 
 
 def test_one_of_several_workers_without_a_coordinator_is_told_of_its_variable() -> None:
@@ -70,8 +70,8 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
     script = tmp_path / "train.py"
     script.write_text(
         "import multiprocessing, sys\n"
-        "from gradsum.worker.session.join_errors import require_program\n"
-        "require_program()\n"
+        "from gradsum.worker.session.join_errors import check_not_bootstrapping\n"
+        "check_not_bootstrapping()\n"
         f"child = multiprocessing.get_context({method!r}).Process(target=print)\n"
         "child.start()\n"
         "child.join()\n"
@@ -86,6 +86,6 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
 def test_a_spawned_loader_that_asks_for_its_rank_is_told_to_be_given_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert str(uninitialised()) == "not initialised: call gradsum.init()"
+    assert str(not_initialized_error()) == "not initialised: call gradsum.init()"
     monkeypatch.setattr(multiprocessing, "parent_process", multiprocessing.current_process)
-    assert "give its dataset what it needs" in str(uninitialised())
+    assert "give its dataset what it needs" in str(not_initialized_error())

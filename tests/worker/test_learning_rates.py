@@ -22,10 +22,10 @@ class Pair:
         self.other = other
 
     def rates(self) -> LearningRates:
-        session: Any = SimpleNamespace(rank=0, elastic=False, ask_all=self.ask_all)
+        session: Any = SimpleNamespace(rank=0, elastic=False, gather_async=self.gather_async)
         return LearningRates(session, "opt0")
 
-    def ask_all(self, _: str, mine: list[str]) -> Callable[[float], dict[int, list[str]]]:
+    def gather_async(self, _: str, mine: list[str]) -> Callable[[float], dict[int, list[str]]]:
         self.asked += 1
 
         def answer(limit: float) -> dict[int, list[str]]:

@@ -26,7 +26,7 @@ class Recorded(OneWorker):
 
     def feed(self, event):
         actions = super().feed(event)
-        self.recorder.saw(event, actions)
+        self.recorder.record_event(event, actions)
         return actions
 
     def send(self, frame):

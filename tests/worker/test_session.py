@@ -18,7 +18,7 @@ def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan(
     """An abandoned fence, or one that a later one replaces, lets nobody go: the others have given
     this rank its share of the next step."""
     session = Session(config.load({"coordinator": unused_address}, {}))
-    job, gate = session._job, session._job.step_gate
+    job, gate = session.job, session.job.step_gate
     job.adopt(PLAN)
     gate.leave_soon()
     assert gate.describe()["leaves"]
@@ -31,7 +31,7 @@ def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan(
     )
 
     def end_fence() -> None:
-        while not gate.standing():
+        while not gate.blocking_fence():
             assert not passed.wait(0.001)
         next(fences)()
 

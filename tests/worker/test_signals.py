@@ -40,7 +40,7 @@ PROGRAM = """
 import os, queue, signal, sys, time
 from gradsum.worker.session import record_signal
 
-record_signal.EVERY = 0.02
+record_signal.POLL_INTERVAL = 0.02
 heard, mine = queue.Queue(), queue.Queue()
 before = {number: signal.getsignal(number) for number in signal.valid_signals()}
 one = record_signal.RecordSignal()
@@ -57,8 +57,8 @@ def run_program(act: str) -> None:
 
 def test_sigusr1_asks_the_newest_session_for_its_record_and_seems_to_be_nobodys() -> None:
     run_program("""
-one.answer(lambda reason: heard.put("first"))
-one.answer(heard.put)
+one.install(lambda reason: heard.put("first"))
+one.install(heard.put)
 kill()
 assert heard.get(timeout=120) == "SIGUSR1"
 after = {number: signal.getsignal(number) for number in signal.valid_signals()}
@@ -69,7 +69,7 @@ assert after == before
 def test_a_script_that_takes_sigusr1_later_has_it_until_it_gives_it_back() -> None:
     """As a trainer does for as long as it runs, with what ``signal.getsignal`` has told it."""
     run_program("""
-one.answer(heard.put)
+one.install(heard.put)
 former = signal.signal(signal.SIGUSR1, lambda *_: mine.put(1))
 kill()
 assert mine.get(timeout=120) == 1
@@ -93,7 +93,7 @@ def test_a_script_that_uses_sigusr1_keeps_it(take: str, gets: str) -> None:
     run_program(f"""
 r, w = os.pipe()
 {take}
-one.answer(heard.put)
+one.install(heard.put)
 kill()
 assert {gets}
 assert heard.empty()
@@ -102,7 +102,7 @@ assert heard.empty()
 
 def test_a_forked_child_that_gets_sigusr1_asks_nobody() -> None:
     run_program("""
-one.answer(heard.put)
+one.install(heard.put)
 child = os.fork()
 if not child:
     kill()

@@ -12,7 +12,7 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.tracing.trace import Span, Trace
 from gradsum.worker.network.timeline import Timeline, WatchedHandle
-from gradsum.worker.protocol.handle import Handle, Waited
+from gradsum.worker.protocol.handle import Handle, WaitTimer
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.build import OneWorker, array, spec
 
@@ -147,7 +147,7 @@ def test_only_waits_that_block_are_recorded(tmp_path: Path) -> None:
 
 def test_the_time_of_waits_that_block_is_counted() -> None:
     clock = iter((10.0, 10.5))
-    waited = Waited(lambda: next(clock))
+    waited = WaitTimer(lambda: next(clock))
     op = Op(0, "w", 1, None, None, 0)
     handle = Handle(op, 0.01, waited)
     with pytest.raises(StallTimeout):

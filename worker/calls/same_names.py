@@ -49,7 +49,7 @@ def require_same(
     """
     mine, session = sorted(named), client.session
     digest = _digest(mine)
-    answer = session.ask_all(call, (root, len(mine), digest))
+    answer = session.gather_async(call, (root, len(mine), digest))
     known = client.turn(f"{call} {digest.hex()}") > 0
     moment = MOMENT if wait and not known else 0.0
     try:

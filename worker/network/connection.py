@@ -253,7 +253,7 @@ class Connection:
         """Return the place of a payload in shared memory, where it is copied if necessary; None if
         there is no room. The slice keeps the copy until its sum has arrived."""
         flight = frame.origin
-        place = self._memory.lay(frame.payload if flight.kept is None else flight.kept)
+        place = self._memory.locate(frame.payload if flight.kept is None else flight.kept)
         if place is None and (copied := self._memory.copy(frame.payload)) is not None:
             flight.kept, place = copied
         return place

@@ -24,9 +24,9 @@ from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
-from gradsum.worker.protocol.fence import Passage
+from gradsum.worker.protocol.fence import FenceProgress
 
-QUIET_START: Final = 1.5
+STARTUP_GRACE: Final = 1.5
 """Seconds after the start in which missing members are logged as information, not as a warning:
 members of a job never start at exactly the same time."""
 
@@ -50,18 +50,18 @@ class CoordinatorHandler:
         self._server_io = server_io
         self._watchdog = watchdog
         self._refresh_address = refresh_address
-        self._passage = Passage()
+        self._fence_progress = FenceProgress()
         self._started_at = time.monotonic()
         self._reminder = Reminder()
 
     @property
     def at_fence(self) -> bool:
         """Whether ``tick`` has something to do after each message."""
-        return self._passage.begun or self._job.step_gate.halted
+        return self._fence_progress.begun or self._job.step_gate.halted
 
     def next_deadline(self) -> float:
         """When ``tick`` is due otherwise."""
-        return min(self._coordinator_protocol.next_deadline(), self._passage.due)
+        return min(self._coordinator_protocol.next_deadline(), self._fence_progress.due)
 
     def tick(self, now: float) -> None:
         """Send a heartbeat, repeat unanswered messages, and report progress at a fence."""
@@ -97,7 +97,7 @@ class CoordinatorHandler:
         job, server_io = self._job, self._server_io
         notes, self._coordinator_protocol.notes = self._coordinator_protocol.notes, []
         for note in notes:
-            job.hear(note)
+            job.set_wait_reason(note)
             log.warning("%s", note)
         events, self._coordinator_protocol.events = self._coordinator_protocol.events, []
         for event in events:
@@ -109,20 +109,20 @@ class CoordinatorHandler:
                 case plans.Fence():
                     self._acknowledge_fence(event, now)
                 case plans.Consume():
-                    self._passage.target = event
+                    self._fence_progress.target = event
                 case control.Welcome(late=True):
-                    job.knocked(event.rank, event.world)
+                    job.record_late_join(event.rank, event.world)
                 case control.Firings():
                     job.firings[event.group] = event.counts
                 case control.Waiting():
                     self._log_wait(event.text, now)
                 case control.Dump():
-                    self._watchdog.told(event.reason, now)
+                    self._watchdog.handle_dump_request(event.reason, now)
                 case protocol.Extend():
                     server_io.feed(event, now)
                 case protocol.Departed():
                     if self._coordinator_protocol.gone:
-                        job.gone()
+                        job.mark_left()
                     server_io.feed(event, now)
                 case protocol.FailTensor():
                     job.refuse(event.name, event.error)
@@ -132,11 +132,11 @@ class CoordinatorHandler:
 
     def _log_wait(self, text: str, now: float) -> None:
         """The coordinator waits for members, and this process with it."""
-        self._job.hear(text)
+        self._job.set_wait_reason(text)
         if self._reminder.due(self._job.called, now):
-            early = now - self._started_at < QUIET_START
+            early = now - self._started_at < STARTUP_GRACE
             log.log(logging.INFO if early else logging.WARNING, "%s", text)
-        self._watchdog.stalled(now - self._job.idle_for(now), text, now)
+        self._watchdog.report_stall(now - self._job.idle_for(now), text, now)
 
     def _adopt(self, message: plans.PlanMessage, fence: int, now: float) -> None:
         server_io, gate = self._server_io, self._job.step_gate
@@ -145,7 +145,7 @@ class CoordinatorHandler:
         if server_io.adopt(Plan.for_rank(message, rank), now):
             self._job.adopt(message)
         if fence and fence >= gate.fence:
-            self._passage.reset()
+            self._fence_progress.reset()
             if server_io.plan is not None and server_io.plan.epoch >= message.epoch:
                 server_io.feed(protocol.Resume(), now)  # else the plan still waits for the table
             gate.open(fence)
@@ -159,16 +159,20 @@ class CoordinatorHandler:
         known, ok = gate.fence, gate.announce(fence)
         self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))
         if fence.number > known and self._server_io.core is not None:
-            self._passage.reset()
+            self._fence_progress.reset()
             self._server_io.feed(protocol.Resume(), now)
 
     def _advance_fence(self, now: float) -> None:
-        number, passage, core = self._job.step_gate.standing(), self._passage, self._server_io.core
+        number, progress, core = (
+            self._job.step_gate.blocking_fence(),
+            self._fence_progress,
+            self._server_io.core,
+        )
         if not number or core is None:
-            passage.reset()
+            progress.reset()
             return
-        if not passage.begun:
+        if not progress.begun:
             self._server_io.feed(protocol.Pause(), now)
-        message = passage.say(number, core, now)
+        message = progress.next_message(number, core, now)
         if message is not None:
             self._coordinator_protocol.outbox.append(message)

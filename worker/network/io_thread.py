@@ -39,16 +39,16 @@ from gradsum.worker.network.timeline import Timeline
 from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
-from gradsum.worker.protocol.handle import Ticket
+from gradsum.worker.protocol.handle import Future
 from gradsum.worker.protocol.rounds import Op
 
-STAGED: Final = 1
+DEVICE_POLL_MS: Final = 1
 """Milliseconds between checks of copies from devices, which cannot wake this thread."""
 
-LOOK: Final = 0.5
+STALL_CHECK_INTERVAL: Final = 0.5
 """Seconds between checks for stalled operations and silent servers."""
 
-AWAY: Final = 1.5
+PAUSE_THRESHOLD: Final = 1.5
 """Seconds between two turns after which this thread counts as blocked: poll returns each second."""
 
 Condition = Callable[[Core], bool]
@@ -96,8 +96,8 @@ class IOThread(threading.Thread):
             coordinator_protocol, job, self.server_io, self._watchdog, self._follow
         )
         self._client: CoordinatorClient | None = None  # created on this thread
-        self._watches: list[tuple[Condition, Ticket]] = []
-        self._next_look = 0.0
+        self._watches: list[tuple[Condition, Future]] = []
+        self._stall_check_due = 0.0
         self._tick_due = 0.0
         self._at_fence = False
         self._last_turn = time.monotonic()
@@ -134,9 +134,9 @@ class IOThread(threading.Thread):
         servers = self.server_io.servers
         return {} if servers is None else servers.transports()
 
-    def watch(self, condition: Condition, ticket: Ticket) -> None:
-        """Resolve the ticket once ``condition(core)`` holds."""
-        self.post(lambda now: self._watches.append((condition, ticket)))
+    def watch(self, condition: Condition, future: Future) -> None:
+        """Resolve the future once ``condition(core)`` holds."""
+        self.post(lambda now: self._watches.append((condition, future)))
 
     def stop(self) -> None:
         """End the thread after all work posted so far."""
@@ -183,12 +183,12 @@ class IOThread(threading.Thread):
         now, server_io = time.monotonic(), self.server_io
         timeout = math.ceil(max(min(self._flush(now), self._tick_due) - now, 0) * 1000)
         if server_io.staged:
-            timeout = min(timeout, STAGED)
+            timeout = min(timeout, DEVICE_POLL_MS)
         self._sleeping = True  # set before the inbox is checked, so that no work is missed
         events = self._poller.poll(0 if self._inbox else timeout)
         self._sleeping = False
         now = time.monotonic()
-        if now - self._last_turn > AWAY:
+        if now - self._last_turn > PAUSE_THRESHOLD:
             self._discount_pause(now - self._last_turn)
         self._last_turn = now
         if self._wake in events:
@@ -206,7 +206,7 @@ class IOThread(threading.Thread):
         server_io.turn(events, now)
         if now >= self._tick_due or self._at_fence:
             self._tick(now)
-            self._tick_due = min(self._coordinator.next_deadline(), self._next_look)
+            self._tick_due = min(self._coordinator.next_deadline(), self._stall_check_due)
             self._at_fence = self._coordinator.at_fence
         if self._watches:
             self._check_watches()
@@ -222,9 +222,9 @@ class IOThread(threading.Thread):
     def _check_watches(self) -> None:
         core = self.core
         for watch in list(self._watches):
-            condition, ticket = watch
-            if ticket.done() or (core is not None and condition(core)):
-                ticket.resolve(None)
+            condition, future = watch
+            if future.done() or (core is not None and condition(core)):
+                future.resolve(None)
                 self._watches.remove(watch)
 
     def _tick(self, now: float) -> None:
@@ -232,13 +232,13 @@ class IOThread(threading.Thread):
         self._coordinator.tick(now)
         if reason := self.recorder.asked():
             self._watchdog.write(reason, now)
-        if now < self._next_look:
+        if now < self._stall_check_due:
             return
-        self._next_look = now + LOOK
+        self._stall_check_due = now + STALL_CHECK_INTERVAL
         if core is not None and servers is not None:
-            self._coordinator_protocol.check_stall(self._watchdog.moved(core, now), now)
+            self._coordinator_protocol.check_stall(self._watchdog.last_progress(core, now), now)
             self._coordinator.handle_events(now)
-            self._watchdog.look(core, now)
+            self._watchdog.check_stalls(core, now)
             servers.follow_addresses(now)
 
     def _follow(self, now: float) -> None:

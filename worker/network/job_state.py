@@ -16,7 +16,7 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.worker.interfaces import Era
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
-from gradsum.worker.protocol.handle import Handle, Ticket, Waited
+from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
 
 
 class JobState:
@@ -35,12 +35,12 @@ class JobState:
         self.closed = False
         self.called = time.monotonic()  # when a training thread last called gradsum
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
-        self.waited = Waited(time.monotonic)
+        self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()
         self.ready = threading.Event()
         self.entered = threading.Event()
         self.handles: set[Handle] = set()
-        self._tickets: set[Ticket] = set()
+        self._futures: set[Future] = set()
         self.refusals: dict[str, GradsumError] = {}  # by tensor name
         self._coordinator_protocol = coordinator_protocol
 
@@ -79,7 +79,7 @@ class JobState:
         self.ready.set()
         self.entered.set()
 
-    def knocked(self, rank: int, size: int = 1) -> None:
+    def record_late_join(self, rank: int, size: int = 1) -> None:
         """The job is already running. With this process it will have ``size`` workers.
 
         Until it is admitted the script may build its model, which may need a rank below the size.
@@ -87,18 +87,18 @@ class JobState:
         self.rank, self.ranks, self.size = rank, (rank,), max(size, rank + 1)
         self.ready.set()
 
-    def gone(self) -> None:
+    def mark_left(self) -> None:
         """This rank has left, or the job has ended before it was admitted."""
         self.entered.set()
         self.step_gate.release()
-        for ticket in () if self.closed else list(self._tickets):
-            ticket.reject(_over())
+        for future in () if self.closed else list(self._futures):
+            future.reject(_over())
 
-    def hear(self, text: str) -> None:
+    def set_wait_reason(self, text: str) -> None:
         """The coordinator has named the members that it waits for. The errors of timeouts repeat
         it."""
-        for ticket in list(self._tickets):
-            ticket.awaited = text
+        for future in list(self._futures):
+            future.awaited = text
 
     def refuse(self, name: str, error: GradsumError) -> None:
         """From now on operations on this tensor fail, because ranks disagree about it (I1)."""
@@ -114,24 +114,24 @@ class JobState:
 
     # -- waits --------------------------------------------------------------------------------
 
-    def ticket(self, what: str) -> Ticket:
-        """A ticket for one answer, to pass to ``wait``."""
-        ticket = Ticket(what)
-        self._tickets.add(ticket)
-        return ticket
+    def create_future(self, what: str) -> Future:
+        """A future for one answer, to pass to ``wait``."""
+        future = Future(what)
+        self._futures.add(future)
+        return future
 
-    def wait(self, ticket: Ticket, limit: float) -> Any:
+    def wait(self, future: Future, limit: float) -> Any:
         """Wait for the answer. Raises the error that ended the wait, or StallTimeout after
         ``limit`` seconds."""
-        if self.failure is not None:  # the failure happened before the ticket was made
-            ticket.reject(self.failure)
+        if self.failure is not None:  # the failure happened before the future was made
+            future.reject(self.failure)
         elif self._coordinator_protocol.gone and not self.closed:
-            ticket.reject(_over())
+            future.reject(_over())
         try:
-            return ticket.wait(limit)
+            return future.wait(limit)
         finally:
-            if ticket.done():  # else the caller may wait again
-                self._tickets.discard(ticket)
+            if future.done():  # else the caller may wait again
+                self._futures.discard(future)
 
     def finish(self, handle: Handle, error: GradsumError | None = None) -> None:
         """The sum of a tensor has arrived, or ``error`` says why it will not."""
@@ -142,14 +142,14 @@ class JobState:
         """The job has failed for this process. Only the first error is kept."""
         if self.failure is None:
             self.failure = error
-        self.settle(error)
+        self.abort_waits(error)
 
-    def settle(self, error: GradsumError) -> None:
+    def abort_waits(self, error: GradsumError) -> None:
         """End all waits with an error."""
         for handle in list(self.handles):
             self.finish(handle, error)
-        for ticket in list(self._tickets):
-            ticket.reject(error)
+        for future in list(self._futures):
+            future.reject(error)
         self.ready.set()
         self.entered.set()
         self.step_gate.release()

@@ -43,9 +43,7 @@ SHOWN: Final = 4096
 class Recorder(FlightRecorder):
     """Used by the I/O thread only."""
 
-    __slots__ = ()
-
-    def saw(self, event: Any, actions: Sequence[Action]) -> None:
+    def record_event(self, event: Any, actions: Sequence[Action]) -> None:
         """Log an event and the core's actions. It compares types, which is faster than ``match``:
         this runs several times for each slice."""
         kind = type(event)
@@ -61,7 +59,7 @@ class Recorder(FlightRecorder):
             nothing = "nothing" if op.source is None else ""
             self.note("submit", op.key, None, op.version, None, nothing)
         elif kind not in QUIET:
-            self._seldom(event)
+            self._record_rare_event(event)
         for action in actions:
             if isinstance(action, Reconnect):
                 self.note("fault", peer=action.server, text=action.error.message)
@@ -78,7 +76,7 @@ class Recorder(FlightRecorder):
                 (monotonic(), PUSHES[frame.header.kind], *frame.header[2:5], frame.peer, "")
             )
 
-    def _seldom(self, event: Any) -> None:
+    def _record_rare_event(self, event: Any) -> None:
         match event:
             case Adopt(plan):
                 self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")

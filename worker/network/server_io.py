@@ -122,7 +122,7 @@ class ServerIO:
     def feed(self, event: Any, now: float) -> None:
         """Pass an event to the core, and carry out its actions."""
         actions = (self.core or self._begin()).step(event, now)
-        self._recorder.saw(event, actions)
+        self._recorder.record_event(event, actions)
         for action in actions:
             if type(action) is protocol.Deliver:
                 action.sink.write(action.offset, action.payload, action.members, action.exponent)
@@ -130,7 +130,7 @@ class ServerIO:
                 op, handle = action.op, action.op.handle
                 if op.sink is not None and op.present:
                     op.sink.whole()
-                op.let_go()
+                op.release_references()
                 self._job.finish(handle)
             elif type(action) is protocol.Fail:
                 self._job.finish(action.op.handle, action.error)

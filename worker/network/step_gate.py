@@ -4,7 +4,7 @@ Training threads pass the gate at every fence point. Gate counts these and decid
 (E1). This class adds the lock for both threads, and the event on which the training thread waits.
 
 A process that was asked to leave does so at a fence point, after all of its sums have arrived (E6).
-It waits up to PARTING seconds for the coordinator to open a fence for it.
+It waits up to LEAVE_TIMEOUT seconds for the coordinator to open a fence for it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gradsum.proto.plans import Fence
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
 from gradsum.worker.protocol.fence import Gate
 
-PARTING: Final = 5.0
+LEAVE_TIMEOUT: Final = 5.0
 """Seconds that a process which was asked to leave waits for a fence. Leaving there does not disturb
 the other workers, since all of them expect it."""
 
@@ -26,8 +26,6 @@ the other workers, since all of them expect it."""
 class StepGate:
     """loops: the training loop has fence points of its own. told: the coordinator knows that this
     process was asked to leave."""
-
-    __slots__ = ("_gate", "_leaving", "_lock", "_marked", "_passed", "_release", "loops", "told")
 
     def __init__(self) -> None:
         self.loops = False
@@ -41,7 +39,7 @@ class StepGate:
 
     # -- for training threads -----------------------------------------------------------------
 
-    def counts(self, call: bool) -> bool:
+    def is_fence_point(self, call: bool) -> bool:
         """Whether the end of a step, or a blocking call of all ranks, is a fence point.
 
         Ranks stop at a fence by counting such points, so calls count only until the first step, and
@@ -66,9 +64,9 @@ class StepGate:
 
     def leave_soon(self) -> None:
         """Leave the job at the next fence. It takes no lock, so signal handlers can call it."""
-        self._leaving = time.monotonic() + PARTING
+        self._leaving = time.monotonic() + LEAVE_TIMEOUT
 
-    def leaves(self, now: float) -> bool:
+    def must_leave(self, now: float) -> bool:
         """Whether this process must leave now, without a fence."""
         return now > self._leaving
 
@@ -102,7 +100,7 @@ class StepGate:
         message."""
         return self._gate.waiting
 
-    def standing(self) -> int:
+    def blocking_fence(self) -> int:
         """The number of the fence at which the training thread waits, or 0."""
         with self._lock:
             fence = self._gate.fence

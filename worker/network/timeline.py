@@ -21,7 +21,7 @@ from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, WaitArgs, arrow
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.events import Connected, Records
-from gradsum.worker.protocol.handle import NOWHERE, Handle, Waited
+from gradsum.worker.protocol.handle import NULL_TIMER, Handle, WaitTimer
 from gradsum.worker.protocol.rounds import Op, Outcome
 
 Slice = tuple[int, int, int]
@@ -125,13 +125,13 @@ class Timeline:
         self.trace.add(Span("wait", op.name, start, self._clock(), args))
 
 
-class WatchedHandle(Handle):
+class TracedHandle(Handle):
     """A handle that records waits in the timeline."""
 
     __slots__ = ("_timeline",)
 
     def __init__(
-        self, op: Op, timeout: float, timeline: Timeline, waited: Waited = NOWHERE
+        self, op: Op, timeout: float, timeline: Timeline, waited: WaitTimer = NULL_TIMER
     ) -> None:
         super().__init__(op, timeout, waited)
         self._timeline = timeline
@@ -147,8 +147,8 @@ class WatchedHandle(Handle):
             self._timeline.waited(self.op, start)
 
 
-def handle_of(op: Op, timeout: float, timeline: Timeline | None, waited: Waited) -> Handle:
+def make_handle(op: Op, timeout: float, timeline: Timeline | None, waited: WaitTimer) -> Handle:
     """The handle of an operation. timeline: None if there is no trace."""
     if timeline is None:
         return Handle(op, timeout, waited)
-    return WatchedHandle(op, timeout, timeline, waited)
+    return TracedHandle(op, timeout, timeline, waited)

@@ -19,12 +19,12 @@ from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
-from gradsum.worker.protocol.handle import lacking
+from gradsum.worker.protocol.handle import describe_missing
 
-SELDOM: Final = (1.0, 6.0, 24.0, 120.0)
+WARNING_BACKOFF: Final = (1.0, 6.0, 24.0, 120.0)
 """Intervals between warnings about the same wait, in units of the setting ``stall_warning``."""
 
-LONGEST: Final = 500
+MAX_REASON_CHARS: Final = 500
 """Characters of a warning to send to other processes. It may name thousands of ranks."""
 
 log = logging.getLogger("gradsum.worker")
@@ -32,17 +32,6 @@ log = logging.getLogger("gradsum.worker")
 
 class Watchdog:
     """stall: seconds without progress before the first warning. Used by the I/O thread only."""
-
-    __slots__ = (
-        "_coordinator_protocol",
-        "_job",
-        "_mark",
-        "_moved",
-        "_recorder",
-        "_reminder",
-        "_server_io",
-        "_stall",
-    )
 
     def __init__(
         self,
@@ -57,11 +46,11 @@ class Watchdog:
         self._server_io = server_io
         self._coordinator_protocol = coordinator_protocol
         self._job = job
-        self._reminder = Reminder(tuple(stall * times for times in SELDOM))
+        self._reminder = Reminder(tuple(stall * times for times in WARNING_BACKOFF))
         self._mark: tuple[float, ...] = ()
         self._moved = 0.0
 
-    def moved(self, core: Core, now: float) -> float:
+    def last_progress(self, core: Core, now: float) -> float:
         """The last time at which there was progress, or no thread was waiting."""
         waiting = core.operations.waiting()
         counters = core.counters
@@ -70,11 +59,11 @@ class Watchdog:
             counters["pulled"],
             waiting[0].since if waiting else 0.0,
         )
-        if mark != self._mark or not (waiting or self._job.step_gate.standing()):
+        if mark != self._mark or not (waiting or self._job.step_gate.blocking_fence()):
             self._mark, self._moved = mark, now
         return self._moved
 
-    def look(self, core: Core, now: float) -> None:
+    def check_stalls(self, core: Core, now: float) -> None:
         """Warn about operations that take too long, and end those that have timed out. No thread
         may be waiting for them, so a timeout in ``Handle.wait`` is not enough."""
         waiting = core.operations.waiting()
@@ -84,21 +73,21 @@ class Watchdog:
             others = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
             warning = (
                 f"tensor {oldest.name!r} version {oldest.version}{others}: not complete after "
-                f"{now - oldest.since:.0f} s, {lacking(oldest)}"
+                f"{now - oldest.since:.0f} s, {describe_missing(oldest)}"
             )
             log.warning("%s", warning)
-            self.stalled(oldest.since, warning, now)
+            self.report_stall(oldest.since, warning, now)
         for op in waiting:
             if op.handle is not None and (error := op.handle.overdue(now)):
                 self._job.finish(op.handle, error)
 
-    def stalled(self, since: float, text: str, now: float) -> None:
+    def report_stall(self, since: float, text: str, now: float) -> None:
         """This process waits: have all processes of the job write their records."""
         if self._server_io.plan is not None and self._recorder.stalled(since, now):
-            self._coordinator_protocol.outbox.append(Dump(text[:LONGEST]))
+            self._coordinator_protocol.outbox.append(Dump(text[:MAX_REASON_CHARS]))
             self.write(text, now)
 
-    def told(self, reason: str, now: float) -> None:
+    def handle_dump_request(self, reason: str, now: float) -> None:
         """Another process waits, and asks for this one's record."""
         if self._recorder.told(now):
             self.write(reason, now)

@@ -15,8 +15,8 @@ from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.plan.table import parse_spec
 from gradsum.worker.protocol.events import Departed, Extend, FailTensor
-from gradsum.worker.protocol.handle import Ticket
-from gradsum.worker.protocol.requests import REPEAT, Requests, error_of
+from gradsum.worker.protocol.handle import Future
+from gradsum.worker.protocol.requests import RETRY_INTERVAL, Requests, error_of
 
 LEAVE: Final = control.Leave("shutdown")
 
@@ -31,7 +31,7 @@ class WorkerProtocol(MemberProtocol):
     coordinator waits for a silent one. Training does not need it.
     """
 
-    FETCH_INTERVAL = REPEAT
+    FETCH_INTERVAL = RETRY_INTERVAL
 
     def __init__(
         self,
@@ -54,9 +54,9 @@ class WorkerProtocol(MemberProtocol):
         self._entering = False
         self._awaiting_plan = False
 
-    def ask(self, message: Any, ticket: Ticket, now: float) -> None:
-        """Send a request whose first field is ``req``; the ticket gets the answer."""
-        self.outbox.append(self._requests.ask(message, ticket, now))
+    def ask(self, message: Any, future: Future, now: float) -> None:
+        """Send a request whose first field is ``req``; the future gets the answer."""
+        self.outbox.append(self._requests.ask(message, future, now))
 
     def report(self, message: control.WindowReport, now: float) -> None:
         """Tell what the first window showed, now and again until the merged report is here."""
@@ -86,9 +86,9 @@ class WorkerProtocol(MemberProtocol):
         """Repeat what is unanswered, beat, and end what a silent coordinator keeps waiting."""
         if self.ended:
             return
-        for ticket in self._requests.overdue(self.last_heard, now, self._request_timeout):
-            ticket.reject(self._timeout_error(now))
-        self.outbox += self._requests.repeat(now)
+        for future in self._requests.overdue(self.last_heard, now, self._request_timeout):
+            future.reject(self._timeout_error(now))
+        self.outbox += self._requests.due_retries(now)
         if self._awaiting_plan:
             self.fetch(table, now)
         if self.welcome is not None and now >= self._heartbeat_due:
@@ -170,7 +170,7 @@ class WorkerProtocol(MemberProtocol):
                 specs = tuple(map(parse_spec, message.specs))
                 self.events.append(Extend(message.start, specs))
             case control.Firings():
-                self._requests.merged(message.group)
+                self._requests.confirm_report(message.group)
                 self.events.append(message)
             case control.HeartbeatReply():
                 self._catch_up(message, table, fence, now)
@@ -179,7 +179,7 @@ class WorkerProtocol(MemberProtocol):
             case control.Failed() if message.req == 0:
                 self._fail(error_of(message), message.tensor)
             case control.Failed() | control.Registered() | control.Gathered():
-                self._requests.answered(message)
+                self._requests.resolve(message)
 
     def _is_eviction(self, message: control.Refusal) -> bool:
         """Whether our own coordinator no longer knows us, in a job that goes on without some."""

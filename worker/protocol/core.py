@@ -86,7 +86,9 @@ class Core:
         )
         self._heartbeat = heartbeat
         self._ping_due = self._pull_due = 0.0
-        self._coming: Adopt | None = None  # a plan that names tensors which are not known here yet
+        self._pending_plan: Adopt | None = (
+            None  # a plan that names tensors which are not known here yet
+        )
         self._early: list[Records] = []  # requests of servers that have a newer plan
         self._standing: peer.Standing | None = None
         self._confirmed: set[int] = set()  # servers that have confirmed it
@@ -152,9 +154,9 @@ class Core:
         """Return whether every server knows that this rank has called ``join()``."""
         return self._standing is not None and self._confirmed >= self.links.by_peer.keys()
 
-    def settled(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether no other member depends on this rank any more."""
-        return not self._failover.unanswered and self.operations.settled()
+        return not self._failover.unanswered and self.operations.is_drained()
 
     # -- operations ---------------------------------------------------------------------------
 
@@ -219,7 +221,7 @@ class Core:
         if plan.epoch <= operations.epoch:
             return  # repeated; an aborted fence ends by Resume
         if plan.message.packed > len(operations.table):  # its packing names keys not known here
-            self._coming = event
+            self._pending_plan = event
             self._actions.append(FetchPlan(len(operations.table)))
             return
         operations.plan, operations.epoch = plan, plan.epoch
@@ -267,7 +269,7 @@ class Core:
         operations.table.extend(event.start, event.specs)
         if operations.layout is not None:
             operations.layout.extend()
-        coming, self._coming = self._coming, None
+        coming, self._pending_plan = self._pending_plan, None
         if coming is not None:
             self._adopt(coming, now)
         self._failover.report_all()

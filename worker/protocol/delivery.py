@@ -44,7 +44,7 @@ class Delivery:
         """A broadcast will not come, since its root is lost."""
         return ()
 
-    def unasked(self, header: Header) -> None:
+    def handle_unrequested_sum(self, header: Header) -> None:
         """A sum has come while no round is open."""
 
 

@@ -5,7 +5,7 @@ Both hold the same lock around these calls, so a fence is accepted only while it
 Several threads may take steps: while one stands at the fence the others stop there too, and their
 steps count after it.
 
-Passage: what the worker says meanwhile. First what it has submitted, once no broadcast of its own
+FenceProgress: what the worker says. First what it has submitted, once no broadcast of its own
 is still owed to a reader; then, when the coordinator has said what can complete, that these sums
 are in. Each is said again until GO comes.
 """
@@ -17,14 +17,12 @@ from typing import Final
 from gradsum.proto.plans import AtFence, Consume, Consumed, Fence
 from gradsum.worker.protocol.core import Core
 
-REPEAT: Final = 1.0
+RETRY_INTERVAL: Final = 1.0
 NEVER: Final = float("inf")
 
 
 class Gate:
     """This worker's step and the fence that lies ahead, if any."""
-
-    __slots__ = ("_later", "fence", "number", "step", "waiting")
 
     def __init__(self) -> None:
         self.step = 0
@@ -72,41 +70,39 @@ class Gate:
         return waited
 
 
-class Passage:
+class FenceProgress:
     """``due``: when the next repetition is; news of sums come by themselves."""
 
-    __slots__ = ("_said", "due", "target")
-
     def __init__(self) -> None:
-        self._said = ""
+        self._phase = ""
         self.due = NEVER
         self.target: Consume | None = None
 
     @property
     def begun(self) -> bool:
         """Whether the core has been paused for the fence."""
-        return self._said != ""
+        return self._phase != ""
 
     def reset(self) -> None:
         """The fence is over, or another has taken its place."""
-        self._said, self.due = "", NEVER
+        self._phase, self.due = "", NEVER
 
-    def say(self, number: int, core: Core, now: float) -> AtFence | Consumed | None:
+    def next_message(self, number: int, core: Core, now: float) -> AtFence | Consumed | None:
         """The message for this moment at fence ``number``, if any."""
         target = self.target
         aimed = target is not None and target.number == number
         phase = f"consumed {number}" if aimed else f"at {number}"
-        if phase == self._said and now < self.due < NEVER:
+        if phase == self._phase and now < self.due < NEVER:
             return None
-        self._said, self.due = phase, NEVER
+        self._phase, self.due = phase, NEVER
         message: AtFence | Consumed
         if target is not None and aimed:
             if not core.operations.consumed(target.versions):
                 return None  # a sum will wake us
             message = Consumed(number)
-        elif not core.operations.resting():
+        elif not core.operations.broadcasts_delivered():
             return None  # an acknowledgement will
         else:
             message = AtFence(number, core.operations.submitted())
-        self.due = now + REPEAT
+        self.due = now + RETRY_INTERVAL
         return message

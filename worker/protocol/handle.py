@@ -13,7 +13,7 @@ from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Outcome
 
 
-class Ticket:
+class Future:
     """The result of one request, handed from the I/O thread to a waiting thread."""
 
     __slots__ = ("_done", "awaited", "error", "value", "what")
@@ -56,7 +56,7 @@ class Ticket:
         return self.value
 
 
-class Waited:
+class WaitTimer:
     """Seconds that training threads have waited for sums, all together."""
 
     __slots__ = ("clock", "seconds")
@@ -66,22 +66,31 @@ class Waited:
         self.seconds = 0.0
 
 
-NOWHERE: Final = Waited()
+NULL_TIMER: Final = WaitTimer()
 
 
 class Handle:
     """A submitted tensor on its way. A bare lock is its event: thousands are made in a step."""
 
-    __slots__ = ("__weakref__", "_done", "_error", "_open", "_tell", "_timeout", "_waited", "op")
+    __slots__ = (
+        "__weakref__",
+        "_done",
+        "_error",
+        "_open",
+        "_callbacks",
+        "_timeout",
+        "_waited",
+        "op",
+    )
 
-    def __init__(self, op: Op, timeout: float, waited: Waited = NOWHERE) -> None:
+    def __init__(self, op: Op, timeout: float, waited: WaitTimer = NULL_TIMER) -> None:
         """waited: counts the time for which ``wait`` blocks."""
         self.op = op
         self._waited = waited
         self._timeout = timeout
         self._error: GradsumError | None = None
         self._done = False
-        self._tell: deque[Callable[[], None]] | None = None
+        self._callbacks: deque[Callable[[], None]] | None = None
         self._open = threading.Lock()
         self._open.acquire()
 
@@ -101,49 +110,49 @@ class Handle:
             return
         self._error = error
         self._done = True
-        self._let_go()
-        if self._tell:
-            self._tell_all()
+        self._wake_waiters()
+        if self._callbacks:
+            self._run_callbacks()
 
     def tell(self, call: Callable[[], None]) -> None:
         """Have ``call()`` run once it is settled: by the thread that settles it, or now. Such a
         handle is ended by the I/O thread after its timeout, since nobody waits on it here."""
-        self._tell = deque([call])
+        self._callbacks = deque([call])
         if self._done:
-            self._tell_all()
+            self._run_callbacks()
 
-    def _tell_all(self) -> None:
+    def _run_callbacks(self) -> None:
         """Both threads may come here; a deque hands each call to one of them."""
-        while self._tell:
+        while self._callbacks:
             with contextlib.suppress(IndexError):
-                self._tell.popleft()()
+                self._callbacks.popleft()()
 
     def overdue(self, now: float) -> GradsumError | None:
         """The error that ends it if it is to tell somebody and its time is over."""
-        late = self._tell is not None and now - self.op.since > self._timeout
-        return self._stalled(self._timeout) if late else None
+        late = self._callbacks is not None and now - self.op.since > self._timeout
+        return self._timeout_error(self._timeout) if late else None
 
-    def _stalled(self, limit: float) -> StallTimeout:
+    def _timeout_error(self, limit: float) -> StallTimeout:
         if self.op.unseeded:
             return StallTimeout(
                 f"the running value {self.op.name!r} has no start after {limit:g} s: "
-                f"{lacking(self.op)}",
+                f"{describe_missing(self.op)}",
                 tensor=self.op.name,
-                peer=lacking(self.op).removeprefix("waiting for "),
+                peer=describe_missing(self.op).removeprefix("waiting for "),
                 hint="the first push of its root starts it: see that this rank comes to it, or "
                 "raise stall_timeout",
             )
         op = next(iter(self.op.parts), self.op) if isinstance(self.op, PackedOp) else self.op
         return StallTimeout(
             f"tensor {op.name!r} version {op.version} is not complete after "
-            f"{limit:g} s: {lacking(op)}",
+            f"{limit:g} s: {describe_missing(op)}",
             tensor=op.name,
             hint="all ranks must push the same tensors equally often: look for a call that only "
             "some of them make, as under `if rank() == 0:`, or make with another dtype or shape; "
             "where one needs longer, raise stall_timeout, or the timeout of the process group",
         )
 
-    def _let_go(self) -> None:
+    def _wake_waiters(self) -> None:
         try:
             self._open.release()
         except RuntimeError:  # open already: two threads ended it at once
@@ -166,14 +175,14 @@ class Handle:
             ended = self._open.acquire(timeout=min(limit, threading.TIMEOUT_MAX))
             waited.seconds += waited.clock() - since
             if not ended:
-                raise self._stalled(limit)
-            self._let_go()
+                raise self._timeout_error(limit)
+            self._wake_waiters()
         if self._error is not None:
             raise self._error.renew()
         return self.op.outcome
 
 
-def lacking(op: Op) -> str:
+def describe_missing(op: Op) -> str:
     """Who an operation waits for, as far as the servers have said."""
     if op.missing is None:
         return "no server has said yet who is missing"

@@ -24,8 +24,8 @@ from gradsum.worker.protocol.rounds import Op, Progress, Stream, UnitRound
 LONG: Final = 1.0
 """Seconds after which an open operation is reported as a wait. Shorter ones are part of a step."""
 
-SHOWN_LETTERS: Final = 80
-SHOWN_RANKS: Final = 16
+MAX_NAME_CHARS: Final = 80
+MAX_LISTED_RANKS: Final = 16
 
 
 class LongestWait(NamedTuple):
@@ -131,14 +131,14 @@ class Operations:
         rounds = (s.round for s in self.streams.values())
         return resting and all(r is None or r.abandoned for r in rounds)
 
-    def settled(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether this rank is idle, and all that it has read is stable."""
         return self.idle() and all(
             stream.last is None or stream.unit.policy.op == STATE
             for stream in self.streams.values()
         )
 
-    def resting(self) -> bool:
+    def broadcasts_delivered(self) -> bool:
         """Whether no broadcast of ours is still owed to a reader: nobody would push it again."""
         return all(
             stream.round is None
@@ -211,8 +211,8 @@ class Operations:
         oldest = min(begun, key=lambda op: op.since, default=None)
         if oldest is None or now - oldest.since < LONG:
             return None
-        ranks = (oldest.missing or ())[:SHOWN_RANKS]
-        return LongestWait(now - oldest.since, oldest.name[:SHOWN_LETTERS], ranks)
+        ranks = (oldest.missing or ())[:MAX_LISTED_RANKS]
+        return LongestWait(now - oldest.since, oldest.name[:MAX_NAME_CHARS], ranks)
 
     def progress(self, op: Op) -> Progress:
         """How far an operation is that waits."""
@@ -228,7 +228,7 @@ class Operations:
             return Progress(unit.key, dict(phases), ())
         if round_ is not None or self._ops.get(op.key, {}).get(op.version) is not op:
             return Progress(unit.key, {"held": len(unit.slices)}, ())
-        lacks = (m.key for m in unit.members if not self._handed_over(m.key, op.version))
+        lacks = (m.key for m in unit.members if not self._is_submitted(m.key, op.version))
         return Progress(unit.key, {}, tuple(self.table[key].name for key in lacks))
 
     # -- for the other parts of the core -------------------------------------------------------
@@ -262,11 +262,11 @@ class Operations:
             return ()
         if first.mask or len(stream.unit.members) == 1:
             return (first,) if first.ready is None else ()
-        if not stream.gather(lambda key: self._handed_over(key, version)):
+        if not stream.gather(lambda key: self._is_submitted(key, version)):
             return ()
         return tuple(self._ops[member.key][version] for member in stream.unit.members)
 
-    def _handed_over(self, key: int, version: int) -> bool:
+    def _is_submitted(self, key: int, version: int) -> bool:
         op = self._ops.get(key, {}).get(version)
         return op is not None and op.ready is None
 

@@ -20,7 +20,7 @@ from gradsum.worker.protocol.operations import Operations, gone_error, refusal_e
 from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Flight, UnitRound
 from gradsum.worker.protocol.sender import Sender
-from gradsum.worker.protocol.spares import Spares, tidy
+from gradsum.worker.protocol.spares import Spares, drop_stale_spares
 
 _EMPTY: Final = memoryview(b"")
 
@@ -94,7 +94,7 @@ class Receiver:
             return
         unsure = (unit.key, index) in operations.unsure
         if stream.round is None and not unsure:
-            self._delivery.unasked(header)
+            self._delivery.handle_unrequested_sum(header)
         round_ = stream.round
         if unsure or round_ is None or round_.version != header.version:
             # For a worker, only a broadcast can be ahead of its round.
@@ -139,9 +139,9 @@ class Receiver:
         stream.last = round_ if round_.unstable and stream.reads else None
         for op in round_.ops:
             self._operations.complete(op)
-        round_.give_back()
+        round_.release_source()
         if stream.running:
-            tidy(stream)
+            drop_stale_spares(stream)
         self._sender.open_round(stream, now)
         if self.parked:
             self.replay(stream.unit.key, now)

@@ -123,7 +123,7 @@ class Op:
         """The result, once complete."""
         return Outcome(self.present, self.members)
 
-    def let_go(self) -> None:
+    def release_references(self) -> None:
         """It is complete: handles that somebody keeps do not keep tensors alive, nor does a cycle
         of references, which would stay until Python collects garbage."""
         self.handle = self.sink = self.source = None
@@ -235,7 +235,7 @@ class UnitRound:
         )
         return Frame(server, header, payload)
 
-    def give_back(self) -> None:
+    def release_source(self) -> None:
         """Drop the references to the caller's memory, since the sum is complete (E5)."""
         self.ops = ()
         self.source = None

@@ -64,7 +64,7 @@ def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
     return found
 
 
-def tidy(stream: Stream) -> None:
+def drop_stale_spares(stream: Stream) -> None:
     """This rank has had answers: drop the spare values that are no newer."""
     for flight in () if stream.spare is None else stream.spare.flights:
         if newest(stream, flight.slice.number)[0] is not flight:

@@ -20,10 +20,10 @@ from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.interfaces import Session
 from gradsum.worker.session.join_errors import (
-    require_place,
-    require_program,
-    translated,
-    uninitialised,
+    check_not_bootstrapping,
+    not_initialized_error,
+    require_rank,
+    with_launcher_hint,
 )
 from gradsum.worker.session.record_signal import RecordSignal
 
@@ -85,7 +85,7 @@ class GlobalSession:
     def get(self) -> Client:
         """The membership; UsageError without one."""
         if self.client is None:
-            raise uninitialised()
+            raise not_initialized_error()
         return self.client
 
     def close(self) -> None:
@@ -104,13 +104,13 @@ class GlobalSession:
         from gradsum.worker.session.session import Session as Networked
         from gradsum.worker.session.signals import leave_on_sigterm, write_on_sigterm
 
-        require_program()
-        require_place(settings)
+        check_not_bootstrapping()
+        require_rank(settings)
         try:
             session = Networked.open(settings)
         except Refused as error:
-            raise translated(error, settings) from None
-        self._record_signal.answer(session.record)
+            raise with_launcher_hint(error, settings) from None
+        self._record_signal.install(session.request_flight_record)
         if session.elastic:
             leave_on_sigterm(session)
         elif session.timeline is not None:

@@ -14,7 +14,7 @@ from gradsum.scheduler.members.admission import IN_ALL, OWN_RANK
 from gradsum.settings.table import Settings
 
 
-class _Words(NamedTuple):
+class _LauncherHints(NamedTuple):
     """What takes the place of OWN_RANK, and of IN_ALL."""
 
     own_rank: str
@@ -24,31 +24,31 @@ class _Words(NamedTuple):
 _MACHINES: Final = f"{IN_ALL} (--nnodes times --nproc-per-node, each machine with its --node-rank)"
 
 
-def _words(settings: Settings) -> _Words:
+def _launcher_hints(settings: Settings) -> _LauncherHints:
     origin = settings.origin("rank")
     if settings.launcher is not None:
-        return _Words("every gradsum launch its own --node-rank", _MACHINES)
+        return _LauncherHints("every gradsum launch its own --node-rank", _MACHINES)
     if settings.origin("restart_count") == "TORCHELASTIC_RESTART_COUNT":
         own = "every torchrun its own --node-rank, and every job its own coordinator"
-        return _Words(own, _MACHINES)
+        return _LauncherHints(own, _MACHINES)
     if origin == "SLURM_PROCID":
         own = "every process its own place: start them all by one srun"
-        return _Words(own, f"{IN_ALL} (srun --ntasks)")
+        return _LauncherHints(own, f"{IN_ALL} (srun --ntasks)")
     if origin == "JOB_COMPLETION_INDEX":
-        return _Words("every pod its own index: completionMode: Indexed")
+        return _LauncherHints("every pod its own index: completionMode: Indexed")
     if origin.startswith("flag"):
-        return _Words("every process its own rank= in gradsum.init()")
-    return _Words(f"every process its own {'RANK' if origin == 'default' else origin}")
+        return _LauncherHints("every process its own rank= in gradsum.init()")
+    return _LauncherHints(f"every process its own {'RANK' if origin == 'default' else origin}")
 
 
-def translated(error: Refused, settings: Settings) -> Refused:
+def with_launcher_hint(error: Refused, settings: Settings) -> Refused:
     """The same, to be raised where the script has called."""
-    words = _words(settings)
+    words = _launcher_hints(settings)
     hint = (error.hint or "").replace(OWN_RANK, words.own_rank).replace(IN_ALL, words.in_all)
     return Refused(error.message, peer=error.peer, hint=hint)
 
 
-def require_place(settings: Settings) -> None:
+def require_rank(settings: Settings) -> None:
     """ConfigError for a worker that was told how many there are, and not which one it is. Without
     both it gets a free rank. The hint has no options: a script has none."""
     if settings.world_size is not None and settings.rank is None:
@@ -57,7 +57,7 @@ def require_place(settings: Settings) -> None:
         )
 
 
-def require_program() -> None:
+def check_not_bootstrapping() -> None:
     """UsageError in a child that multiprocessing has started by spawn or forkserver, while it only
     imports the script: known by the mark that has Python itself refuse to start processes there."""
     if getattr(multiprocessing.current_process(), "_inheriting", False):
@@ -69,7 +69,7 @@ def require_program() -> None:
         )
 
 
-def uninitialised() -> UsageError:
+def not_initialized_error() -> UsageError:
     """What a call before ``init()`` raises: a child of multiprocessing was never to make one."""
     if multiprocessing.parent_process() is None:
         return UsageError("not initialised: call gradsum.init()")

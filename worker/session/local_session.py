@@ -27,7 +27,7 @@ from gradsum.worker.interfaces import Era, Handle, PackedHandle
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 
-class _Done:
+class _LocalHandle:
     """A round that nobody else takes part in.
 
     write: passes the sum to its sink. ready: tells when the bytes of the sum are there, if they are
@@ -148,7 +148,7 @@ class LocalSession:
                 sink.whole()
 
         self._bytes += 0 if source is None else spec.nbytes
-        return _Done(spec.name, Outcome(source is not None, 1), write, ready)
+        return _LocalHandle(spec.name, Outcome(source is not None, 1), write, ready)
 
     def submit_packed(
         self,
@@ -177,7 +177,7 @@ class LocalSession:
             raise UsageError(f"gather of {tag!r}: more than {MAX_GATHER} bytes")
         return {0: value}
 
-    def ask_all(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
+    def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         """The same."""
         found = self.gather(tag, value)
         return lambda limit: found

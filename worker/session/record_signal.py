@@ -19,10 +19,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-EVERY: Final = 1.0
+POLL_INTERVAL: Final = 1.0
 """Seconds between looks whether the default has come back."""
 
-TOLD: Final = 0.05
+WRITE_DELAY: Final = 0.05
 """Seconds in which faulthandler has written all pieces of its text."""
 
 _DEFAULT: Final = bytes(8)  # a struct sigaction begins with the handler
@@ -31,23 +31,21 @@ _DEFAULT: Final = bytes(8)  # a struct sigaction begins with the handler
 class RecordSignal:
     """One a process. ``answer`` says who answers."""
 
-    __slots__ = ("_answer", "_ours", "_process", "_writer")
-
     def __init__(self) -> None:
-        self._answer: Callable[[str], None] = lambda reason: None
+        self._callback: Callable[[str], None] = lambda reason: None
         self._ours = b""
         self._process = 0
         self._writer = -1
 
-    def answer(self, record: Callable[[str], None]) -> None:
+    def install(self, record: Callable[[str], None]) -> None:
         """From now on the signal calls ``record``, by a thread of its own."""
-        self._answer = record
+        self._callback = record
         if self._process != os.getpid() and _action() in (_DEFAULT, self._ours[:8]):
             self._listen()
 
     def _listen(self) -> None:
         if not self._process:
-            os.register_at_fork(after_in_child=self._let_go)
+            os.register_at_fork(after_in_child=self._detach_pipe)
         self._process = os.getpid()
         reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         faulthandler.register(signal.SIGUSR1, file=self._writer, all_threads=False)
@@ -60,16 +58,16 @@ class RecordSignal:
         poll = select.poll()
         poll.register(reader, select.POLLIN)
         while True:
-            if poll.poll(EVERY * 1000):
-                time.sleep(TOLD)
+            if poll.poll(POLL_INTERVAL * 1000):
+                time.sleep(WRITE_DELAY)
                 os.read(reader, 1 << 16)
-                self._answer("SIGUSR1")
+                self._callback("SIGUSR1")
             if _action() == _DEFAULT:
                 former = _replace(self._ours)
                 if former[:8] != _DEFAULT:  # somebody has taken it at this very moment
                     _replace(former)
 
-    def _let_go(self) -> None:
+    def _detach_pipe(self) -> None:
         """In a forked child: the pipe is the parent's."""
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, self._writer, inheritable=False)

@@ -31,19 +31,19 @@ from gradsum.tracing.trace import Trace
 from gradsum.worker.interfaces import Era
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
-from gradsum.worker.network.timeline import Timeline, handle_of
+from gradsum.worker.network.timeline import Timeline, make_handle
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.events import Join
-from gradsum.worker.protocol.handle import Handle, Ticket
+from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.run_id import resolve_run_id
 
 log = logging.getLogger("gradsum.worker")
 
-SETTLE: Final = 2.0
+DRAIN_TIMEOUT: Final = 2.0
 """Seconds that a leaver waits for its last sums to become stable (E6)."""
-REGISTER_AT_ONCE: Final = 2_000  # tensors in a request, which has to fit a control message
+REGISTER_BATCH: Final = 2_000  # tensors in a request, which has to fit a control message
 
 
 class Session:
@@ -128,7 +128,7 @@ class Session:
                 hint="gradsum status shows who is missing",
             )
         if self.job.failure is not None:
-            self._end()
+            self._stop()
             raise self.job.failure.renew()
 
     @property
@@ -136,7 +136,7 @@ class Session:
         """Whether this process has left, or is leaving."""
         return self.job.closed
 
-    def record(self, reason: str) -> None:
+    def request_flight_record(self, reason: str) -> None:
         """Have the flight record written within a second; may be called from a signal handler."""
         self.io_thread.recorder.ask(reason)
 
@@ -170,7 +170,7 @@ class Session:
         self.job.closed = True
         if self.job.failure is None:
             self.io_thread.post(lambda now: self.io_thread.abort(message, now))
-        self._end()
+        self._stop()
 
     def fail(self, error: GradsumError) -> None:
         """End the job by this error, whatever other threads are doing."""
@@ -187,13 +187,13 @@ class Session:
         self.job.closed = True
         if self.job.failure is None:
             self._leave()
-        self._end()
+        self._stop()
 
     def _leave(self) -> None:
         if self.protocol.gone:  # at a fence, with all sums in
             return
         try:
-            self.wait_until(lambda core: core.settled(), SETTLE, "the last sums")
+            self.wait_until(lambda core: core.is_drained(), DRAIN_TIMEOUT, "the last sums")
         except GradsumError as error:
             log.info("leaving while %s", error.message)
         self.io_thread.post(self.protocol.leave)
@@ -206,40 +206,40 @@ class Session:
         except GradsumError as error:
             log.warning("%s", error.message)
 
-    def _end(self) -> None:
+    def _stop(self) -> None:
         self.io_thread.stop()
         self.io_thread.join(self.settings.shutdown_timeout)
         hint = "wait for what other threads do before shutdown()"
-        self.job.settle(UsageError("gradsum was shut down meanwhile", hint=hint))
+        self.job.abort_waits(UsageError("gradsum was shut down meanwhile", hint=hint))
         if self.timeline is not None:
             self.timeline.trace.write()
 
     # -- waiting ------------------------------------------------------------------------------
 
-    def ask(self, message: Any, what: str) -> Any:
+    def _call(self, message: Any, what: str) -> Any:
         """The coordinator's answer to a request; blocking."""
-        return self.answer(self.request(message, what), self.settings.stall_timeout)
+        return self._wait_for_reply(self._send_request(message, what), self.settings.stall_timeout)
 
-    def request(self, message: Any, what: str) -> Ticket:
+    def _send_request(self, message: Any, what: str) -> Future:
         """Send a request; ``answer`` waits for what it brings."""
         require_sendable(message, what)
-        ticket = self.job.ticket(what)
-        self.io_thread.post(lambda now: self.protocol.ask(message, ticket, now))
-        return ticket
+        future = self.job.create_future(what)
+        self.io_thread.post(lambda now: self.protocol.ask(message, future, now))
+        return future
 
-    def answer(self, ticket: Ticket, limit: float) -> Any:
+    def _wait_for_reply(self, future: Future, limit: float) -> Any:
         """What a request has brought, within so many seconds; else the error of the job."""
         try:
-            return self.job.wait(ticket, limit)
+            return self.job.wait(future, limit)
         except GradsumError:
             self.check()
             raise
 
     def wait_until(self, condition: Condition, limit: float, what: str) -> None:
         """Wait until ``condition(core)`` holds on the I/O thread."""
-        ticket = self.job.ticket(what)
-        self.io_thread.watch(condition, ticket)
-        self.job.wait(ticket, limit)
+        future = self.job.create_future(what)
+        self.io_thread.watch(condition, future)
+        self.job.wait(future, limit)
 
     # -- the membership -----------------------------------------------------------------------
 
@@ -285,11 +285,11 @@ class Session:
         for spec in specs:
             require_valid(spec, None if core is None else core.plan)
         keys: list[int] = []
-        for start in range(0, max(len(specs), 1), REGISTER_AT_ONCE):
-            part = tuple(specs[start : start + REGISTER_AT_ONCE])
-            last = start + REGISTER_AT_ONCE >= len(specs)
+        for start in range(0, max(len(specs), 1), REGISTER_BATCH):
+            part = tuple(specs[start : start + REGISTER_BATCH])
+            last = start + REGISTER_BATCH >= len(specs)
             message = control.Register(0, group, part, last, pool)
-            keys += self.ask(message, f"registering {len(part)} tensors")
+            keys += self._call(message, f"registering {len(part)} tensors")
         with self._lock:
             for key, spec in zip(keys, specs, strict=True):
                 self._specs[key] = spec, (spec.nbytes, spec.held)
@@ -345,13 +345,13 @@ class Session:
         """Pass an operation to the I/O thread, if this rank may push."""
         self.check()
         if self.job.outside:
-            self._require_inside(f"tensor {spec.name!r}")
+            self._require_admitted(f"tensor {spec.name!r}")
         if self.joined and spec.policy.kind == SUM:
             raise UsageError(
                 f"tensor {spec.name!r}: this rank has joined and pushes no more", tensor=spec.name
             )
         job, timeout = self.job, self.settings.stall_timeout
-        handle = op.handle = handle_of(op, timeout, self.timeline, job.waited)
+        handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
         job.called = time.monotonic()
         self.io_thread.submit(op)
         if job.failure is not None:  # it came meanwhile: nobody will settle this one
@@ -362,21 +362,21 @@ class Session:
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
         """Every rank's value by rank (msgpack types, at most 64 KiB); blocking."""
-        return self.ask_all(tag, value)(self.settings.stall_timeout)
+        return self.gather_async(tag, value)(self.settings.stall_timeout)
 
-    def ask_all(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
+    def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         """``gather`` without the wait: that is what it returns."""
         self.check()
-        self._require_inside(f"gather {tag!r}")
+        self._require_admitted(f"gather {tag!r}")
         packed = pack(value)
         if len(packed) > MAX_GATHER:
             raise UsageError(f"gather {tag!r}: {len(packed)} bytes, limit {MAX_GATHER}")
         with self._lock:
             turn = self.turns[tag] = self.turns.get(tag, 0) + 1
-        ticket = self.request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")
+        future = self._send_request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")
 
         def answer(limit: float) -> dict[int, Any]:
-            return {rank: unpack(raw) for rank, raw in self.answer(ticket, limit).items()}
+            return {rank: unpack(raw) for rank, raw in self._wait_for_reply(future, limit).items()}
 
         return answer
 
@@ -399,7 +399,7 @@ class Session:
 
     def mark_step(self, *, call: bool = False) -> None:
         """A fence point, if steps or blocking calls are. Elastic jobs have theirs in the loop."""
-        if self.job.step_gate.counts(call) and not (call and self.job.least):
+        if self.job.step_gate.is_fence_point(call) and not (call and self.job.least):
             self.pass_point()
         else:
             self.check()
@@ -432,13 +432,13 @@ class Session:
         self.job.called, told, before = now, step_gate.told, self.job.era.fence
         release = step_gate.arrive(now)
         if release is not None:
-            self._stand(release)
+            self._wait_at_fence(release)
         # After an abandoned fence the others go on with a share for this rank.
-        if (told and self.job.era.fence != before) or step_gate.leaves(now):
+        if (told and self.job.era.fence != before) or step_gate.must_leave(now):
             log.info("leaving the job as asked")
             raise SystemExit(0)
 
-    def _stand(self, release: threading.Event) -> None:
+    def _wait_at_fence(self, release: threading.Event) -> None:
         """Wait at a fence until the planned epoch begins."""
         self.check()  # a failure that came before has set an older event
         self.io_thread.post(lambda now: None)
@@ -460,9 +460,9 @@ class Session:
         self.wait_until(lambda core: core.operations.idle(), limit, "open rounds")
         self.joined = True
         # before any round continues without this rank
-        ticket = self.request(control.Joined(0), "join")
+        future = self._send_request(control.Joined(0), "join")
         self.io_thread.post(lambda now: self.io_thread.server_io.feed(Join(), now))
-        found = self.answer(ticket, self.settings.stall_timeout)
+        found = self._wait_for_reply(future, self.settings.stall_timeout)
         return int(next(iter(found)))
 
     def next_group(self, kind: str = "opt") -> str:
@@ -489,7 +489,7 @@ class Session:
     def transports(self) -> dict[int, str]:
         return self.io_thread.transports()
 
-    def _require_inside(self, what: str) -> None:
+    def _require_admitted(self, what: str) -> None:
         if self.job.outside:
             raise UsageError(
                 f"{what}: this rank has come to a running job and takes no part in it yet",
@@ -527,8 +527,6 @@ def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
 
 class PushSpeed:
     """Measures from call to call."""
-
-    __slots__ = ("_before", "_then")
 
     def __init__(self) -> None:
         self._then = 0.0

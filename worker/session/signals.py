@@ -20,10 +20,8 @@ from gradsum.tracing.trace import Trace
 from gradsum.worker.session.session import Session
 
 
-class _Term:
+class _SigtermHandler:
     """A worker does ``act``, which says whether it goes on. The next signal ends it."""
-
-    __slots__ = ("_act", "_pid")
 
     def __init__(self, act: Callable[[], bool]) -> None:
         self._act = act
@@ -52,7 +50,7 @@ def leave_on_sigterm(session: Session) -> None:
         session.leave_soon()
         return True
 
-    _handle(_Term(leave))
+    _handle(_SigtermHandler(leave))
 
 
 def write_on_sigterm(trace: Trace) -> None:
@@ -63,13 +61,13 @@ def write_on_sigterm(trace: Trace) -> None:
         trace.write()
         return False
 
-    _handle(_Term(write))
+    _handle(_SigtermHandler(write))
 
 
-def _handle(handler: _Term) -> None:
+def _handle(handler: _SigtermHandler) -> None:
     """In the place of an earlier session's, unless the program handles the signal itself."""
     if threading.current_thread() is not threading.main_thread():
         return
     former = signal.getsignal(signal.SIGTERM)
-    if former is signal.SIG_DFL or isinstance(former, _Term):
+    if former is signal.SIG_DFL or isinstance(former, _SigtermHandler):
         signal.signal(signal.SIGTERM, handler)

@@ -38,7 +38,7 @@ class DiscardCheck:
         self._count += 1
         if self._session.elastic or self._count & (self._count - 1):
             return  # workers that joined later have discarded fewer windows
-        answer = self._session.ask_all(f"gradients of {self._group} thrown away", window)
+        answer = self._session.gather_async(f"gradients of {self._group} thrown away", window)
         threading.Thread(
             target=self.look, args=(window, answer), name="gradsum-discards", daemon=True
         ).start()

@@ -45,7 +45,7 @@ class LearningRates:
         due = self._steps % OFTEN == 0 or self._steps & (self._steps - 1) == 0
         if due and not self._session.elastic:  # workers that joined later have made fewer steps
             mine = [_text(group.get("lr")) for group in groups[:SHOWN]]
-            self._answer = self._session.ask_all(f"learning rates of {self._group}", mine)
+            self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)
 
     def _compare(self, answer: Callable[[float], dict[int, Any]]) -> None:
         try:
