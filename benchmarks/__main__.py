@@ -22,7 +22,7 @@ SKIPPED = 77  # the exit code of skipped tests in Automake and Meson
 
 
 def parse(words: Sequence[str] | None) -> argparse.Namespace:
-    """The arguments. Invalid ones end the process with exit code 2."""
+    """Parse the command line, exiting with code 2 if it is invalid."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     running = commands.add_parser("run", help="measure cases")
@@ -45,15 +45,15 @@ def parse(words: Sequence[str] | None) -> argparse.Namespace:
     comparing.add_argument("--rounds", type=int, help="timed rounds per run")
     short.add_arguments(commands.add_parser("short", help="the data plane against its targets"))
     slices.add_arguments(commands.add_parser("slices", help="automatic against fixed slice sizes"))
-    costs.add_arguments(commands.add_parser("costs", help="processor time of slices"))
-    members.add_arguments(commands.add_parser("members", help="a coordinator of thousands"))
+    costs.add_arguments(commands.add_parser("costs", help="CPU time of slices"))
+    members.add_arguments(commands.add_parser("members", help="coordinator scalability"))
     commands.add_parser("list", help="list the cases and their targets")
     commands.add_parser("clean", help="remove network namespaces that killed runs have left")
     return parser.parse_args(words)
 
 
 def chosen(args: argparse.Namespace) -> list[Case]:
-    """The selected cases, each with all combinations of the selected settings."""
+    """Return the selected cases, expanded over all combinations of the ``--set`` values."""
     names = [n for n in CASES if args.all or any(_names(each, n) for each in args.cases)]
     cases = [CASES[name] for name in names]
     for setting in args.set:
@@ -67,8 +67,7 @@ def chosen(args: argparse.Namespace) -> list[Case]:
 
 
 def _names(word: str, case: str) -> bool:
-    """Whether a word selects a case: it is the case's name, or a prefix that is not itself the name
-    of another case."""
+    """Return whether ``word`` selects ``case``, by exact name or else as a prefix."""
     return word == case or (word not in CASES and case.startswith(word))
 
 
@@ -108,8 +107,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def compare(args: argparse.Namespace) -> int:
-    """Run two cases in turns. Prints both medians of each turn and their ratio, and the median of
-    all ratios."""
+    """Run two cases alternately, and print their median times and the ratio of these."""
     ratios = []
     for number in range(args.repeat):
         seconds = []

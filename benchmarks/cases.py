@@ -21,17 +21,15 @@ Figures, for which a case can have ``targets``:
 - ``predicted``: the simulator's time of a step, divided by the measured time.
 - ``placement``: 1 minus the largest relative difference between a server's bytes and the formula.
 - ``urgent_p99``: 99th percentile of the delay of an urgent sum, in seconds.
-- ``as_predicted``: agreement of the measured gain of ``cross_barrier``, or of training alone, with
+- ``as_predicted``: agreement of the measured gain of ``cross_barrier``, or of DiLoCo, with
   the simulated one.
 - ``int8``, ``topk``: time of a round in bfloat16, divided by that in the compressed form.
   ``smaller``: bytes pushed in bfloat16, divided by those of ``topk``.
-- ``rows``: time of a step in which all rows of an embedding travel, divided by that of one in which
-  only those travel that were used.
+- ``rows``: step time when all embedding rows are sent, divided by that with only the used rows.
 - ``wire``: bytes that a machine sends, without the headers of packets, divided by those that the
-  form needs for its numbers.
-- ``faster``: time of a step with a sum, divided by that of one in which ranks train alone and sum
-  every 50 steps. ``waits``: the part of such a step in which they wait for the network, if they go
-  on while it sums.
+  compression format requires.
+- ``faster``: synchronous step time, divided by that of DiLoCo with ``sync_every=50``.
+- ``waits``: fraction of a DiLoCo step with overlap that is spent waiting for the network.
 - ``settled``: median seconds of the last steps before and after the links have changed.
 """
 
@@ -45,15 +43,18 @@ from typing import Final
 from gradsum.scheduler.estimator.profiles import MODELS
 
 COMPUTE: Final = 0.1
-"""Seconds of a step's computation where ranks train alone."""
+"""Simulated computation time per step in the DiLoCo benchmark, in seconds."""
 
 EVERY: Final = 50
-"""Steps between two of their sums."""
+"""Local steps between synchronizations in the DiLoCo benchmark."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One measurement. nbytes: of one rank's tensors. rate, later: of each link, in Mbit/s."""
+    """A benchmark configuration.
+
+    ``nbytes`` is the size of one rank's tensors. ``rate`` and ``later`` are link rates in Mbit/s.
+    """
 
     name: str
     place: str
@@ -89,7 +90,7 @@ class Case:
 
     @property
     def best(self) -> float:
-        """Shortest possible time of a round, times the link rate: bytes over the busiest link.
+        """The bytes that the busiest link carries in one round, with optimal placement.
 
         The formula is that of BytePS (Jiang et al., OSDI 2020) for n workers and k CPU servers.
         """
@@ -100,7 +101,7 @@ class Case:
         return wire * copies * self.nbytes * 2 * n * (n - 1) / (n * n + k * n - 2 * k)
 
     def with_settings(self, **settings: str) -> Case:
-        """The same case with other settings: names of GRADSUM_ variables without the prefix."""
+        """Return a copy with more settings, named like GRADSUM_ variables without the prefix."""
         return replace(self, settings={**self.settings, **settings})
 
 

@@ -1,4 +1,4 @@
-"""``python -m benchmarks.codings``: processor seconds per GB of float32 gradients on the CPU.
+"""``python -m benchmarks.codings``: CPU seconds per GB of float32 gradients on the CPU.
 
 A worker encodes a gradient, commits it and decodes the sum. A server adds two pushes and encodes
 its reply. Each figure is the minimum of several steps.
@@ -32,7 +32,7 @@ STEPS: Final = 7
 
 
 def measure(name: str) -> list[float]:
-    """Return the seconds per GB of encoding with the commit, of the server, and of decoding."""
+    """Return the CPU seconds per GB to encode (with the residual update), sum and decode."""
     form = parse(name)
     coder, coding, rows = Coder(form, name), form.coding, SLICE // form.coding.block
     coder.deferred = True

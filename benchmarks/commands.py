@@ -1,4 +1,4 @@
-"""Runs the system's commands that make a lab."""
+"""Runs the system commands that set up the emulated network."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _WITHIN: Final = 20.0  # seconds for a command
 
 
 class Unavailable(Exception):
-    """A lab cannot be created here; the text says why."""
+    """Raised if this machine cannot emulate the network that a benchmark needs."""
 
 
 def run(*words: str, check: bool = True) -> str:

@@ -1,7 +1,7 @@
-"""One rank that sums the same random numbers in several compressed forms, in turns.
+"""Benchmark worker that sums the same random tensor in several compression formats.
 
-Each sum must be near the true one, else it counts as wrong. Rank 0 also reports the bytes that it
-has pushed in each form, and those that have left its machine meanwhile.
+A sum that is not close to the exact one counts as wrong. For each format, rank 0 also reports the
+payload bytes it pushed and the bytes its network interface sent.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ FORMS: Final = {"bf16": 0.01, "int8": 0.03, "topk:0.01+ef": 3.0}
 
 
 def main() -> None:
-    """Sum, compare, report."""
+    """Time and verify the sums in each format, and write the results."""
     parser = arguments(__doc__)
-    parser.add_argument("--bytes", type=int, required=True, help="of the tensor, in float32")
+    parser.add_argument("--bytes", type=int, required=True, help="size of the float32 tensor")
     args = parser.parse_args()
     torch.set_num_threads(1)
     api.init()

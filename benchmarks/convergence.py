@@ -1,7 +1,7 @@
 """``python -m benchmarks.convergence``: how well models learn with compressed gradients.
 
 Two ranks are simulated in one process, with the codings of the service: each rank's gradients are
-coded, added, divided and coded once more. The digits CNN and the character transformer of examples/
+compressed, averaged and recompressed. The digits CNN and the character transformer of examples/
 train for equal numbers of steps, with several seeds. So does an MLP on digits that are split by
 class, where the gradients of the ranks differ strongly.
 """
@@ -43,7 +43,7 @@ Losses = Callable[[int], torch.Tensor]
 
 
 class Summed:
-    """What replaces the service: the mean gradients of some ranks."""
+    """An in-process stand-in for the service that averages compressed gradients."""
 
     def __init__(self, model: nn.Module, form: str) -> None:
         self._parameters = list(model.parameters())
@@ -58,7 +58,7 @@ class Summed:
         self._step = 0
 
     def backward(self, loss: Losses) -> None:
-        """Set the gradients to the mean of the ranks' ones."""
+        """Set each gradient to the mean over the simulated ranks."""
         self._step += 1
         given = []
         for rank in range(RANKS):
@@ -89,12 +89,12 @@ class Summed:
 
 
 def momentum(form: str) -> float:
-    """The optimizer's: none if the coding has it."""
+    """Return the optimizer's momentum, which is 0 if the compressor applies momentum."""
     return 0.0 if "+nesterov" in form else 0.9
 
 
 def digits(form: str, seed: int) -> float:
-    """The accuracy in percent, after ten epochs."""
+    """Train the digits CNN for ten epochs and return its accuracy in percent."""
     data, model = Data(), build_model(seed)
     optimizer, service = build_optimizer(model), Summed(model, form)
     optimizer.param_groups[0]["momentum"] = momentum(form)
@@ -122,8 +122,10 @@ def skewed_digits(form: str, seed: int) -> float:
 
 
 def text(form: str, seed: int, steps: int, *, falling: bool) -> float:
-    """The loss in the last ten steps, or in the last twentieth. falling: whether the learning rate
-    rises for 20 steps and then falls to zero, as a cosine."""
+    """Train the transformer and return its mean loss over the last 10 steps or 5% of steps.
+
+    With ``falling``, the learning rate has a 20-step warmup and a cosine decay to zero.
+    """
     torch.manual_seed(seed)
     model, letters = CharTransformer(CONTEXT), read_text()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, betas=(momentum(form), 0.999))
@@ -147,12 +149,12 @@ def text(form: str, seed: int, steps: int, *, falling: bool) -> float:
 
 
 def main() -> None:
-    """Train, and print a line for each form."""
+    """Train the models and print one line per compression format."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("forms", nargs="*", metavar="COMPRESSION", default=list(FORMS))
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=150, help="of the transformer")
-    parser.add_argument("--falling", action="store_true", help="let its learning rate fall")
+    parser.add_argument("--steps", type=int, default=150, help="training steps of the transformer")
+    parser.add_argument("--falling", action="store_true", help="decay its learning rate")
     parser.add_argument("--model", action="append", choices=("digits", "skewed", "text"))
     args = parser.parse_args()
     torch.set_num_threads(1)

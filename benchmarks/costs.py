@@ -1,4 +1,4 @@
-"""``python -m benchmarks costs``: the processor time of workers and servers per frame and byte.
+"""``python -m benchmarks costs``: the CPU time of workers and servers per frame and byte.
 
 Jobs with different slice sizes, with and without keys, take turns over loopback TCP. A line through
 their times gives the costs that ``gradsum plan`` charges. ``--out deploy/plan/costs.json`` replaces
@@ -23,11 +23,11 @@ from gradsum.settings.values import size
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``python -m benchmarks costs``."""
     parser.description = __doc__
-    parser.add_argument("--slices", default="64KiB,1MiB", help="sizes, each a row")
-    parser.add_argument("--workers", default="4", help="numbers of workers, each with all rows")
+    parser.add_argument("--slices", default="64KiB,1MiB", help="slice sizes to measure")
+    parser.add_argument("--workers", default="4", help="worker counts to measure")
     parser.add_argument("--servers", type=int, default=4)
     parser.add_argument("--tensors", type=int, default=1)
-    parser.add_argument("--mb", type=float, default=32.0, help="of all tensors together")
+    parser.add_argument("--mb", type=float, default=32.0, help="total size of the tensors")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the costs as JSON")
 
@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the measurements and the costs that fit them."""
     sizes = sorted({size(1).read(text) for text in args.slices.split(",")})
-    print("Processor time for sending or receiving: us per frame, s per GB")
+    print("CPU time for sending or receiving: us per frame, s per GB")
     print("keys  workers  slices KiB   worker us    s/GB   server us    s/GB")
     costs = {}
     for name, keys in (("plain", False), ("encrypted", True)):

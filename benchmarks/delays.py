@@ -1,7 +1,7 @@
-"""Delays the packets of a lab's links in user space, for kernels that cannot.
+"""Adds latency to emulated links in user space, for kernels without netem.
 
-Needs the packages vde-switch and vde-wirefilter of Debian. Each link gets a bridge of its own, and
-a wire from there to the common one, which keeps each frame for the given time.
+Requires the Debian packages vde-switch and vde-wirefilter. Each link gets its own bridge, connected
+to the common bridge by a virtual wire that delays every frame.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _WITHIN: Final = 10.0  # seconds until a wire must be there
 
 
 class Delays:
-    """The wires of one lab, each with the same delay in both directions."""
+    """The virtual wires that add latency to emulated links, equally in both directions."""
 
     def __init__(self, milliseconds: float) -> None:
         for tool in ("vde_switch", "wirefilter"):
@@ -30,7 +30,7 @@ class Delays:
         self._wires: list[subprocess.Popen[bytes]] = []
 
     def insert(self, name: str, bridge: str) -> str:
-        """Make a bridge that is connected with another one by a wire; returns its name."""
+        """Create a bridge with a delayed connection to an existing one, and return its name."""
         near, far, place = f"{name}n", f"{name}f", Path(self._folder.name, name)
         run("ip", "link", "add", name, "type", "bridge")
         for tap, port in ((near, name), (far, bridge)):
@@ -47,14 +47,14 @@ class Delays:
         return name
 
     def _start(self, place: Path, *words: str) -> None:
-        """Both programs end with their standard input, and take orders from there."""
+        """Start a VDE program, which reads commands from stdin and exits when stdin closes."""
         with place.with_suffix(".log").open("ab") as log:
             self._wires.append(
                 subprocess.Popen(words, stdin=subprocess.PIPE, stdout=log, stderr=log)
             )
 
     def close(self) -> None:
-        """End all wires."""
+        """Terminate the processes that emulate latency."""
         for wire in reversed(self._wires):
             wire.terminate()
         for wire in self._wires:

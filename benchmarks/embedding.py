@@ -1,8 +1,8 @@
-"""One rank that trains a large embedding on text, whose rows are used as often as in any language.
+"""Benchmark worker that trains a large embedding on text with natural word frequencies.
 
-Most of its gradient is zero. ``rows`` trains so; ``dense`` trains on the same text with a tiny
-number in each row, so that all of them travel. All weights are compared, bit by bit, with those
-that one process computes from the data of all ranks.
+In the ``rows`` run, most gradient rows are zero. The ``dense`` run adds a tiny value to every row,
+so that all are sent. The weights are compared bitwise with a single process that trains on the data
+of all ranks.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TINY: Final = 2.0**-100
 
 
 def words() -> torch.Tensor:
-    """The words of Python's own sources, as numbers: the most frequent one is 0."""
+    """Return the words of Python's source files as token IDs, with 0 the most frequent."""
     text = "".join(ALPHABET[letter] for letter in read_text().tolist())
     found = re.findall(r"\w+|[^\w\s]", text)
     count: dict[str, int] = {}
@@ -39,16 +39,16 @@ def words() -> torch.Tensor:
 
 
 def gradient(table: torch.Tensor, chosen: torch.Tensor) -> torch.Tensor:
-    """Of the mean square of the chosen rows' distance to one."""
+    """Compute the gradient of the mean squared distance between the selected rows and 1."""
     found = torch.zeros_like(table)
     found.index_add_(0, chosen, (table[chosen] - 1) / 256)
     return found
 
 
 def main() -> None:
-    """Train, compare, report."""
+    """Time sparse and dense training, verify the weights and write the results."""
     parser = arguments(__doc__)
-    parser.add_argument("--bytes", type=int, required=True, help="of the embedding")
+    parser.add_argument("--bytes", type=int, required=True, help="size of the embedding")
     args = parser.parse_args()
     torch.set_num_threads(1)
     api.init()

@@ -1,4 +1,4 @@
-"""What has left a member of a lab through its network interface."""
+"""Reads the transmit counters of an emulated machine's network interface."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _HEADERS: Final = 66  # bytes of Ethernet, IP and TCP in each packet, acknowledg
 
 
 def sent() -> int:
-    """Bytes in TCP's streams so far; 0 without the interface of a lab."""
+    """Return the TCP payload bytes sent so far, or 0 outside the emulated network."""
     if not _COUNTERS.exists():
         return 0
     nbytes, packets = (int((_COUNTERS / name).read_text()) for name in ("tx_bytes", "tx_packets"))

@@ -1,8 +1,8 @@
-"""How well the character transformer learns if ranks train alone between two sums.
+"""Compares the convergence of DiLoCo and synchronous training on the character transformer.
 
-Run it by ``gradsum launch --standalone --nproc-per-node 4 -- python -m benchmarks.learning_alone``.
+Run with ``gradsum launch --standalone --nproc-per-node 4 -- python -m benchmarks.learning_alone``.
 The model trains with a sum in each step, and from the middle on also by DiLoCo, on the same data.
-The losses of both models on another part of the text are compared.
+The losses of both models on held-out text are compared.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ WARMUP: Final = 50  # steps until the full learning rate
 
 
 def loss_of(model: CharTransformer, window: torch.Tensor) -> torch.Tensor:
-    """Of the next characters."""
+    """Return the next-character prediction loss."""
     return F.cross_entropy(model(window[:, :-1]).flatten(0, 1), window[:, 1:].flatten())
 
 
 class Run:
-    """A rank's side of one training run."""
+    """One rank's state in a training run."""
 
     def __init__(self, args: argparse.Namespace, seed: int, text: torch.Tensor) -> None:
         torch.manual_seed(seed)
@@ -45,12 +45,12 @@ class Run:
         self.state: dict[str, Any] = {}  # of the optimizer
 
     def rate(self) -> float:
-        """A cosine from the full learning rate to a tenth of it."""
+        """Return the learning rate schedule's value: a cosine decay to 10% of the peak."""
         part = self.step / (2 * self.args.steps)
         return 3e-3 * min(1, (self.step + 1) / WARMUP) * (0.55 + 0.45 * math.cos(math.pi * part))
 
     def train(self, how: str) -> None:
-        """Half of the steps."""
+        """Train for one half of the schedule."""
         optimizer: Any = torch.optim.AdamW(self.model.parameters())
         if self.state:
             optimizer.load_state_dict(self.state)
@@ -77,7 +77,7 @@ class Run:
         self.state = deepcopy(optimizer.state_dict())
 
     def fork(self) -> Run:
-        """Another run that continues from here."""
+        """Return an independent run that starts from the current state."""
         other = Run(self.args, 0, self.text)
         other.model.load_state_dict(self.model.state_dict())
         other.random.set_state(self.random.get_state())
@@ -85,7 +85,7 @@ class Run:
         return other
 
     def loss(self) -> float:
-        """On text that no rank has seen."""
+        """Return the loss on held-out text."""
         same = torch.Generator().manual_seed(0)
         with torch.no_grad():
             window = draw_batch(self.text[-HELD_OUT:], 512, CONTEXT, same)
@@ -96,7 +96,7 @@ def main() -> None:
     """Train, and print a line for each seed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=1000, help="in each half")
+    parser.add_argument("--steps", type=int, default=1000, help="steps in each half of the run")
     parser.add_argument("--fragments", type=int, default=1)
     parser.add_argument("--overlap", type=int, default=0)
     args = parser.parse_args()

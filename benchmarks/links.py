@@ -30,7 +30,7 @@ _BUFFERS: Final = {  # limits of the kernel's TCP buffers on each node, in bytes
 
 
 class Counters(NamedTuple):
-    """Bytes that a node has received and sent, and packets that its two buckets have dropped."""
+    """A node's received and sent bytes, and the packets that its rate limiters dropped."""
 
     received: int
     sent: int
@@ -47,18 +47,20 @@ def require() -> None:
 
 
 def burst(mbit: float) -> int:
-    """The size of a token bucket in bytes: twice what the link carries between two kernel ticks,
-    and at least two large packets."""
+    """Return the token bucket size in bytes.
+
+    It holds two kernel ticks of traffic, and at least two maximum-size packets.
+    """
     return max(int(2 * mbit * 1e6 / 8 / _HZ), 2 * _SEGMENT)
 
 
 class Lab:
-    """Nodes by name. Each has an address, and a link with ``mbit`` Mbit/s in each direction."""
+    """An emulated network of named nodes, each with a full-duplex link of ``mbit`` Mbit/s."""
 
     def __init__(
         self, nodes: Sequence[str], mbit: float, congestion: str = "reno", delay: float = 0.0
     ) -> None:
-        """delay: milliseconds that each link adds in each direction."""
+        """Configure the network. ``delay`` is each link's one-way latency in milliseconds."""
         require()
         self._delays = Delays(delay) if delay else None
         self.nodes = list(nodes)
@@ -82,11 +84,11 @@ class Lab:
         self.close()
 
     def space(self, node: str) -> str:
-        """The name of a node's namespace."""
+        """Return the name of a node's namespace."""
         return f"{self._tag}-{node}"
 
     def address(self, node: str) -> str:
-        """The IPv4 address of a node."""
+        """Return the IPv4 address of a node."""
         return f"10.213.0.{self.nodes.index(node) + 1}"
 
     def _outside(self, node: str) -> str:
@@ -122,13 +124,14 @@ class Lab:
         self._shape("replace", node, mbit)
 
     def command(self, node: str, words: Sequence[str]) -> list[str]:
-        """The command line that runs ``words`` on a node, with the node's name as host name."""
+        """Return the command line that runs ``words`` on a node, with the node's name as host
+        name."""
         name = 'hostname "$0" && exec "$@"'
         entering = ["ip", "netns", "exec", self.space(node), "unshare", "--uts"]
         return [*entering, "sh", "-c", name, node, *words]
 
     def counters(self, node: str) -> Counters:
-        """The counters of a node's interface since the lab was created."""
+        """Return the counters of a node's interface since the lab was created."""
         folder = Path("/sys/class/net", self._outside(node), "statistics")
         sent, received = (int((folder / f"{way}_bytes").read_text()) for way in ("rx", "tx"))
         shown = run("tc", "-s", "-n", self.space(node), "qdisc", "show", "dev", "eth0")
@@ -137,7 +140,7 @@ class Lab:
         return Counters(received, sent, sum(map(int, drops)))
 
     def close(self) -> None:
-        """Remove the lab."""
+        """Remove the network's namespaces and interfaces."""
         if self._delays is not None:
             self._delays.close()
         remove(self._tag)
@@ -155,7 +158,7 @@ def remove(tag: str) -> None:
 
 
 def remove_dead() -> list[str]:
-    """Remove the labs of processes that have ended, and return their tags."""
+    """Remove emulated networks left by exited processes, and return their name prefixes."""
     require()
     tags = set()
     for line in run("ip", "netns", "list").splitlines():

@@ -1,7 +1,7 @@
-"""One rank that trains the character transformer of examples/ in three ways: with a sum in each
-step, by DiLoCo that waits for its sums, and by DiLoCo that goes on meanwhile.
+"""Benchmark worker that times synchronous training, DiLoCo, and DiLoCo with overlap.
 
-Computation is a sleep of COMPUTE seconds, so that the links alone make the difference.
+It trains the character transformer of examples/. Computation is a sleep of COMPUTE seconds, so only
+communication differs between the modes.
 """
 
 from __future__ import annotations
@@ -24,13 +24,12 @@ CONTEXT: Final = 64
 
 
 def outer(model: torch.nn.Module) -> torch.optim.Optimizer:
-    """The optimizer of the DiLoCo paper."""
+    """Return the outer optimizer of the DiLoCo paper."""
     return torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
 
 
 def train(how: str, steps: int, waited: WaitTimer) -> tuple[float, float]:
-    """Seconds of a step on average, and the part of them that waits for sums: of the rank for which
-    it is the most."""
+    """Return the mean step time and the fraction spent waiting for sums, maximized over ranks."""
     torch.manual_seed(0)
     model = CharTransformer(CONTEXT)
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=1e-3)
@@ -62,9 +61,9 @@ def train(how: str, steps: int, waited: WaitTimer) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Train three times, and report."""
+    """Time the three training modes and write the results."""
     parser = arguments(__doc__)
-    parser.add_argument("--bytes", type=int, required=True, help="of the model")
+    parser.add_argument("--bytes", type=int, required=True, help="size of the model")
     args = parser.parse_args()
     torch.set_num_threads(1)
     api.init()

@@ -1,7 +1,7 @@
-"""``python -m benchmarks members``: a coordinator with thousands of connections.
+"""``python -m benchmarks members``: measures a coordinator with thousands of connections.
 
-The members are real connections that say what members say, many to a process and without torch. It
-prints how long the job takes to start, and the coordinator's share of a core afterwards.
+Lightweight clients without torch simulate the members over real connections. The benchmark prints
+the job's startup time and the coordinator's CPU usage afterward.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ QUIET: Final = 10.0  # seconds over which the running coordinator is measured
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The arguments of ``python -m benchmarks members``."""
+    """Add the arguments of ``python -m benchmarks members``."""
     parser.add_argument("--workers", type=int, default=2_000)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Measure, and print a line."""
+    """Measure and print the job's startup time and the coordinator's CPU usage."""
     ranks, end = range(args.workers), time.monotonic() + WITHIN
     with _coordinator(args.workers, end) as (process, endpoint):
         started = multiprocessing.Value("i", 0)
@@ -88,7 +88,7 @@ def _seconds(pid: int) -> float:
 
 
 def _members(endpoint: str, role: str, numbers: range, started: Any) -> None:
-    """Members of one kind, whose connections one thread serves."""
+    """Simulate several members of one role from a single thread."""
     context: zmq.Context[Any] = zmq.Context()
     context.set(zmq.MAX_SOCKETS, 2 * len(numbers))
     poller, tokens, heartbeat = zmq.Poller(), {}, 0.5

@@ -32,11 +32,11 @@ PORT: Final = 7700  # of the coordinator, in the lab
 
 
 class Failed(Exception):
-    """A process of a case has failed; the text contains its output."""
+    """Raised if a benchmark process fails. The message contains its output."""
 
 
 def environment(case: Case, folder: Path) -> dict[str, str]:
-    """The environment of all processes of a case. folder: where to create keys if it needs any."""
+    """Return the environment for a case's processes, creating keys in ``folder`` if needed."""
     transport = {"shm": "shm", "loopback": "tcp", "links": "auto"}[case.place]
     settings = {"TRANSPORT": transport, "LOG_LEVEL": "WARNING", **case.settings}
     more = {"OMP_NUM_THREADS": "1"}
@@ -47,13 +47,12 @@ def environment(case: Case, folder: Path) -> dict[str, str]:
 
 
 def _later(result: Path) -> Path:
-    """The file that a program writes to have the links' rate changed."""
+    """Return the path of the file that a worker creates to request a link rate change."""
     return result.with_name("later")
 
 
 def worker_words(case: Case, result: Path, compute: float = 0.0) -> list[str]:
-    """The program of one rank and its arguments. compute: seconds of computation per training
-    step."""
+    """Return a worker's command line. ``compute`` is the computation time per step in seconds."""
     common = ["--warmup", str(WARMUP), "--steps", str(case.rounds), "--result", str(result)]
     if case.program:
         words = ["-m", f"benchmarks.{case.program}", *common]
@@ -72,8 +71,7 @@ def worker_words(case: Case, result: Path, compute: float = 0.0) -> list[str]:
 
 
 def measure(case: Case) -> dict[str, Any]:
-    """Run a case once. Returns rank 0's results, and the load of the links, the processors and the
-    servers."""
+    """Run a case once, and return rank 0's results with the link, CPU and server load."""
     with tempfile.TemporaryDirectory(prefix="gradsum-bench-") as folder:
         result = Path(folder, "result.json")
         if case.place != "links":
@@ -200,26 +198,26 @@ def _said(processes: Sequence[Any]) -> str:
 
 
 class _Idle:
-    """Measures the idle share of all processors."""
+    """Measures the fraction of time that the CPUs are idle."""
 
     def __init__(self) -> None:
         self._before = psutil.cpu_times()
 
     def share(self) -> float:
-        """The idle share since this object was created."""
+        """Return the idle fraction since this object was created."""
         now = psutil.cpu_times()
         return float((now.idle - self._before.idle) / max(sum(now) - sum(self._before), 1e-9))
 
 
 class _Servers:
-    """The latest processor time, memory and page faults of the server processes."""
+    """The latest CPU time, memory and page faults of the server processes."""
 
     def __init__(self, case: Case) -> None:
         self._case = case
         self.found: dict[str, dict[str, float]] = {}
 
     def look(self, roots: Sequence[int]) -> None:
-        """Update the values of all servers among these processes and their descendants."""
+        """Sample the resource usage of servers among these processes and their descendants."""
         for root in roots:
             for process in _family(root):
                 try:

@@ -33,8 +33,10 @@ class Stream(NamedTuple):
 
 
 class Link(NamedTuple):
-    """The links of a lab. goodput: payload in bytes/s. overhead: bytes at an interface per byte of
-    payload."""
+    """Measured properties of an emulated link.
+
+    ``goodput`` is payload bytes per second. ``overhead`` is interface bytes per payload byte.
+    """
 
     goodput: float
     overhead: float

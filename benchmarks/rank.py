@@ -10,7 +10,7 @@ from typing import Any
 
 
 def arguments(description: str | None) -> argparse.ArgumentParser:
-    """A parser with the arguments that benchmarks/place.py passes to all programs."""
+    """Return a parser with the arguments that benchmarks/place.py passes to all programs."""
     found = argparse.ArgumentParser(description=description)
     found.add_argument("--warmup", type=int, required=True, help="steps that are not timed")
     found.add_argument("--steps", type=int, required=True, help="timed steps")

@@ -54,7 +54,7 @@ IDLE = 0.30
 
 
 def figures(case: Case, measured: dict[str, Any], warmup: int) -> dict[str, Any]:
-    """The medians and figures of one run, and the measurements that explain them."""
+    """Return the metrics of one run, with the underlying measurements."""
     timed = {
         name: sorted(found["seconds"][warmup:]) for name, found in measured["contenders"].items()
     }
@@ -136,7 +136,7 @@ def _training(case: Case, measured: dict[str, Any], link: float, median: float) 
 
 
 def _simulated(case: Case, shape: Profile, link: float, *, barrier: bool) -> float:
-    """The simulated time of a step in seconds."""
+    """Return the simulated time of a step in seconds."""
     cluster = Cluster.equal(case.workers, case.servers, link, latency=LATENCY, frame=FRAME)
     schedule = SCHEDULES[case.settings.get("SCHEDULE", "gradsum")]
     return simulate(shape, cluster, schedule, barrier=barrier).seconds
@@ -145,7 +145,7 @@ def _simulated(case: Case, shape: Profile, link: float, *, barrier: bool) -> flo
 def _transformer(
     case: Case, measured: dict[str, Any], link: float, median: dict[str, float]
 ) -> dict[str, Any]:
-    """The measured and the simulated gain of ``cross_barrier``."""
+    """Return the measured and the simulated gain of ``cross_barrier``."""
     shape = parse(json.dumps(measured["profile"]), "the measured profile")
     steps = [_simulated(case, shape, link, barrier=barrier) for barrier in (True, False)]
     gain, predicted = median["barrier"] / median["gradsum"], steps[0] / steps[1]
@@ -162,7 +162,7 @@ def _transformer(
 def _local_steps(
     case: Case, measured: dict[str, Any], link: float, median: dict[str, float]
 ) -> dict[str, Any]:
-    """The measured and the simulated gain of DiLoCo, and how much it still waits with overlap."""
+    """Return DiLoCo's measured and simulated speedup, and its waiting time with overlap."""
     shape = parse(json.dumps(measured["profile"]), "the measured profile").paced(COMPUTE)
     cluster = Cluster.equal(
         case.workers, case.servers, link, latency=LATENCY + 2 * case.delay / 1e3, frame=FRAME
@@ -181,7 +181,7 @@ def _local_steps(
 
 
 def _placement(case: Case, measured: dict[str, Any], rounds: int) -> float:
-    """1 minus the largest relative difference between a server's bytes and the formula."""
+    """Return 1 minus the largest relative deviation of a server's load from the optimum."""
     own, extra = shares([1.0] * case.workers, [1.0] * case.servers)
     n, whole = case.workers, case.nbytes * rounds * measured["overhead"]
     wanted = {f"w{rank}": (1 + (n - 2) * part) * whole for rank, part in enumerate(own)}
@@ -196,7 +196,7 @@ def _placement(case: Case, measured: dict[str, Any], rounds: int) -> float:
 
 
 def reached(found: dict[str, Any]) -> bool:
-    """Whether all targets were reached, without a wrong element."""
+    """Return whether all targets were met and all sums were correct."""
     return not found["wrong"] and all(
         name in found and (found[name] <= value if name in _AT_MOST else found[name] >= value)
         for name, value in found["targets"].items()
@@ -209,8 +209,7 @@ def _time(run: dict[str, Any]) -> float:
 
 
 def merge(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Combine runs: the run with gradsum's median time, with the medians and values of all
-    figures."""
+    """Return the run with the median time, extended with each metric's values and median."""
     ordered = sorted(runs, key=_time)
     chosen = dict(ordered[len(ordered) // 2])
     for name in SHOWN:
@@ -223,7 +222,7 @@ def merge(runs: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def line(found: dict[str, Any]) -> str:
-    """The result of a case as one line of text."""
+    """Return the result of a case as one line of text."""
     times = "  ".join(f"{n} {s * 1e3:.2f} ms" for n, s in found["median_seconds"].items())
     shown = [
         f"{name} {found[name]:.3f}"

@@ -1,7 +1,7 @@
-"""How two jobs of one service share the link of its server: ``python -m benchmarks.shared_link``.
+"""``python -m benchmarks.shared_link``: measures how two jobs share a server's bandwidth.
 
-Each worker is a machine of its own with a link of 200 Mbit/s, and so is the server. Both jobs sum
-4 MB after 4 MB. Printed are the parts of the server's bytes. Needs root.
+The server and each worker have a 200 Mbit/s link. Both jobs sum 4 MB tensors back to back, and the
+benchmark prints each job's fraction of the server's traffic. Requires root.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ CASES: Final = (
 
 
 def work() -> None:
-    """One rank: sum until the time is up, and print when each round ended."""
+    """Sum tensors until the deadline, and print the end time of each round."""
     import torch
 
     from gradsum.worker import api
@@ -48,7 +48,7 @@ def work() -> None:
 
 
 def measure(jobs: dict[str, int], options: Sequence[str]) -> dict[str, float]:
-    """Each job's part of the bytes while both are running."""
+    """Return each job's fraction of the traffic while both are running."""
     ranks = [(job, rank) for job, size in jobs.items() for rank in range(size)]
     env = {**os.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
     with Lab(["s", *(f"{job}{rank}" for job, rank in ranks)], MBIT) as lab, ExitStack() as stack:

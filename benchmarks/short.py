@@ -1,6 +1,6 @@
 """``make bench-short``: the speed of the data plane against its targets.
 
-Each row is a ratio of medians of jobs that took turns. Beside each time stand the processor seconds
+Each row is a ratio of medians of jobs that took turns. Beside each time stand the CPU seconds
 of all processes per GB on the wire. Rows with a link rate have 4 workers and 4 servers that sum
 32 MB, and need root; the others have 2 workers and 1 server over loopback TCP.
 
@@ -41,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "rows:\n" + "\n".join(f"  {row.name:15}{row.title}" for row in ROWS)
     add = parser.add_argument
     add("rows", nargs="*", type=_match_rows, metavar="ROW", help="names, or patterns: 'plan*'")
-    add("--before", metavar="COMMIT", help="compare with this commit, or a checkout's folder")
+    add("--before", metavar="COMMIT", help="compare with this commit, or a checkout directory")
     add("--peer", metavar="COMMAND", help="compare with another system")
     add("--turns", type=int, help="turns of each job (default 7; fewer on slow links)")
     add("--costs", type=Path, default=MEASURED, metavar="FILE", help="the planner's costs")
@@ -74,7 +74,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _group_key(row: Row) -> object:
-    """Neighbouring rows with the same workload on the same shaped links share their jobs."""
+    """Return a key that lets adjacent rows with the same workload and links share jobs."""
     return (row.ours.mbit, row.ours.workload) if row.ours.mbit else row.name
 
 
@@ -134,7 +134,7 @@ def _time_peer(command: str, spec: Spec) -> float:
 
 @contextmanager
 def _check_out(commit: str) -> Iterator[Path]:
-    """Yield a folder with the files of a commit."""
+    """Yield a directory with the files of a commit."""
     if Path(commit, "src", "gradsum").is_dir():
         yield Path(commit).resolve()
         return

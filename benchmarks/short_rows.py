@@ -57,7 +57,7 @@ def _gloo(
     other = "DDP" if ours.model else "Gloo"
     ratio = {
         "time": f"time / {other}'s",
-        "cpu": f"processor time per GB / {other}'s",
+        "cpu": f"CPU time per GB / {other}'s",
         "speedup": f"{other}'s time / ours",
     }[figure]
     gloo = replace(ours, system="gloo", keys=False, settings=())

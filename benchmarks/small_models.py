@@ -1,4 +1,4 @@
-"""One rank that trains two small models in turns: by torch's DDP over Gloo, and by gradsum.
+"""A worker that trains two small models in turns: by torch's DDP over Gloo, and by gradsum.
 
     gradsum launch --standalone --nproc-per-node 2 -- python -m benchmarks.small_models
 
@@ -32,13 +32,13 @@ MODELS: Final = ("digits CNN", "transformer")
 
 
 def model_of(name: str) -> nn.Module:
-    """The same weights on all ranks."""
+    """Return a model with the same initial weights on all ranks."""
     torch.manual_seed(7)
     return build_model(7) if name == MODELS[0] else CharTransformer(CONTEXT, layers=4)
 
 
 def data_of(name: str, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Other inputs and labels on each rank."""
+    """Return inputs and labels that differ between ranks."""
     torch.manual_seed(1000 * int(os.environ["RANK"]) + step)
     if name == MODELS[0]:
         return torch.randn(BATCH, 1, 8, 8), torch.randint(10, (BATCH,))
@@ -47,7 +47,7 @@ def data_of(name: str, step: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def contenders(name: str) -> dict[str, Callable[[torch.Tensor, torch.Tensor], None]]:
-    """Who trains, each with a model and an optimizer of its own."""
+    """Create a separate model and optimizer for each system under comparison."""
     ddp = DistributedDataParallel(model_of(name))
     hooked = gradsum.torch.attach(DistributedDataParallel(model_of(name)))
     plain = model_of(name)
@@ -74,7 +74,7 @@ def _trainer(
 
 
 def measure(name: str, warmup: int, steps: int) -> dict[str, float]:
-    """Median seconds of a step of the slowest rank."""
+    """Return the median step time of the slowest rank, in seconds."""
     trainers = contenders(name)
     seconds: dict[str, list[float]] = {who: [] for who in trainers}
     for number in range(warmup + steps):
@@ -90,7 +90,7 @@ def measure(name: str, warmup: int, steps: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Train, compare, print."""
+    """Time each model with DDP and gradsum, and print the comparison."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--warmup", type=int, default=20)
     parser.add_argument("--steps", type=int, default=200)

@@ -1,4 +1,4 @@
-"""One rank that trains torch's DDP over Gloo, with gradsum's hook, and on gradsum's backend.
+"""A worker that trains torch's DDP over Gloo, with gradsum's hook, and on gradsum's backend.
 
 The models take turns. They have the same weights and inputs, so all gradients must be equal bit by
 bit (with two ranks, halving is exact); a different element counts as wrong. The backward pass is
@@ -28,14 +28,14 @@ LAYERS: Final = 8
 
 
 def model(nbytes: int) -> nn.Module:
-    """Square layers with ``nbytes`` together."""
+    """Return a stack of square layers whose parameters total ``nbytes``."""
     torch.manual_seed(7)
     width = int((nbytes / 4 / LAYERS) ** 0.5)
     return nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(LAYERS)))
 
 
 def wrapped(name: str, nbytes: int) -> DistributedDataParallel:
-    """The DDP model of a contender, with torch's default settings."""
+    """Return the DDP model of a contender, with torch's default settings."""
     group = dist.new_group(backend="gradsum") if name == "backend" else None
     found = DistributedDataParallel(model(nbytes), process_group=group)
     return gradsum.torch.attach(found) if name == "hook" else found
@@ -53,34 +53,34 @@ def backward(ddp: DistributedDataParallel, inputs: torch.Tensor, *, alone: bool)
 
 
 def differing(one: nn.Module, other: nn.Module) -> int:
-    """The number of elements in which the gradients differ."""
+    """Return the number of elements in which the gradients differ."""
     pairs = zip(one.parameters(), other.parameters(), strict=True)
     return sum(int(torch.ne(gradient(p), gradient(q)).sum()) for p, q in pairs)
 
 
 def gradient(parameter: nn.Parameter) -> torch.Tensor:
-    """The gradient of a parameter; RuntimeError if there is none."""
+    """Return a parameter's gradient, or raise RuntimeError if it has none."""
     if parameter.grad is None:
         raise RuntimeError("a parameter without a gradient")
     return parameter.grad
 
 
 def slowest(seconds: list[float]) -> list[float]:
-    """For each step the time of the slowest rank."""
+    """Return the slowest rank's time for each step."""
     found = torch.tensor(seconds, dtype=torch.float64)
     dist.all_reduce(found, dist.ReduceOp.MAX)
     return [float(value) for value in found]
 
 
 def parse() -> argparse.Namespace:
-    """The arguments."""
+    """Parse the command line."""
     parser = arguments(__doc__)
-    parser.add_argument("--bytes", type=int, required=True, help="of the model")
+    parser.add_argument("--bytes", type=int, required=True, help="size of the model")
     return parser.parse_args()
 
 
 def main() -> None:
-    """Train in turns, compare, report."""
+    """Time the DDP variants alternately, verify their gradients and write the results."""
     args = parse()
     torch.set_num_threads(1)
     api.init()

@@ -1,8 +1,8 @@
-"""What ``slack`` gains if one rank is slow for a while.
+"""Measures the speedup from ``slack`` with a transient straggler.
 
-Run it by ``gradsum launch --standalone --nproc-per-node 3 -- python -m benchmarks.straggler``.
-Computation is a sleep, on the last rank twice as long for 20 steps. Meanwhile the others make so
-many steps a second.
+Run with ``gradsum launch --standalone --nproc-per-node 3 -- python -m benchmarks.straggler``.
+Computation is a sleep, on the last rank twice as long for 20 steps. The benchmark reports the
+step rate of the other ranks during that time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SLOW: Final = 20  # steps
 
 
 def rate(slack: int) -> float:
-    """Steps a second of this rank while the last one is slow."""
+    """Return this rank's steps per second while the last rank is a straggler."""
     model = torch.nn.Linear(256, 256)
     optimizer = wrappers.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.01), model=model, slack=slack
@@ -38,7 +38,7 @@ def rate(slack: int) -> float:
 
 
 def main() -> None:
-    """Measure, and print the rates of the first rank."""
+    """Print rank 0's step rate with and without bounded staleness."""
     torch.set_num_threads(1)
     api.init()
     found = {slack: rate(slack) for slack in (0, 4)}

@@ -1,10 +1,10 @@
-"""One rank that trains a model whose layers only sleep, to measure the gain of scheduling.
+"""A worker that trains a model whose layers only sleep, to measure the gain of scheduling.
 
 - Computation is replaced by sleeping, for the times in the layer profile of a real model. Real
   computation would occupy the processors, which sum gradients and simulate all machines.
 - If a sleep was too long, the next one is shorter, so that the average time is right.
-- Gradients, hooks, optimizer steps and transfers are real. Gradients are whole numbers that depend
-  on the rank, the step and the place, and the final weights are checked element by element. So one
+- Gradients, hooks, optimizer steps and transfers are real. Gradients are integers that depend
+  on the rank, the step and the index, and the final weights are checked element by element. So one
   wrong sum in any step is found.
 
 Rank 0 writes JSON, as deploy/bench/worker.py does.
@@ -35,7 +35,7 @@ LIMIT = timedelta(seconds=120)  # for Gloo's collectives
 
 
 class Pace:
-    """The state that all layers of this rank share: the current step, and how late it is."""
+    """State shared by a rank's simulated layers: the current step and the accumulated oversleep."""
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank = rank
@@ -52,11 +52,11 @@ class Pace:
         self._late = time.perf_counter() - end
 
     def factor(self) -> float:
-        """The factor of this rank's gradients in this step."""
+        """Return the factor of this rank's gradients in this step."""
         return float(self.rank + 1 + self.step % 3)
 
     def total(self, steps: int) -> float:
-        """The sum of the mean factors over ``steps`` steps."""
+        """Return the sum of the mean factors over ``steps`` steps."""
         return sum((self.size + 1) / 2 + step % 3 for step in range(steps))
 
 
@@ -94,7 +94,7 @@ class Timed(nn.Module):
         return out
 
     def wrong(self, total: float) -> int:
-        """The number of wrong elements in the weights. total: see ``Pace.total``."""
+        """Return the number of wrong elements in the weights. total: see ``Pace.total``."""
         return sum(
             int((weight != -total * place).sum())
             for weight, place in zip(self.parameters(), self.places, strict=True)
@@ -102,7 +102,7 @@ class Timed(nn.Module):
 
 
 def parse() -> argparse.Namespace:
-    """The arguments."""
+    """Parse the command line."""
     parser = arguments(__doc__)
     parser.add_argument("--model", required=True)
     parser.add_argument("--bytes", type=int, required=True, help="size to which to scale the model")
@@ -196,7 +196,7 @@ def _wrong(model: nn.Sequential, pace: Pace) -> int:
 
 
 def main() -> None:
-    """Train, check, report."""
+    """Time the training steps, verify the weights and write the results."""
     args = parse()
     torch.set_num_threads(1)
     shape = profile(args.model).shrunk(args.bytes).paced(args.compute)

@@ -1,7 +1,7 @@
-"""One rank that trains the character transformer of examples/, to measure ``cross_barrier``.
+"""A worker that trains the character transformer of examples/, to measure ``cross_barrier``.
 
 It trains first without ``cross_barrier``, then with it. The model, the batches and the order of
-sums are the same, so all losses must be equal bit by bit; a different one counts as wrong. During
+sums are the same, so all losses must be equal bitwise; a different one counts as wrong. During
 the first run rank 0 times the computation of each layer, for the simulator.
 """
 
@@ -52,8 +52,10 @@ class Stopwatch:
         return lambda *_: self._ready.__setitem__(name, time.perf_counter())
 
     def step(self, turned: float) -> None:
-        """Call it after each backward pass, which started at ``turned``. A layer's time lasts until
-        the next layer starts."""
+        """Record the layer times after a backward pass that started at time ``turned``.
+
+        A layer's time lasts until the next layer starts.
+        """
         order = sorted(self._begun, key=lambda name: self._begun[name])
         ends = [*(self._begun[name] for name in order[1:]), turned]
         for name, end in zip(order, ends, strict=True):
@@ -66,7 +68,7 @@ class Stopwatch:
         self._ready.clear()
 
     def profile(self) -> list[dict[str, Any]]:
-        """The layers in forward order, in the format of ``gradsum plan --profile``."""
+        """Return the layers in forward order, in the format of ``gradsum plan --profile``."""
         sizes = {name: [p.numel() for p in parameters] for name, _, parameters in self.layers}
         return [
             {
@@ -85,7 +87,7 @@ class Stopwatch:
 
 
 class Run:
-    """One training run, with or without the barrier in ``step()``. All runs start equal."""
+    """A training run with or without ``cross_barrier``. All runs have the same initial state."""
 
     def __init__(self, args: argparse.Namespace, text: Tensor, *, barrier: bool) -> None:
         torch.manual_seed(7)
@@ -122,7 +124,7 @@ class Run:
 
 
 def parse() -> argparse.Namespace:
-    """The arguments."""
+    """Parse the command line."""
     parser = arguments(__doc__)
     parser.add_argument("--width", type=int, default=192)
     parser.add_argument("--layers", type=int, default=4)
@@ -130,7 +132,7 @@ def parse() -> argparse.Namespace:
 
 
 def main() -> None:
-    """Train twice, compare, report."""
+    """Train with and without ``cross_barrier``, compare the losses and write the results."""
     args = parse()
     torch.set_num_threads(1)
     api.init()

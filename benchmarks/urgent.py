@@ -1,4 +1,4 @@
-"""One rank that measures the delay of urgent sums while other sums fill its link.
+"""A worker that measures the delay of urgent sums while other sums fill its link.
 
 The load consists of several large tensors, which are pushed again as soon as their sums have
 arrived. The urgent tensor is small and has the highest priority. Its delay is the time from the
@@ -34,7 +34,7 @@ class Backlog(threading.Thread):
     arrived."""
 
     def __init__(self, nbytes: int, rounds: int, *, steps: bool = False) -> None:
-        """steps: mark each round as a training step, so that gradsum can adapt the slice size."""
+        """Create the load. ``steps`` marks each round as a step, so the slice size can adapt."""
         super().__init__(daemon=True)
         self._steps = steps
         self._rounds = rounds
@@ -75,8 +75,7 @@ class Backlog(threading.Thread):
 
 
 def measure(backlog: Backlog) -> tuple[list[float], int]:
-    """The delays of urgent sums until all ranks have finished their load, and the number of wrong
-    elements."""
+    """Return the latencies of high-priority sums under load, and the number of wrong elements."""
     delays, wrong, number, over = [], 0, 0, False
     while not over:
         time.sleep(PAUSE)
@@ -95,14 +94,14 @@ def measure(backlog: Backlog) -> tuple[list[float], int]:
 
 
 def parse() -> argparse.Namespace:
-    """The arguments."""
+    """Parse the command line."""
     parser = arguments(__doc__)
     parser.add_argument("--bytes", type=int, required=True, help="bytes of the load per round")
     return parser.parse_args()
 
 
 def main() -> None:
-    """Measure, check, report."""
+    """Measure the latency of high-priority sums, verify them and write the results."""
     args = parse()
     torch.set_num_threads(1)
     api.init()

@@ -1,4 +1,4 @@
-"""Starts the processes of a job and measures the wall and processor time of its rounds."""
+"""Starts the processes of a job and measures the wall and CPU time of its rounds."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WITHIN: Final = 180.0  # seconds for a start or a round
 
 
 class Round(NamedTuple):
-    """Seconds of the slowest rank, and processor seconds of all processes of each role."""
+    """Seconds of the slowest rank, and CPU seconds of all processes of each role."""
 
     seconds: float
     workers: float

@@ -11,7 +11,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """A system, its workload and its links."""
+    """A job to benchmark: the system under test, its workload and its network links."""
 
     nbytes: int = 0  # of one rank's tensors; a real model has its own size
     system: Literal["gradsum", "gloo", "floor"] = "gradsum"

@@ -18,7 +18,7 @@ SETTLE_WITHIN: Final = 20.0  # seconds after which timing starts in any case
 
 
 class Timing(NamedTuple):
-    """The medians of a job's rounds. nbytes: of one rank in a round."""
+    """Median measurements over a job's rounds. ``nbytes`` is one rank's payload per round."""
 
     spec: Spec
     nbytes: int
@@ -32,7 +32,7 @@ class Timing(NamedTuple):
 
     @property
     def cpu_per_gb(self) -> float:
-        """Processor seconds of all processes per GB that they send."""
+        """CPU seconds of all processes per GB that they send."""
         return (self.median.workers + self.median.servers + self.median.coordinator) / self.wire_gb
 
     @property
