@@ -3,6 +3,8 @@
 import os
 import sys
 
+WARM_MODULES = ("benchmarks.", "gradsum.examples.smallest")
+
 
 def script(words):
     """The words from the script, -m or -c on, if that imports much; else None."""
@@ -11,7 +13,7 @@ def script(words):
         del words[0]
     if len(words) > 1 and words[0] == "-m":
         daemon = words[1] == "gradsum" and words[2:3] in (["coordinator"], ["server"])
-        return words if daemon or words[1].startswith("benchmarks.") else None
+        return words if daemon or words[1].startswith(WARM_MODULES) else None
     if len(words) > 1 and words[0] == "-c":
         return words if "import torch" in words[1] else None
     if not words or not words[0].endswith(".py"):
