@@ -30,22 +30,29 @@ from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 
 def __getattr__(name: str) -> Any:
-    """What is in wrappers.py now: saved objects may refer to it here."""
+    """Resolve names that moved to wrappers.py, which pickled objects may still look up here."""
     if name in ("CrossBarrier", "DistributedDataParallel", "DistributedOptimizer", "State"):
         return getattr(import_module("gradsum.worker.wrappers"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def init(settings: Settings | None = None, **overrides: Any) -> None:
-    """Join the job, and wait until all its workers have joined.
+    """Join the job and block until all its workers have joined.
 
-    settings: all settings; by default they come from ``GRADSUM_`` variables, the launcher and
-    ``gradsum.toml``. overrides: single settings by name, as in ``init(rank=0, world_size=2)``;
-    ``config=FILE`` names another TOML file. Without a coordinator, a world size of 1 means that the
-    process trains alone. A second call with the same settings does nothing.
+    With a world size of 1 and no coordinator, the process trains on its own. A second call with the
+    same settings does nothing.
 
-    Raises ConfigError for invalid settings, Refused if the coordinator does not accept this
-    process, Unreachable if it does not answer, and StallTimeout if other workers are missing.
+    Args:
+        settings: All settings. By default they come from ``GRADSUM_`` variables, the launcher and
+            ``gradsum.toml``.
+        **overrides: Individual settings, as in ``init(rank=0, world_size=2)``. ``config=FILE``
+            selects another TOML file.
+
+    Raises:
+        ConfigError: If a setting is invalid.
+        Refused: If the coordinator rejects this process.
+        Unreachable: If the coordinator does not respond.
+        StallTimeout: If other workers do not join in time.
     """
     overrides.pop("lazy", None)
     if settings is not None and overrides:
@@ -69,8 +76,10 @@ def is_initialized() -> bool:
 
 
 def alone() -> bool:
-    """Return True if this process is the only worker of its job, and no other can join. Unlike
-    ``init()`` it does not wait for other workers."""
+    """Return True if this process is the only worker of its job, and no other can join.
+
+    Unlike ``init()`` it does not wait for other workers.
+    """
     if default.client is not None:
         return default.client.session.size == 1 and not default.client.session.elastic
     settings = config.load({}, os.environ)
@@ -100,8 +109,13 @@ def local_size() -> int:
 def declare(name: str, policy: Policy | None = None) -> None:
     """Set the policy of a tensor name before its first ``push_pull``. All ranks must agree.
 
-    policy: by default all ranks contribute to the sum and receive it. Raises MismatchError if the
-    name already has another policy, and UsageError for a policy that ``push_pull`` cannot follow.
+    Args:
+        name: The name that will be passed to ``push_pull``.
+        policy: How the tensor is summed. By default all ranks contribute and receive the sum.
+
+    Raises:
+        MismatchError: If the name already has a different policy.
+        UsageError: If ``push_pull`` does not support the policy.
     """
     default.get().declare(name, policy)
 
@@ -138,17 +152,24 @@ def push_pull(
 ) -> Any:
     """Return the mean of a tensor over all ranks, or the sum with ``average=False``.
 
-    All ranks call it with the same name, dtype and shape. The result is a new tensor; means of
-    integers are rounded down.
+    All ranks must call it with the same name, dtype and shape.
 
-    tensor: a tensor, or a list of tensors, which get the names ``name.0``, ``name.1`` and so on.
-    name: required; identifies the tensor on all ranks. version: accepted for BytePS scripts and
-    ignored. priority: larger values are sent first; by default the tensor is sent before all
-    gradients. compression: a cast for the network, such as ``Compression.fp16``, or a text
-    such as "int8" or "topk:0.01+ef".
+    Args:
+        tensor: A tensor, or a list of tensors, which are named ``name.0``, ``name.1`` and so on.
+        average: Whether to divide by the number of ranks. Integer means are rounded down.
+        name: Identifies the tensor across ranks. Required.
+        version: Ignored; accepted for compatibility with BytePS.
+        priority: Larger values are sent first. By default the tensor precedes all gradients.
+        compression: A cast such as ``Compression.fp16``, or a string such as "int8" or
+            "topk:0.01+ef".
 
-    Raises TypeError for a dtype that has no sum, MismatchError if ranks disagree about the tensor,
-    and StallTimeout if a rank does not call it within the setting ``stall_timeout``.
+    Returns:
+        A new tensor, or a list of new tensors.
+
+    Raises:
+        TypeError: If the dtype cannot be summed.
+        MismatchError: If ranks disagree about the tensor.
+        StallTimeout: If a rank does not make the call within ``stall_timeout``.
     """
     return _run(tensor, average, name, priority, compression, inplace=False)
 
@@ -205,14 +226,14 @@ def _run(
     *,
     inplace: bool,
 ) -> Any:
-    """Run a blocking call, on the fast path if it repeats an earlier one."""
+    """Run a blocking push_pull, on the fast path if it repeats an earlier one."""
     repeated = default.get().repeated.get(name)
     plain = compression in (Compression.none, "none")
     if repeated is not None and plain and not profiler._is_profiler_enabled:
-        priority = (
+        order = (
             pushpull.HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
         )
-        result = repeated.run(tensor, average, priority, inplace)
+        result = repeated.run(tensor, average, order, inplace)
         if result is not None:
             return result
     return _start(tensor, average, name, priority, compression, inplace=inplace, waits=True).wait()
@@ -244,14 +265,18 @@ def _start(
 def _handle(handle: object) -> PushPullHandle:
     if isinstance(handle, PushPullHandle):
         return handle
-    raise TypeError(f"{type(handle).__name__} is no handle: pass what push_pull_async returned")
+    raise TypeError(f"{type(handle).__name__} is not a handle: pass what push_pull_async returned")
 
 
 @untraced
 def poll(handle: PushPullHandle) -> bool:
-    """Return True if the result is ready, so that ``synchronize(handle)`` does not block.
+    """Return True if the result is ready, so that ``synchronize(handle)`` will not block.
 
-    Raises the error that ended the operation, if one did.
+    Args:
+        handle: The result of ``push_pull_async`` or ``push_pull_async_inplace``.
+
+    Raises:
+        GradsumError: If the operation failed.
     """
     return _handle(handle).poll()
 
@@ -260,7 +285,11 @@ def poll(handle: PushPullHandle) -> bool:
 def synchronize(handle: PushPullHandle) -> Any:
     """Wait for an operation and return its result. A second call returns the same tensor.
 
-    Raises the error that ended the operation, or StallTimeout.
+    Args:
+        handle: The result of ``push_pull_async`` or ``push_pull_async_inplace``.
+
+    Raises:
+        GradsumError: If the operation failed; StallTimeout if it timed out.
     """
     return _handle(handle).wait()
 
@@ -269,43 +298,66 @@ def synchronize(handle: PushPullHandle) -> Any:
 def broadcast_parameters(
     params: broadcast.Named, root_rank: int = 0, prefix: str = "Parameter."
 ) -> None:
-    """Overwrite tensors, in place, with those of the root rank.
+    """Overwrite tensors in place with those of the root rank.
 
-    params: ``model.state_dict()``, ``model.named_parameters()``, a dict, or a list of (name,
-    tensor) pairs. prefix: put before each name. Raises MismatchError if names, dtypes or shapes
-    differ between ranks.
+    Args:
+        params: ``model.state_dict()``, ``model.named_parameters()``, a dict, or a list of (name,
+            tensor) pairs.
+        root_rank: The source rank.
+        prefix: Prepended to each name.
+
+    Raises:
+        MismatchError: If names, dtypes or shapes differ between ranks.
     """
     broadcast.parameters(default.get(), params, root_rank, prefix)
 
 
 @untraced
 def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0) -> None:
-    """Give all ranks the optimizer state of the root rank, learning rates included.
+    """Copy the root rank's optimizer state, including learning rates, to all ranks.
 
-    Model parameters do not change. Raises MismatchError if the parameter groups differ.
+    Args:
+        optimizer: The optimizer whose state is sent or replaced. Its parameters do not change.
+        root_rank: The source rank.
+
+    Raises:
+        MismatchError: If the parameter groups differ between ranks.
     """
     broadcast.optimizer_state(default.get(), optimizer, root_rank)
 
 
 @untraced
 def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None) -> Any:
-    """Return the root rank's ``obj`` on all ranks; the argument of other ranks is ignored.
+    """Return the root rank's ``obj`` on all ranks.
 
-    It may consist of None, numbers, strings, bytes, lists, tuples, dicts, tensors and numpy arrays;
-    other types raise TypeError on the root rank. name: optional, the same on all ranks.
+    Args:
+        obj: Any nesting of None, numbers, strings, bytes, lists, tuples, dicts, tensors and numpy
+            arrays. Ignored on other ranks.
+        root_rank: The source rank.
+        name: An optional name, the same on all ranks.
+
+    Raises:
+        TypeError: On the root rank, if ``obj`` contains any other type.
     """
     return broadcast.value(default.get(), obj, root_rank, name)
 
 
 def get_pushpull_speed() -> tuple[int, float]:
-    """Return the time in ms since the epoch, and the rate in MB/s (10^6 bytes) at which this rank
-    has pushed data since the last call."""
+    """Return this rank's send throughput since the last call.
+
+    Returns:
+        The Unix time in milliseconds, and the rate in MB/s (10^6 bytes).
+    """
     return default.get().session.speed()
 
 
 @untraced
 def barrier() -> None:
-    """Wait until all ranks have called it. Raises StallTimeout if one does not."""
+    """Block until all ranks have reached the barrier.
+
+    Raises:
+        StallTimeout: If a rank does not reach it in time.
+    """
     default.get().session.barrier()
 
 
@@ -314,38 +366,46 @@ def mark_step() -> None:
     """Mark the end of a training step, in programs without ``DistributedOptimizer``.
 
     The coordinator can change the job's plan, for example the slice size, between two steps. Until
-    the first call it does so at blocking calls. All ranks must call it equally often.
+    the first call it does so at blocking calls. All ranks must call it the same number of times.
     """
     default.get().session.mark_step()
 
 
 @untraced
 def flush() -> None:
-    """Finish pending work of all wrapped optimizers: gradients that no ``step()`` has used are
-    averaged, and updates that ``cross_barrier`` has delayed are made. Where ranks train alone for a
-    while, all of them get the same parameters."""
+    """Complete the pending work of all wrapped optimizers.
+
+    Gradients that no ``step()`` has used are averaged, and updates delayed by ``cross_barrier`` are
+    applied. With local SGD or asynchronous training, parameters are synchronized across ranks.
+    """
     default.get().flush()
 
 
 @untraced
 def join(*states: Any) -> int:
-    """Call this when a rank runs out of batches: wait for the others, then take the final weights.
+    """Wait for the other ranks after exhausting this rank's data, then load the final weights.
 
-    Meanwhile the other ranks continue, and their sums are still divided by the number of all ranks.
-    The final weights are those of the rank that took the most steps, which is returned.
+    The other ranks continue to train, and their sums are still divided by the world size.
 
-    states: modules, wrapped optimizers or dicts of tensors to overwrite; by default the parameters
-    of all wrapped optimizers.
+    Args:
+        *states: Modules, wrapped optimizers or dicts of tensors to overwrite. Defaults to the
+            parameters of all wrapped optimizers.
+
+    Returns:
+        The rank that took the most steps, whose weights all ranks receive.
     """
     return join_call.join(default.get(), states)
 
 
 @untraced
 def assert_in_sync(model: torch.nn.Module | Mapping[str, Any]) -> None:
-    """Raise MismatchError on all ranks unless the model is identical on them, bit for bit.
+    """Check that the model is bitwise identical on all ranks.
 
-    model: a module or a dict of tensors. Running statistics of a module's norm layers may differ,
-    since each rank computes them from its own batches; ``assert_in_sync(model.state_dict())``
-    compares them too.
+    Args:
+        model: A module or a dict of tensors. A module's normalization statistics may differ, since
+            each rank computes its own. Pass ``model.state_dict()`` to compare them too.
+
+    Raises:
+        MismatchError: On all ranks, if any tensor differs.
     """
     join_call.require_in_sync(default.get(), model)

@@ -27,7 +27,12 @@ def run(train: Callable[[], Result], *, returns: int = 3) -> Result:
     evicted from an elastic job. It then rejoins and calls ``train`` again, whose ``gradsum.State``
     receives the current state from another worker.
 
-    returns: how often to rejoin at most; then Evicted is raised. Other errors are raised unchanged.
+    Args:
+        train: The training function. Errors other than Evicted propagate unchanged.
+        returns: The maximum number of times to rejoin.
+
+    Raises:
+        Evicted: If the process is evicted more than ``returns`` times.
     """
     api.init()
     while True:
@@ -46,14 +51,13 @@ def run(train: Callable[[], Result], *, returns: int = 3) -> Result:
 
 
 def _rejoin() -> None:
-    """Join the running job under any free rank. With its old rank this process could open a new
-    job."""
+    """Rejoin the running job under any free rank. Requesting the old rank could start a new job."""
     if default.settings is not None:
         default.open(dataclasses.replace(default.settings, rank=None, world_size=None))
 
 
 def suspend() -> None:
-    """Leave the job for now. Wrapped optimizers stay wrapped, for ``resume``."""
+    """Leave the job temporarily. Wrapped optimizers can be used again after ``resume``."""
     default.suspended = default.get()
     api.shutdown()
 
@@ -61,16 +65,20 @@ def suspend() -> None:
 def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     """Join a job after ``suspend``, with the same settings and optimizers; its size may differ.
 
-    num_workers: number of machines, each with as many workers as this one. num_servers: accepted
-    and ignored; the coordinator knows its servers. global_rank: this worker's rank; -1 keeps the
-    old one. All ranks must call it, and the coordinator must expect this number of workers
-    (``--workers``) or admit them to a running job (``--min-workers``).
+    All ranks must call it. The coordinator must expect this number of workers (``--workers``) or
+    admit them to a running job (``--min-workers``).
 
-    Raises UsageError without a ``suspend`` before.
+    Args:
+        num_workers: The number of machines, each with as many workers as this one.
+        num_servers: Ignored; the coordinator knows its servers.
+        global_rank: This worker's new rank, or -1 to keep the old one.
+
+    Raises:
+        UsageError: If ``suspend`` was not called first.
     """
     before, settings = default.suspended, default.settings
     if before is None or settings is None:
-        raise UsageError("resume() without suspend()", hint="gradsum.init() joins a job")
+        raise UsageError("resume() was called without suspend()", hint="gradsum.init() joins a job")
     world = require_int(num_workers, "num_workers", 1) * settings.local_size
     rank = require_int(global_rank, "global_rank")
     rank = before.session.rank if rank < 0 else rank

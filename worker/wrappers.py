@@ -29,34 +29,44 @@ def DistributedOptimizer(
     slack: int | None = 0,
     window: int = 1,
 ) -> Distributed:
-    """Make ``optimizer.step()`` use the mean of all ranks' gradients. Returns the same optimizer.
+    """Make ``optimizer.step()`` use gradients averaged over all ranks.
 
-    All ranks must call it; it blocks until they have. Gradients are sent while the backward pass is
-    still running, and ``step()`` waits for their means.
+    This blocks until all ranks have called it. Gradients are sent while the backward pass is still
+    running, and ``step()`` waits for their means.
 
-    named_parameters: ``model.named_parameters()``; without it, names come from ``model``, else from
-    the position in the parameter groups. compression: a cast for the network, such as
-    ``Compression.fp16``, or a text such as "int8" or "topk:0.01+ef"; by default the setting.
-    backward_passes_per_step: how many backward passes accumulate gradients
-    before each ``step()``; they are summed on each rank, then averaged over the ranks. model: lets
-    gradsum send first what the next forward pass needs first. cross_barrier: ``step()`` returns at
-    once, and each parameter is updated when the next forward pass needs it; requires ``model``.
+    With a non-default ``slack`` or ``window``, each rank steps with its own gradients, and
+    parameter updates are averaged in the background. Call ``optimizer.flush()`` after the last
+    step.
 
-    slack, window: with other values than 0 and 1 a rank steps with its own gradients, and the mean
-    change of the parameters follows in the background. It is sent after every ``window`` steps, and
-    a rank may be up to ``slack`` such rounds ahead of the slowest one, or with None as far as it
-    likes. Call ``optimizer.flush()`` after the last step.
+    Args:
+        optimizer: The optimizer to wrap.
+        named_parameters: ``model.named_parameters()``. By default names come from ``model``, or
+            else from positions in the parameter groups.
+        compression: A cast such as ``Compression.fp16``, or a string such as "int8" or
+            "topk:0.01+ef". Defaults to the ``compression`` setting.
+        backward_passes_per_step: The number of backward passes before each ``step()``. Gradients
+            accumulate locally and are then averaged over the ranks.
+        model: If given, gradients are prioritized in the order of the forward pass.
+        cross_barrier: If True, ``step()`` returns immediately, and each parameter is updated when
+            the next forward pass needs it. Requires ``model``.
+        slack: The staleness bound: how many rounds a rank may run ahead of the slowest one. None
+            means unbounded.
+        window: The number of local steps in each round.
 
-    Raises UsageError for an optimizer that is already wrapped or parameters without a name, and
-    TypeError for LBFGS.
+    Returns:
+        The same optimizer, modified in place.
+
+    Raises:
+        UsageError: If the optimizer is already wrapped, or a parameter has no name.
+        TypeError: If the optimizer is LBFGS.
     """
     ahead = None if slack is None else require_int(slack, "slack", 0)
     steps = require_int(window, "window", 1)
     if ahead != 0 or steps > 1:
         if cross_barrier:
             raise UsageError(
-                f"cross_barrier=True with slack={ahead} and window={steps}",
-                hint="leave out cross_barrier: step() does not wait for sums anyway",
+                f"cross_barrier=True cannot be combined with slack={ahead} and window={steps}",
+                hint="omit cross_barrier: step() does not wait for sums anyway",
             )
         return cast(
             Distributed,
@@ -87,16 +97,23 @@ def DistributedDataParallel(
     broadcast_buffers: bool = True,
     compression: Compressor | str | None = None,
 ) -> Parallel:
-    """Wrap a model as BytePS does: after ``backward()`` gradients are means over all ranks.
+    """Wrap a model as BytePS does, so that ``backward()`` averages gradients over all ranks.
 
-    It works with any optimizer. Gradients of passes inside ``no_sync()`` accumulate on each rank.
-    Names in the state_dict begin with "module.". For torch's own DistributedDataParallel use
-    ``gradsum.torch.attach``.
+    It works with any optimizer. Inside ``no_sync()``, gradients accumulate locally. For torch's own
+    DistributedDataParallel, use ``gradsum.torch.attach``.
 
-    device_ids: accepted and ignored; the module stays on its device. broadcast_buffers: copy rank
-    0's buffers, such as running means, to all ranks before each forward pass in training mode.
-    compression: as for ``DistributedOptimizer``. Raises UsageError if no parameter requires a
-    gradient.
+    Args:
+        module: The model to wrap.
+        device_ids: Ignored; the module stays on its device.
+        broadcast_buffers: Whether to copy rank 0's buffers, such as running means, to all ranks
+            before each forward pass in training mode.
+        compression: See ``DistributedOptimizer``.
+
+    Returns:
+        The wrapper module. Its state dict keys begin with "module.".
+
+    Raises:
+        UsageError: If no parameter requires a gradient.
     """
     client = default.get()
     compressor = resolve_compression(client, compression, client.session.settings.compression)
@@ -111,9 +128,9 @@ def CrossBarrier(
     backward_passes_per_step: int = 1,
     num_steps: int = 10**6,
 ) -> Distributed:
-    """BytePS's name for ``DistributedOptimizer(..., model=model, cross_barrier=True)``.
+    """Return ``DistributedOptimizer(..., model=model, cross_barrier=True)``, as in BytePS.
 
-    num_steps: accepted and ignored; call ``optimizer.flush()`` after the last step.
+    ``num_steps`` is ignored; call ``optimizer.flush()`` after the last step.
     """
     return DistributedOptimizer(
         optimizer,
@@ -133,21 +150,29 @@ def LocalSGD(
     compression: Compressor | str | None = None,
     offload: bool = False,
 ) -> LocalSteps:
-    """Let each rank train alone, and average the parameters of all ranks every few steps::
+    """Train each rank independently, and average the parameters every ``sync_every`` steps.
+
+    All ranks must pass the same arguments. Example::
 
         with gradsum.LocalSGD(model, optimizer, sync_every=20):
             for x, y in loader:
                 ...
                 optimizer.step()
 
-    model: all ranks start with rank 0's parameters and buffers. Later each rank has its own
-    buffers, such as running means. optimizer: any torch optimizer that is not wrapped; its state
-    stays this rank's own. sync_every: steps between two averages. compression: as for
-    ``DistributedOptimizer``. offload: keep the common parameters, the buffers in flight and the
-    outer optimizer's state in host memory. Arguments must be the same on all ranks.
+    Args:
+        model: All ranks start with rank 0's parameters and buffers. Buffers, such as running means,
+            are not synchronized afterward.
+        optimizer: Any unwrapped torch optimizer. Its state stays local to each rank.
+        sync_every: The number of steps between averages.
+        compression: See ``DistributedOptimizer``.
+        offload: Whether to keep the global parameters, communication buffers and outer optimizer
+            state in host memory.
 
-    At the end of the block all ranks get the same parameters, and at ``flush()`` of what ``with``
-    returns. Raises UsageError for arguments that do not fit together.
+    Returns:
+        A context manager. Exiting it or calling its ``flush()`` synchronizes the parameters.
+
+    Raises:
+        UsageError: If the arguments are incompatible.
     """
     return LocalSteps(
         default.get(), model, optimizer, sync_every, compression=compression, offload=offload
@@ -165,16 +190,22 @@ def DiLoCo(
     compression: Compressor | str | None = None,
     offload: bool = False,
 ) -> LocalSteps:
-    """Let each rank train alone, and every few steps move the common parameters by an outer
-    optimizer, which takes the mean change of all ranks for a gradient::
+    """Train each rank independently, and periodically apply an outer optimizer step.
+
+    The outer optimizer uses the mean parameter change of all ranks as its gradient. Other
+    arguments, the result and errors are as for ``LocalSGD``. Example::
 
         outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
         with gradsum.DiLoCo(model, inner, outer, sync_every=100, fragments=4, overlap=20):
             ...
 
-    fragments: parts of the model that take turns, so that the network is used evenly. overlap:
-    steps that a rank goes on while the changes of a fragment are summed; 0 waits for the sum. What
-    the rank learns meanwhile is kept. Everything else is as for ``LocalSGD``.
+    Args:
+        inner: The optimizer for the local steps.
+        outer: The optimizer for the global parameters.
+        fragments: The number of model partitions, which are synchronized at staggered steps to
+            spread the network load.
+        overlap: The number of local steps to run while a fragment is summed; their updates are
+            kept. 0 waits for the sum.
     """
     return LocalSteps(
         default.get(),
@@ -190,11 +221,13 @@ def DiLoCo(
 
 
 def State(**parts: Any) -> _State:
-    """Collect the state of an elastic training loop, so that workers can join and leave.
+    """Track the state of an elastic training loop, so that workers can join and leave.
 
-    parts: models, optimizers, schedulers, samplers and plain values, by name. All ranks of a new
-    job start with the lowest rank's state. In an elastic job (``--min-workers``) workers join and
-    leave between two iterations of ``for step in state.steps(10_000)``, and a worker that joins
-    receives the current state from another one.
+    All ranks of a new job start with the lowest rank's state. In an elastic job
+    (``--min-workers``), workers join and leave between iterations of ``for step in
+    state.steps(10_000)``, and a new worker receives the current state from a peer.
+
+    Args:
+        **parts: Models, optimizers, schedulers, samplers and plain values, by name.
     """
     return _State(default.get(), parts)

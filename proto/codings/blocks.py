@@ -1,8 +1,8 @@
-"""Blocks: payloads that are mostly zeros, such as gradients of embeddings, without their zeros.
+"""Lossless removal of all-zero blocks from payloads, such as the gradients of embeddings.
 
-This is exact, and for the sockets only: whoever sends a payload by TCP may pack it, and the
-receiver unpacks it before it looks at it. A packed payload has the number of blocks that are not
-zero, their places, their bytes, and what is left after the last whole block.
+This applies only to TCP: the sender may remove the blocks, and the receiver restores them before
+using the payload. The format is the number of nonzero blocks, their indices, their bytes, and the
+remainder after the last full block.
 """
 
 from __future__ import annotations
@@ -13,18 +13,21 @@ import numpy as np
 
 from gradsum.errors import ProtocolError
 
-BLOCK: Final = 256  # bytes: a row of an embedding with 64 numbers
-MIN_PAYLOAD_BYTES: Final = 4096  # bytes of the smallest payload that is looked at
+BLOCK: Final = 256  # bytes: an embedding row of 64 floats
+MIN_PAYLOAD_BYTES: Final = 4096  # smaller payloads are sent unchanged
 PROBES: Final = 32  # blocks in the sample
-MOST: Final = 0.98  # part of a payload's bytes that a packed one may have
-COST: Final = 1.2e-9  # s of processor time to pack and unpack one byte
-SPARSE: Final = 0.9  # fraction of zeros from which packing costs less than a socket does
+MAX_FRACTION: Final = 0.98  # maximum encoded size, as a fraction of the payload
+COST: Final = 1.2e-9  # CPU seconds to encode and decode one byte
+SPARSE: Final = 0.9  # fraction of zeros above which encoding is cheaper than sending
 _ZEROS: Final = bytes(BLOCK)
 
 
 def pack(payload: Any, rate: float = 0.0) -> bytes | None:
-    """Return the packed payload, or None if packing would cost more time than it saves on a link of
-    ``rate`` bytes per second (0: unknown). A sample decides whether the payload is scanned."""
+    """Return the payload without its all-zero blocks, or None if that would not save time.
+
+    ``rate`` is the link's bandwidth in bytes/s, or 0 if unknown. The payload is scanned only if a
+    sample has enough zeros.
+    """
     view = memoryview(payload).cast("B")
     if view.nbytes < MIN_PAYLOAD_BYTES:
         return None
@@ -32,34 +35,36 @@ def pack(payload: Any, rate: float = 0.0) -> bytes | None:
     stride = (end // BLOCK // PROBES | 1) * BLOCK  # odd, so as not to follow the rows of a matrix
     words = view[:end].cast("Q")[:: stride // 8].tolist()
     needed = max(1.0, min(rate * COST, SPARSE) * len(words))
-    if words.count(0) < needed:  # for most payloads this is all that is done
+    if words.count(0) < needed:  # most payloads return here
         return None
     if sum([view[at : at + BLOCK].tobytes() == _ZEROS for at in range(0, end, stride)]) < needed:
         return None
     given = np.frombuffer(view, np.uint8)
-    whole = given.size // BLOCK
-    blocks = given[: whole * BLOCK].view("u8").reshape(whole, -1)
-    places = np.flatnonzero(blocks.any(axis=1)).astype("<u4")
-    if 4 + (4 + BLOCK) * places.size > MOST * given.size:
+    full = given.size // BLOCK
+    blocks = given[: full * BLOCK].view("u8").reshape(full, -1)
+    indices = np.flatnonzero(blocks.any(axis=1)).astype("<u4")
+    if 4 + (4 + BLOCK) * indices.size > MAX_FRACTION * given.size:
         return None
-    parts = np.uint32(places.size), places, blocks[places], given[whole * BLOCK :]
+    parts = np.uint32(indices.size), indices, blocks[indices], given[full * BLOCK :]
     return b"".join(part.tobytes() for part in parts)
 
 
 def unpack(packed: Any, length: int) -> memoryview:
-    """A payload of ``length`` bytes, which may be written to. ProtocolError if it is damaged."""
+    """Restore the zero blocks and return ``length`` writable bytes, or raise ProtocolError."""
     given = memoryview(packed).cast("B")
-    whole, rest = divmod(length, BLOCK)
+    full, rest = divmod(length, BLOCK)
     count = int(np.frombuffer(given[:4], "<u4")[0]) if given.nbytes >= 4 else -1
     if given.nbytes != 4 + (4 + BLOCK) * count + rest:
-        raise ProtocolError(f"{given.nbytes} packed bytes for a payload of {length}")
-    places = np.frombuffer(given[4 : 4 + 4 * count], "<u4")
-    if count and int(places.max()) >= whole:
-        raise ProtocolError(f"a packed block beyond the {length} bytes of its payload")
+        raise ProtocolError(
+            f"sparse encoding of a {length}-byte payload has an invalid size: {given.nbytes}"
+        )
+    indices = np.frombuffer(given[4 : 4 + 4 * count], "<u4")
+    if count and int(indices.max()) >= full:
+        raise ProtocolError(f"sparse block index is beyond the {length} bytes of its payload")
     payload = np.zeros(length, np.uint8)
-    blocks = payload[: whole * BLOCK].reshape(whole, BLOCK)
-    blocks[places] = np.frombuffer(given[4 + 4 * count :][: BLOCK * count], np.uint8).reshape(
+    blocks = payload[: full * BLOCK].reshape(full, BLOCK)
+    blocks[indices] = np.frombuffer(given[4 + 4 * count :][: BLOCK * count], np.uint8).reshape(
         -1, BLOCK
     )
-    payload[whole * BLOCK :] = np.frombuffer(given[given.nbytes - rest :], np.uint8)
+    payload[full * BLOCK :] = np.frombuffer(given[given.nbytes - rest :], np.uint8)
     return payload.data

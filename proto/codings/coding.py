@@ -20,7 +20,7 @@ import numpy as np
 Array = np.ndarray[Any, Any]
 
 TINY = np.float32(2.0**-110)
-"""Blocks without a larger magnitude are quantized to zeros: their inverse scale would overflow."""
+"""Blocks up to this magnitude are quantized to zeros, since their inverse scale would overflow."""
 
 CHUNK_ELEMENTS = 1 << 16
 """Elements encoded at once: few calls, and the data stays in the cache."""
@@ -30,7 +30,7 @@ GOLDEN = 0x9E3779B1
 
 
 class ReplyLayout(Enum):
-    """The fields of a reply."""
+    """The format of a compressed sum that a server sends back."""
 
     BLOCKS = auto()  # blocks of the coding's ``reply_coding``
     SPARSE = auto()  # a uint16 count for each block; uint16 indices; float32 values
@@ -38,7 +38,7 @@ class ReplyLayout(Enum):
 
 
 class Reply(NamedTuple):
-    """The sum of a slice as byte arrays. Replies of one layout can be joined field by field."""
+    """The compressed sum of a slice. Replies of one layout can be concatenated field by field."""
 
     layout: ReplyLayout
     elements: int
@@ -46,7 +46,7 @@ class Reply(NamedTuple):
 
 
 class Coding(ABC):
-    """One format with its parameters. block: elements in a block; room: its bytes in a push."""
+    """A compressed format that encodes every ``block`` elements in ``block_bytes`` bytes."""
 
     block: ClassVar[int]
     block_bytes: int
@@ -56,8 +56,8 @@ class Coding(ABC):
     """Whether a push holds only the elements of largest magnitude."""
 
     @abstractmethod
-    def encode(self, numbers: Array, turn: int) -> Array:
-        """Encode rows of float32 as rows of bytes. Random codings seed row i with ``turn + i``."""
+    def encode(self, numbers: Array, seed: int) -> Array:
+        """Encode rows of float32 as rows of bytes. Random codings seed row i with ``seed + i``."""
 
     @abstractmethod
     def decode_into(self, coded: Array, out: Array) -> None:
@@ -83,7 +83,7 @@ class Coding(ABC):
         return True
 
     def valid_sum(self, payload: Array, blocks: int) -> bool:
-        """Return whether the payload is a reply to pushes of ``blocks`` blocks."""
+        """Return whether the payload is a well-formed compressed sum of ``blocks`` blocks."""
         coding = self.reply_coding
         return payload.size == blocks * self.block // coding.block * coding.block_bytes
 
@@ -92,15 +92,15 @@ class Coding(ABC):
         np.add(total, self.decode(coded), out=total)
 
     def encode_partial(self, total: Array, first: Array) -> Array:
-        """Encode a partial sum as a flat push. first: the first push in it."""
+        """Encode a partial sum in the format of a push. ``first`` is its first contribution."""
         return self.encode(total, 0).reshape(-1)
 
     def encode_sum(self, total: Array) -> Array:
-        """Encode blocks of a reply."""
+        """Encode float32 blocks of a sum for the server's reply."""
         return self.encode(total, 0)
 
     def reply(self, total: Array, first: Array) -> Array:
-        """Encode the sum of all ranks as a flat payload. first: the first push in it."""
+        """Encode the sum of all ranks as a flat payload. ``first`` is its first contribution."""
         coding = self.reply_coding
         blocks, rows = total.reshape(-1, coding.block), 4 * CHUNK_ELEMENTS // coding.block
         starts = range(0, max(len(blocks), 1), rows)
@@ -132,28 +132,28 @@ class Coding(ABC):
         return total.reshape(-1, self.block)
 
 
-def make_block_seeds(blocks: int, turn: int) -> Array:
+def make_block_seeds(blocks: int, seed: int) -> Array:
     """Return a column with a uint32 seed for each block."""
     rows = np.arange(blocks, dtype="u4")[:, None]
-    seeds: Array = (rows + np.uint32(turn & 0xFFFFFFFF)) * np.uint32(GOLDEN)
+    seeds: Array = (rows + np.uint32(seed & 0xFFFFFFFF)) * np.uint32(GOLDEN)
     return seeds
 
 
-def largest(numbers: Array) -> Array:
+def max_magnitudes(numbers: Array) -> Array:
     """Return the largest magnitude of each block, or NaN. Comparing the bits is faster."""
     magnitudes = (numbers.view("u4") & np.uint32(0x7FFFFFFF)).reshape(-1)
     bits: Array = np.maximum.reduceat(magnitudes, np.arange(0, numbers.size, numbers.shape[1]))
     return bits.view("f4")
 
 
-def scaled(numbers: Array, most: float) -> tuple[Array, Array]:
-    """Scale each block to a largest magnitude of ``most``. Also returns the inverse factors."""
-    top, size = largest(numbers), np.float32(most)
+def normalize_blocks(numbers: Array, limit: float) -> tuple[Array, Array]:
+    """Scale each block to a largest magnitude of ``limit``. Also returns the inverse factors."""
+    top, size = max_magnitudes(numbers), np.float32(limit)
     with np.errstate(all="ignore"):
         return numbers * np.where(top > TINY, size / top, np.float32(0))[:, None], top / size
 
 
-def headed(head: Array, size: int) -> tuple[Array, Array]:
+def allocate_blocks(head: Array, size: int) -> tuple[Array, Array]:
     """Allocate blocks that begin with a float32 each. Returns them and a view of their bodies."""
     coded = np.empty((len(head), 4 + size), np.uint8)
     coded[:, :4] = head.astype("<f4", copy=False).view(np.uint8).reshape(-1, 4)
@@ -162,7 +162,7 @@ def headed(head: Array, size: int) -> tuple[Array, Array]:
 
 def with_head(head: Array, body: Array) -> Array:
     """Prepend a float32 to each row of bytes."""
-    coded, rest = headed(head, body.shape[1])
+    coded, rest = allocate_blocks(head, body.shape[1])
     rest[:] = body
     return coded
 

@@ -16,7 +16,7 @@ from gradsum.proto.codings.coding import (
     Coding,
     head_of,
     make_block_seeds,
-    scaled,
+    normalize_blocks,
     with_head,
 )
 
@@ -26,7 +26,7 @@ MANTISSA: Final = (1 << 23) - 1
 
 
 class Dithering(Coding):
-    """steps: levels on each side of zero. stochastic: False rounds pushes to the nearest level."""
+    """Quantizes to ``steps`` levels on each side of zero; to the nearest unless ``stochastic``."""
 
     block = 256
 
@@ -39,16 +39,21 @@ class Dithering(Coding):
         self._levels = (codes - steps).astype("f4")  # of each byte
 
     def adapt_to_feedback(self) -> Coding:
-        """The error of stochastic rounding can exceed its input, which makes residuals grow."""
+        """Return a variant that rounds to the nearest level, for use with error feedback.
+
+        The error of stochastic rounding can exceed its input, which would make residuals grow.
+        """
         return Dithering(self.steps, stochastic=False)
 
-    def encode(self, numbers: Array, turn: int) -> Array:
-        seeds = make_block_seeds(len(numbers), turn) if self.stochastic else None
+    def encode(self, numbers: Array, seed: int) -> Array:
+        seeds = make_block_seeds(len(numbers), seed) if self.stochastic else None
         return self._quantize(numbers, seeds)
 
     def encode_sum(self, total: Array) -> Array:
-        """Round stochastically, since nothing feeds this error back. All blocks have the same seed,
-        so that the result does not depend on the slice size."""
+        """Quantize a sum with stochastic rounding, since servers have no error feedback.
+
+        All blocks use the same seed, so that the result does not depend on the slice size.
+        """
         return self._quantize(total, np.zeros((1, 1), "u4"))
 
     def decode_into(self, coded: Array, out: Array) -> None:
@@ -58,7 +63,7 @@ class Dithering(Coding):
             out *= head_of(coded)
 
     def _quantize(self, numbers: Array, seeds: Array | None) -> Array:
-        levels, scale = scaled(numbers, self.steps)
+        levels, scale = normalize_blocks(numbers, self.steps)
         with np.errstate(all="ignore"):
             if seeds is None:
                 np.rint(levels, out=levels)
@@ -78,7 +83,7 @@ class Dithering(Coding):
 
 
 def _draw_noise(levels: Array, seeds: Array) -> Array:
-    """Return a number in [0, 1) for each element."""
+    """Return deterministic pseudorandom noise in [0, 1) for each element."""
     bits = levels.view("u4") ^ np.arange(levels.shape[1], dtype="u4") * np.uint32(GOLDEN)
     bits += seeds
     bits *= np.uint32(MIXERS[0])

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import numpy as np
 
-from gradsum.proto.codings.coding import Array, Coding, head_of, headed, scaled
+from gradsum.proto.codings.coding import Array, Coding, allocate_blocks, head_of, normalize_blocks
 
 
 class Int8(Coding):
-    """Rounds to the nearest of 255 steps."""
+    """Quantizes each block to the nearest of 255 evenly spaced levels."""
 
     block = 256
     block_bytes = 4 + 256
 
-    def encode(self, numbers: Array, turn: int) -> Array:
-        whole, scale = scaled(numbers, 127)
-        coded, body = headed(scale, self.block)
+    def encode(self, numbers: Array, seed: int) -> Array:
+        levels, scale = normalize_blocks(numbers, 127)
+        coded, body = allocate_blocks(scale, self.block)
         with np.errstate(all="ignore"):
-            np.rint(whole, out=whole)
-            np.copyto(body.view(np.int8), whole, casting="unsafe")
+            np.rint(levels, out=levels)
+            np.copyto(body.view(np.int8), levels, casting="unsafe")
         return coded
 
     def decode_into(self, coded: Array, out: Array) -> None:

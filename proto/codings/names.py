@@ -1,7 +1,7 @@
-"""Names of codings, as users write them and as the tensor table has them.
+"""Parses compression strings, and the wire types derived from them.
 
-``topk:0.01+ef`` is a coding with its parameter, then options. The table's wire type adds the size
-of a block: ``topk:0.01+ef/4096``. So ranks with other settings disagree on the table, by name.
+``topk:0.01+ef`` is a coding, its parameter and its options. The wire type in the tensor table adds
+the block size, as in ``topk:0.01+ef/4096``, so ranks with different settings get a mismatch error.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ from gradsum.proto.codings.topk import TopK
 
 
 class CodingType(NamedTuple):
-    """A coding that can be named. code: its number in headers. number: what its parameter may be,
-    "" for none."""
+    """An entry in the table of supported codings.
+
+    Attributes:
+        code: Its ID in frame headers.
+        number: A description of its numeric parameter, or "" if it has none.
+    """
 
     code: int
     number: str
@@ -33,10 +37,10 @@ class CodingType(NamedTuple):
 
 
 def _kept(make: Callable[[int], Coding], block: int) -> Callable[[float], Coding]:
-    def of(share: float) -> Coding:
-        if not 0 < share < 1:
-            raise ValueError(share)
-        return make(max(1, round(share * block)))
+    def of(fraction: float) -> Coding:
+        if not 0 < fraction < 1:
+            raise ValueError(fraction)
+        return make(max(1, round(fraction * block)))
 
     return of
 
@@ -47,22 +51,26 @@ def _dithering(steps: float) -> Coding:
     return Dithering(int(steps))
 
 
-_SHARE: Final = "the share of numbers to send, a decimal between 0 and 1, such as 0.01"
+_FRACTION: Final = "the fraction of elements to send, a decimal between 0 and 1, such as 0.01"
 CASTS: Final = ("none", "fp16", "bf16")
-_PLAIN: Final = (*CASTS, "auto")  # names that are no codings
+_PLAIN: Final = (*CASTS, "auto")  # compressions that are not codings
 KINDS: Final[dict[str, CodingType]] = {
     "int8": CodingType(32, "", lambda _: Int8()),
     "fp8": CodingType(33, "", lambda _: Fp8()),
     "onebit": CodingType(34, "", lambda _: OneBit()),
-    "topk": CodingType(35, _SHARE, _kept(TopK, TopK.block)),
-    "randomk": CodingType(36, _SHARE, _kept(RandomK, RandomK.block)),
+    "topk": CodingType(35, _FRACTION, _kept(TopK, TopK.block)),
+    "randomk": CodingType(36, _FRACTION, _kept(RandomK, RandomK.block)),
     "dithering": CodingType(37, "the number of steps, from 1 to 127", _dithering),
 }
 
 
 class CodingSpec(NamedTuple):
-    """What a name says. feedback: what a step leaves out is added in the next one. momentum: of
-    Nesterov's kind, 0 for none."""
+    """A parsed compression string.
+
+    Attributes:
+        feedback: Whether error feedback is enabled.
+        momentum: The Nesterov momentum factor, or 0 for none.
+    """
 
     kind: str
     coding: Coding
@@ -70,63 +78,65 @@ class CodingSpec(NamedTuple):
     momentum: float
 
     def valid(self, payload: Any) -> bool:
-        """Whether a push from another process can be decoded."""
+        """Return whether a push from another process can be decoded."""
         given = np.frombuffer(payload or b"", np.uint8)
         return self.coding.valid(given.reshape(-1, self.coding.block_bytes))
 
     def valid_sum(self, payload: Any, length: int) -> bool:
-        """Whether a sum can be decoded, of a slice whose pushes have ``length`` bytes."""
+        """Return whether the payload is a well-formed sum of pushes of ``length`` bytes."""
         return self.coding.valid_sum(
             np.frombuffer(payload, np.uint8), length // self.coding.block_bytes
         )
 
     @property
     def code(self) -> int:
-        """The coding's number in headers."""
+        """The coding's ID in frame headers."""
         return KINDS[self.kind].code
 
 
 def parse(text: str) -> CodingSpec:
-    """What a user has written. ConfigError says at which character it makes no sense."""
+    """Parse a string such as "topk:0.01+ef". Raise ConfigError with the position of any error."""
     first, *options = text.split("+")
     name, colon, number = first.partition(":")
     kind = KINDS.get(name)
     if first in _PLAIN and options:
-        raise _wrong(text, len(first), text[len(first) :], f"{first} takes no options")
+        raise _syntax_error(text, len(first), text[len(first) :], f"{first} takes no options")
     if kind is None:
-        raise _wrong(text, 0, name, f"there are {', '.join((*KINDS, *_PLAIN))}")
+        raise _syntax_error(text, 0, name, f"valid compressions are {', '.join((*KINDS, *_PLAIN))}")
     if bool(kind.number) != bool(colon):
         hint = f"{name} takes {kind.number or 'no number'}"
-        raise _wrong(text, len(name), colon + number, hint)
+        raise _syntax_error(text, len(name), colon + number, hint)
     try:
         coding = kind.make(_number(number) if colon else 0.0)
     except (ValueError, OverflowError):
-        raise _wrong(text, len(name) + 1, number, f"{name} takes {kind.number}") from None
-    feedback, momentum, place = False, 0.0, len(first) + 1
+        raise _syntax_error(text, len(name) + 1, number, f"{name} takes {kind.number}") from None
+    feedback, momentum, position = False, 0.0, len(first) + 1
     for option in options:
         if option == "ef" and not feedback:
             feedback = True
         elif option.startswith("nesterov:") and not momentum:
-            momentum = _momentum(text, place + 9, option[9:])
+            momentum = _momentum(text, position + 9, option[9:])
         else:
             hint = "options are ef and nesterov:MU, each once, such as topk:0.01+ef+nesterov:0.9"
-            raise _wrong(text, place, option, hint)
-        place += len(option) + 1
+            raise _syntax_error(text, position, option, hint)
+        position += len(option) + 1
     return CodingSpec(name, coding.adapt_to_feedback() if feedback else coding, feedback, momentum)
 
 
-def _momentum(text: str, place: int, number: str) -> float:
+def _momentum(text: str, position: int, number: str) -> float:
     try:
         found = _number(number)
     except ValueError:
         found = 0.0
     if not 0 < found < 1:
-        raise _wrong(text, place, number, "the momentum is between 0 and 1, such as nesterov:0.9")
+        raise _syntax_error(
+            text, position, number, "the momentum is between 0 and 1, such as nesterov:0.9"
+        )
     return found
 
 
 def _number(text: str) -> float:
-    """Digits and a point only: other forms would be other names for the same coding."""
+    """Parse a plain decimal. Other notations are rejected to avoid aliases of the same coding."""
     if not text.replace(".", "", 1).isdecimal() or not text.isascii():
         raise ValueError(text)
     found = float(text)
@@ -135,21 +145,21 @@ def _number(text: str) -> float:
     return found
 
 
-def _wrong(text: str, place: int, part: str, hint: str) -> ConfigError:
+def _syntax_error(text: str, position: int, part: str, hint: str) -> ConfigError:
     return ConfigError(
-        f"compression {text[:80]!r}: {part[:40]!r} at character {place + 1} makes no sense",
+        f"compression {text[:80]!r}: {part[:40]!r} at character {position + 1} is invalid",
         hint=hint,
     )
 
 
 def wire_of(text: str) -> str:
-    """The wire type of a coding in the tensor table."""
+    """Return the wire type of a compression string: the string, "/" and the block size."""
     return f"{text}/{parse(text).coding.block}"
 
 
 @lru_cache(1024)
 def form_of(wire: str) -> CodingSpec | None:
-    """The coding of a wire type; None for one that is not coded, or that this release lacks."""
+    """Parse a wire type. Return None if it is not a coding that this release supports."""
     text, slash, block = wire.rpartition("/")
     if not slash:
         return None

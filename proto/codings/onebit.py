@@ -14,7 +14,9 @@ _REPLY: Final = Dithering(1)
 
 
 class OneBit(Coding):
-    """Without error feedback the magnitude is mean(|x|), and the sum has one bit, too.
+    """Sign compression with one magnitude per block.
+
+    Without error feedback the magnitude is mean(|x|), and the sum has one bit, too.
 
     With it, the magnitude is sum(x**2) / sum(|x|), which preserves the component along x. The mean
     would hold large elements back for many steps, and that delay destabilizes momentum. The sum is
@@ -35,7 +37,7 @@ class OneBit(Coding):
     def reply_coding(self) -> Coding:
         return _REPLY if self.feedback else self
 
-    def encode(self, numbers: Array, turn: int) -> Array:
+    def encode(self, numbers: Array, seed: int) -> Array:
         with np.errstate(all="ignore"):
             absolute = np.abs(numbers)
             magnitude = absolute.mean(axis=1, dtype="f4")

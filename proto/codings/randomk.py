@@ -1,4 +1,4 @@
-"""randomk: some elements of each block, at indices that are drawn anew in each step.
+"""randomk: some elements of each block, at indices that are redrawn in each step.
 
 Ranks with the same seed draw the same indices, so the sum is as small as a push. If their seeds
 differ, the sum is sent like that of topk. It is exact in both cases. Values are not scaled up to
@@ -19,7 +19,7 @@ SEED_SHIFTS: Final = (0, 10, 20)  # one for each round of the permutation
 
 
 class RandomK(Coding):
-    """keep: elements to send of each block. Each block begins with the seed of its indices."""
+    """Sends ``keep`` random elements of each block, preceded by the seed of their indices."""
 
     block = 1 << INDEX_BITS
 
@@ -27,11 +27,11 @@ class RandomK(Coding):
         self.keep = keep
         self.block_bytes = 4 + 4 * keep
 
-    def encode(self, numbers: Array, turn: int) -> Array:
+    def encode(self, numbers: Array, seed: int) -> Array:
         finite = np.isfinite(numbers).all(axis=1, keepdims=True)
-        if not finite.all():  # all ranks have to see that, wherever it is
+        if not finite.all():  # all ranks must see an overflow, even at an index that is not sent
             numbers = np.where(finite, numbers, np.float32(np.nan))
-        return self._gather(numbers, make_block_seeds(len(numbers), turn))
+        return self._gather(numbers, make_block_seeds(len(numbers), seed))
 
     def _gather(self, numbers: Array, seeds: Array) -> Array:
         values = np.take(numbers, self._draw_indices(seeds))
@@ -49,7 +49,7 @@ class RandomK(Coding):
         return self._gather(total, _seeds(first)).reshape(-1)
 
     def reply(self, total: Array, first: Array) -> Array:
-        """Four zero bytes and the blocks of a push, if those can hold the whole sum."""
+        """Encode the sum as four zero bytes and a push if that is lossless, or else as sparse."""
         coded = self._gather(total, _seeds(first))
         values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
         if np.count_nonzero(values != 0) != np.count_nonzero(total != 0):
@@ -67,7 +67,7 @@ class RandomK(Coding):
         return super().split_reply(payload[4:])
 
     def _draw_indices(self, seeds: Array) -> Array:
-        """Return flat indices: the start of a permutation of each block. Each step is bijective."""
+        """Return the flat indices to send: the first ``keep`` of a seeded permutation per block."""
         indices = np.tile(np.arange(self.keep, dtype="u2"), (len(seeds), 1))
         for shift in SEED_SHIFTS:
             indices *= (seeds >> shift | 1).astype("u2")

@@ -11,14 +11,14 @@ import numpy as np
 
 from gradsum.proto.codings.coding import Array, Reply, ReplyLayout
 
-EACH: Final = 2 + 4  # bytes of an index and its value
+ENTRY_BYTES: Final = 2 + 4  # bytes of an index and its value
 
 
 def pack_sum(total: Array) -> Array:
-    """Return the bytes of a sum, in the smaller layout."""
+    """Encode a sum in the sparse or the dense layout, whichever is smaller."""
     blocks = len(total)
     rows, indices = np.divmod(np.flatnonzero(total != 0), total.shape[1])
-    if 2 * blocks + EACH * len(rows) >= total.nbytes:
+    if 2 * blocks + ENTRY_BYTES * len(rows) >= total.nbytes:
         return _join(np.int32(-blocks), total)
     counts = np.bincount(rows, minlength=blocks).astype("<u2")
     return _join(np.int32(blocks), counts, indices.astype("<u2"), total[rows, indices])
@@ -35,17 +35,17 @@ def valid_sum(payload: Array, blocks: int, block: int) -> bool:
     if payload[:4].view("<i4")[0] < 0:
         return payload.size == 4 + 4 * blocks * block
     count = int(payload[4 : 4 + 2 * blocks].view("<u2").sum())
-    if payload.size != 4 + 2 * blocks + EACH * count:
+    if payload.size != 4 + 2 * blocks + ENTRY_BYTES * count:
         return False
     indices = payload[4 + 2 * blocks : 4 + 2 * (blocks + count)].view("<u2")
     return not count or int(indices.max()) < block
 
 
 def split_sum(payload: Array, block: int) -> Reply:
-    """Split a valid sum into its fields."""
+    """Split an encoded sum into counts, indices and values, or only values if it is dense."""
     blocks, body = int(payload[:4].view("<i4")[0]), payload[4:]
     if blocks < 0:
         return Reply(ReplyLayout.DENSE, -blocks * block, (body,))
-    values = 2 * (blocks + (body.size - 2 * blocks) // EACH)
+    values = 2 * (blocks + (body.size - 2 * blocks) // ENTRY_BYTES)
     fields = body[: 2 * blocks], body[2 * blocks : values], body[values:]
     return Reply(ReplyLayout.SPARSE, blocks * block, fields)

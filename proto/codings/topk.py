@@ -5,21 +5,21 @@ from __future__ import annotations
 import numpy as np
 
 from gradsum.proto.codings.coding import Array, Coding, Reply
-from gradsum.proto.codings.sparse import EACH, pack_sum, split_sum, valid_sum
+from gradsum.proto.codings.sparse import ENTRY_BYTES, pack_sum, split_sum, valid_sum
 
 
 class TopK(Coding):
-    """Ranks choose different indices. The sum has them all: exact, and larger than a push."""
+    """Top-k sparsification. The sum is exact and has all ranks' indices, so it exceeds a push."""
 
     block = 4096
     chooses = True
 
     def __init__(self, keep: int) -> None:
-        """keep: elements to send of each block."""
+        """Create a coding that sends ``keep`` elements of each block."""
         self.keep = keep
-        self.block_bytes = EACH * keep
+        self.block_bytes = ENTRY_BYTES * keep
 
-    def encode(self, numbers: Array, turn: int) -> Array:
+    def encode(self, numbers: Array, seed: int) -> Array:
         indices = self._select(numbers.view("i4") & np.int32(0x7FFFFFFF))
         values = np.take(numbers, indices)
         indices &= self.block - 1
@@ -60,7 +60,7 @@ class TopK(Coding):
     def add(self, coded: Array, total: Array) -> None:
         indices, values = self.unpack(coded)
         with np.errstate(all="ignore"):
-            total.reshape(-1)[indices] += values  # the indices of a block differ
+            total.reshape(-1)[indices] += values  # indices within a block are unique
 
     def reply(self, total: Array, first: Array) -> Array:
         return pack_sum(total)

@@ -57,13 +57,13 @@ Min, Max, Product = ReduceOp.MIN, ReduceOp.MAX, ReduceOp.PRODUCT
 
 
 class Handle(Protocol):
-    """The result of an asynchronous call."""
+    """The handle of an asynchronous collective."""
 
     def poll(self) -> bool:
-        """Whether ``wait`` would return at once."""
+        """Return whether ``wait`` would return without blocking."""
 
     def wait(self) -> Any:
-        """The result."""
+        """Block until the operation completes, and return its result."""
 
 
 class _Scaled:
@@ -90,15 +90,15 @@ class _Scaled:
 class _Broadcast:
     """Handle of a broadcast."""
 
-    def __init__(self, flight: broadcasts.BroadcastHandle, tensor: torch.Tensor) -> None:
-        self._flight = flight
+    def __init__(self, handle: broadcasts.BroadcastHandle, tensor: torch.Tensor) -> None:
+        self._handle = handle
         self._tensor = tensor
 
     def poll(self) -> bool:
-        return self._flight.done()
+        return self._handle.done()
 
     def wait(self) -> torch.Tensor:
-        self._flight.wait()
+        self._handle.wait()
         return self._tensor
 
 
@@ -106,29 +106,29 @@ class _Broadcast:
 
 
 def init(*_: Any, **settings: Any) -> None:
-    """Join the job that the environment names."""
+    """Join the job configured in the environment; see ``gradsum.init``."""
     _refuse_process_set(settings.pop("process_sets", None))
     api.init(**settings)
 
 
 def cross_size() -> int:
-    """Machines of the job, if all have as many workers as this one."""
+    """Return the number of machines, assuming that all have the same number of workers."""
     return size() // local_size()
 
 
 def cross_rank() -> int:
-    """This machine's number, if all have as many workers."""
+    """Return this machine's index, assuming that all have the same number of workers."""
     return rank() // local_size()
 
 
 def is_homogeneous() -> bool:
-    """Whether all machines have as many workers as this one."""
+    """Return whether all machines have as many workers as this one."""
     seen = default.get().session.gather("horovod: local size", local_size())
     return len(set(seen.values())) == 1
 
 
 def _not_built() -> bool:
-    """False: gradsum uses none of Horovod's transports."""
+    """Return False, since gradsum uses none of Horovod's transports."""
     return False
 
 
@@ -137,15 +137,16 @@ nccl_built = ccl_built = ddl_built = cuda_built = rocm_built = _not_built
 
 
 def barrier(process_set: None = None) -> None:
-    """Wait until all ranks have called it."""
+    """Block until all ranks have reached the barrier."""
     _refuse_process_set(process_set)
     api.barrier()
 
 
 def join(device: int = -1) -> int:
-    """This rank has no more batches: wait for the others.
+    """Wait for the other ranks after exhausting this rank's data.
 
-    Returns the rank that took the most steps, whose weights all ranks then have.
+    Returns:
+        The rank that took the most steps, whose weights all ranks receive.
     """
     return api.join()
 
@@ -154,30 +155,32 @@ def join(device: int = -1) -> int:
 
 
 class _Collective(torch.autograd.Function):
-    """A differentiable call; ``back`` computes the gradient of its input."""
+    """A differentiable collective, defined by a forward and a backward function."""
 
     @staticmethod
     def forward(
         ctx: Any,
         tensor: torch.Tensor,
-        there: Callable[[torch.Tensor], Any],
-        back: Callable[[torch.Tensor], Any],
+        forward_fn: Callable[[torch.Tensor], Any],
+        backward_fn: Callable[[torch.Tensor], Any],
     ) -> Any:
-        ctx.back = back
-        return there(tensor)
+        ctx.backward_fn = backward_fn
+        return forward_fn(tensor)
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> Any:
-        return ctx.back(grads[0].contiguous()), None, None
+        return ctx.backward_fn(grads[0].contiguous()), None, None
 
 
 @untraced
 def _differentiable(
-    tensor: torch.Tensor, there: Callable[[torch.Tensor], Any], back: Callable[[torch.Tensor], Any]
+    tensor: torch.Tensor,
+    forward_fn: Callable[[torch.Tensor], Any],
+    backward_fn: Callable[[torch.Tensor], Any],
 ) -> torch.Tensor:
     followed = tensor.requires_grad and torch.is_grad_enabled()
-    call: Any = _Collective.apply if followed else lambda given, there, _: there(given)
-    result: torch.Tensor = call(tensor, there, back)
+    call: Any = _Collective.apply if followed else lambda given, forward_fn, _: forward_fn(given)
+    result: torch.Tensor = call(tensor, forward_fn, backward_fn)
     return result
 
 
@@ -191,13 +194,28 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: None = None,
 ) -> torch.Tensor:
-    """The mean (``op=Sum``: the sum) over all ranks, as a new tensor; differentiable."""
+    """Return the mean or sum of a tensor over all ranks as a new tensor. Differentiable.
 
-    def how(given: torch.Tensor) -> Any:
+    Args:
+        tensor: The input, with the same dtype and shape on all ranks.
+        average: An alternative to ``op``; False means ``Sum``.
+        name: Identifies the tensor across ranks. Unnamed calls are matched by their order.
+        compression: How to compress the tensor for the network.
+        op: ``Average`` (the default) or ``Sum``.
+        prescale_factor: Multiplies the input.
+        postscale_factor: Multiplies the result.
+        process_set: Only the global process set is supported.
+
+    Raises:
+        ValueError: If both ``average`` and ``op`` are given.
+        UsageError: If ``op`` or ``process_set`` is not supported.
+    """
+
+    def reduce(given: torch.Tensor) -> Any:
         scale = (prescale_factor, postscale_factor, process_set)
         return synchronize(_reduce(given, average, name, op, *scale, compression, inplace=False))
 
-    return _differentiable(tensor, how, how)
+    return _differentiable(tensor, reduce, reduce)
 
 
 def allreduce_async(
@@ -209,7 +227,7 @@ def allreduce_async(
     postscale_factor: float = 1.0,
     process_set: None = None,
 ) -> Handle:
-    """Begin an allreduce; do not change the tensor before ``synchronize``."""
+    """Start an ``allreduce`` and return its handle. Do not modify the tensor until it is done."""
     scale = (prescale_factor, postscale_factor, process_set)
     return _reduce(tensor, average, name, op, *scale, Compression.none, inplace=False)
 
@@ -223,7 +241,7 @@ def allreduce_(
     postscale_factor: float = 1.0,
     process_set: None = None,
 ) -> torch.Tensor:
-    """``allreduce`` with the result in the tensor."""
+    """Run ``allreduce`` in place and return the tensor."""
     scale = (prescale_factor, postscale_factor, process_set)
     result: torch.Tensor = synchronize(allreduce_async_(tensor, average, name, op, *scale))
     return result
@@ -238,7 +256,7 @@ def allreduce_async_(
     postscale_factor: float = 1.0,
     process_set: None = None,
 ) -> Handle:
-    """Begin an ``allreduce_``; neither read nor change the tensor before ``synchronize``."""
+    """Start an ``allreduce_`` and return its handle. Do not access the tensor until it is done."""
     scale = (prescale_factor, postscale_factor, process_set)
     return _reduce(tensor, average, name, op, *scale, Compression.none, inplace=True)
 
@@ -253,7 +271,7 @@ def grouped_allreduce(
     postscale_factor: float = 1.0,
     process_set: None = None,
 ) -> list[torch.Tensor]:
-    """``allreduce`` of a list; small tensors share a buffer."""
+    """Run ``allreduce`` on a list of tensors, fusing the small ones into one buffer."""
     scale = (prescale_factor, postscale_factor, process_set)
     handle = _reduce(list(tensors), average, name, op, *scale, compression, inplace=False)
     result: list[torch.Tensor] = synchronize(handle)
@@ -314,7 +332,7 @@ def _means(average: bool | None, op: ReduceOp | None) -> bool:
 
 
 def _unnamed(kind: str, tensors: Sequence[torch.Tensor]) -> str:
-    """A generated name, equal on all ranks that make the same calls."""
+    """Generate a tensor name that is equal on all ranks that make the same calls."""
     shapes = ",".join(f"{dtype_name(t.dtype)}{list(t.shape)}" for t in tensors)
     if len(tensors) > 1:
         shapes = hashlib.blake2b(shapes.encode(), digest_size=8).hexdigest()
@@ -329,30 +347,30 @@ def _unnamed(kind: str, tensors: Sequence[torch.Tensor]) -> str:
 def allgather(
     tensor: torch.Tensor, name: str | None = None, process_set: None = None
 ) -> torch.Tensor:
-    """The rows of all ranks, concatenated; ranks may differ in the first dimension.
+    """Concatenate the tensors of all ranks along the first dimension, whose size may differ.
 
     Differentiable: the gradient of a rank's rows is the mean of all ranks' gradients for them.
     """
     gathering = allgather_async(tensor, name, process_set)
 
-    def back(grad: torch.Tensor) -> torch.Tensor:
+    def backward_fn(grad: torch.Tensor) -> torch.Tensor:
         return allreduce(grad)[gathering.own].reshape(tensor.shape)
 
-    return _differentiable(tensor, lambda _: gathering.wait(), back)
+    return _differentiable(tensor, lambda _: gathering.wait(), backward_fn)
 
 
 @untraced
 def allgather_async(
     tensor: torch.Tensor, name: str | None = None, process_set: None = None
 ) -> gathers.AllGatherHandle:
-    """Begin an allgather; returns when the shapes of all ranks are known."""
+    """Start an ``allgather`` and return its handle. Blocks until all ranks' shapes are known."""
     _refuse_process_set(process_set)
     return gathers.begin(default.get(), tensor, name or "noname")
 
 
 @untraced
 def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
-    """Every rank's value, in rank order; the types are those of ``broadcast_object``."""
+    """Return every rank's ``obj`` in rank order. See ``broadcast_object`` for supported types."""
     data = torch.frombuffer(bytearray(encode(obj)), dtype=torch.uint8)
     length = torch.tensor([data.numel()], device="cpu")
     lengths = allgather(length, f"{name or 'object'}/size").tolist()
@@ -363,22 +381,22 @@ def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
 def broadcast(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: None = None
 ) -> torch.Tensor:
-    """The root's tensor, as a new one; differentiable: the root gets the mean gradient."""
+    """Return a copy of the root rank's tensor. Differentiable: the root gets the mean gradient."""
 
-    def there(given: torch.Tensor) -> torch.Tensor:
+    def forward_fn(given: torch.Tensor) -> torch.Tensor:
         return broadcast_(given.detach().clone(), root_rank, name, process_set)
 
-    def back(grad: torch.Tensor) -> torch.Tensor:
+    def backward_fn(grad: torch.Tensor) -> torch.Tensor:
         mean = allreduce(grad)
         return mean if rank() == root_rank else torch.zeros_like(mean)
 
-    return _differentiable(tensor, there, back)
+    return _differentiable(tensor, forward_fn, backward_fn)
 
 
 def broadcast_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: None = None
 ) -> torch.Tensor:
-    """Overwrite the tensor with the root's."""
+    """Overwrite the tensor in place with that of the root rank, and return it."""
     _refuse_process_set(process_set)
     return _begin_broadcast(tensor, root_rank, name, wait=True).wait()
 
@@ -386,14 +404,14 @@ def broadcast_(
 def broadcast_async(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: None = None
 ) -> Handle:
-    """Begin a ``broadcast``."""
+    """Start a ``broadcast`` and return its handle."""
     return broadcast_async_(tensor.detach().clone(), root_rank, name, process_set)
 
 
 def broadcast_async_(
     tensor: torch.Tensor, root_rank: int, name: str | None = None, process_set: None = None
 ) -> Handle:
-    """Begin a ``broadcast_``."""
+    """Start an in-place broadcast and return its handle."""
     _refuse_process_set(process_set)
     return _begin_broadcast(tensor, root_rank, name, wait=False)
 
@@ -402,12 +420,12 @@ def broadcast_async_(
 def _begin_broadcast(
     tensor: torch.Tensor, root_rank: int, name: str | None, *, wait: bool
 ) -> _Broadcast:
-    """wait: the caller waits at once, so a mismatch between ranks can be raised here."""
+    """Start an in-place broadcast. If ``wait``, block briefly to detect mismatched arguments."""
     client = default.get()
     root = broadcasts.require_rank(client, root_rank)
     label = name or _unnamed("broadcast", [tensor])
     require_writable(tensor, label)
-    if name is None:  # what it is called depends on its shape, and the others have to know it
+    if name is None:  # the generated name depends on the shape, so ranks must agree on it
         call = "a broadcast without a name"
         require_same_once(client, call, entries([("the tensor", tensor)]), root, wait=wait)
     return _Broadcast(broadcasts.begin(client, [(label, tensor)], root), tensor)
@@ -415,7 +433,7 @@ def _begin_broadcast(
 
 @untraced
 def poll(handle: Handle) -> bool:
-    """Whether ``synchronize(handle)`` would return at once."""
+    """Return whether ``synchronize(handle)`` would return without blocking."""
     return handle.poll()
 
 
@@ -440,14 +458,21 @@ def DistributedOptimizer(
     sparse_as_dense: bool = False,
     process_set: None = None,
 ) -> Distributed:
-    """The same optimizer, whose ``step()`` uses the mean (``op=Sum``: the sum) of the gradients.
+    """Make ``optimizer.step()`` use gradients reduced over all ranks, and return the optimizer.
 
-    These arguments are accepted and ignored: gradient_predivide_factor (the service divides once,
-    after the sum, and a mean that fits its dtype never overflows), num_groups and groups (small
-    gradients are always packed), sparse_as_dense (gradients are always sent dense).
+    See ``gradsum.DistributedOptimizer`` for the first four arguments.
+
+    Args:
+        op: ``Average`` or ``Sum``.
+        gradient_predivide_factor: Ignored. The service divides once, after the sum, and a mean that
+            fits its dtype never overflows.
+        num_groups: Ignored; small gradients are always packed.
+        groups: Ignored, like ``num_groups``.
+        sparse_as_dense: Ignored; gradients are always converted to dense tensors.
+        process_set: Only the global process set is supported.
     """
     _refuse_process_set(process_set)
-    chosen = None if compression is Compression.none else compression  # else the setting counts
+    chosen = None if compression is Compression.none else compression  # None selects the setting
     return wrap(
         default.get(),
         optimizer,
@@ -461,5 +486,5 @@ def DistributedOptimizer(
 def _refuse_process_set(process_set: object) -> None:
     if process_set is not None and getattr(process_set, "process_set_id", 1) != 0:
         raise UsageError(
-            "process sets are not supported", hint="leave out process_set=: all ranks take part"
+            "process sets are not supported", hint="omit process_set=: all ranks take part"
         )

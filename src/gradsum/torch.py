@@ -1,7 +1,7 @@
 """gradsum for stock torch training.
 
-``gradsum.torch.attach(model)`` joins the job that the environment names, if necessary, and lets the
-service sum the gradients of a DistributedDataParallel model. For an FSDP2 model that is sharded
+``gradsum.torch.attach(model)`` joins the job configured in the environment, if necessary, and lets
+the service sum the gradients of a DistributedDataParallel model. For an FSDP2 model that is sharded
 within each node, it sums them between the nodes.
 
 ``init_process_group("gradsum")`` joins the job, ``destroy_process_group()`` leaves it, and
@@ -31,21 +31,28 @@ Model = TypeVar("Model", bound=Module)
 
 
 def attach(model: Model, compression: Compressor | str | None = None) -> Model:
-    """Let the service sum the gradients of a model; returns the model.
+    """Reduce a model's gradients through the service.
 
-    Call it once, before the first backward pass.
+    Call it once, before the first backward pass. If a sum fails, the backward pass raises its error
+    (with DDP, as a RuntimeError with the same message).
 
     - The gradients of a DistributedDataParallel model are averaged over all workers of the job.
-    - Those of a model under ``fully_shard`` are summed over the ranks with the same shard, after
-      FSDP has reduced them inside its mesh. Shard over one node, not over all of them.
-    - If the job has a single process, a plain model is returned unchanged, since accelerate and
-      Trainer do not wrap it.
+    - Those of a ``fully_shard`` model are summed over the ranks with the same shard, after FSDP has
+      reduced them within its mesh. Shard over one node, not over all of them.
+    - In a single-process job, a plain model is returned unchanged, since accelerate and Trainer do
+      not wrap it.
 
-    compression: as for ``DistributedOptimizer``. FSDP has its own: MixedPrecisionPolicy.
+    Args:
+        model: A DistributedDataParallel or ``fully_shard`` model.
+        compression: See ``DistributedOptimizer``. With FSDP, use MixedPrecisionPolicy instead.
 
-    Raises TypeError for another kind of model, UsageError if the process group does not have all
-    workers of the job, and MismatchError if ranks have meshes of different shapes. A backward pass
-    raises the error of a failed sum (DDP: a RuntimeError with its text).
+    Returns:
+        The same model.
+
+    Raises:
+        TypeError: If the model is of another type.
+        UsageError: If the process group does not contain all workers of the job.
+        MismatchError: If ranks have meshes of different shapes.
     """
     require_compressor(compression)
     shards = fsdp_hook.is_fsdp_module(model)
@@ -66,7 +73,7 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
         return model
     if compression is not None:
         raise UsageError(
-            "attach(compression=) of a sharded model",
+            "attach(compression=) is not supported for a sharded model",
             hint="call fully_shard() with mp_policy=MixedPrecisionPolicy(reduce_dtype=...)",
         )
     fsdp_hook.attach(default.get(), model)

@@ -149,7 +149,7 @@ def test_push_pull_in_all_its_forms() -> None:
     assert gradsum.push_pull_inplace(given, name="b") is given
     handle = gradsum.push_pull_async(given, average=False, name="c")
     assert gradsum.poll(handle)
-    with pytest.raises(TypeError, match="Tensor is no handle"):
+    with pytest.raises(TypeError, match="Tensor is not a handle"):
         gradsum.synchronize(given)
     assert gradsum.synchronize(handle) is gradsum.synchronize(handle)
     assert gradsum.synchronize(gradsum.push_pull_async_inplace([given], name="d"))[0] is given

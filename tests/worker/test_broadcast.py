@@ -268,7 +268,7 @@ def test_bad_arguments() -> None:
             broadcast.parameters(client, [("a", torch.zeros(1)), ("_orig_mod.a", torch.zeros(1))])
         with pytest.raises(TypeError, match=r"'lr' is a float.*broadcast_object"):
             broadcast.parameters(client, {"lr": 0.1})
-        with pytest.raises(UsageError, match="root_rank=3, but ranks are 0"):
+        with pytest.raises(UsageError, match="root_rank=3, but the job's ranks are 0"):
             broadcast.parameters(client, {}, root=3)
         for odd in (0.0, "0", None):
             with pytest.raises(UsageError, match=f"root_rank={odd!r} is not a whole number"):

@@ -322,7 +322,7 @@ def test_a_gradient_that_is_changed_on_its_way() -> None:
         for p in model.parameters():
             assert p.grad is not None
             p.grad.mul_(2)
-        with pytest.raises(UsageError, match="was changed while its sum was on the way"):
+        with pytest.raises(UsageError, match="was modified while it was being summed"):
             model(data(0, 0))
 
     NaiveCluster(2, late=True).run(work)

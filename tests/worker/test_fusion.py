@@ -175,7 +175,7 @@ def test_a_tensor_changed_while_its_list_is_on_the_way_is_an_error() -> None:
         rows = [torch.ones(4), torch.ones(2)]
         handle = start(client, rows, "g", inplace=True)
         rows[1].add_(1)
-        with pytest.raises(UsageError, match="was changed while its sum was on the way"):
+        with pytest.raises(UsageError, match="was modified while it was being summed"):
             handle.wait()
 
     NaiveCluster(1).run(work)

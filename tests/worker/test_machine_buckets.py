@@ -22,7 +22,7 @@ from gradsum.worker.training.hierarchical import buckets
 from gradsum.worker.training.hierarchical.bucket_pushes import BucketPushes
 from gradsum.worker.training.hierarchical.buckets import BucketRound, assign_buckets
 from gradsum.worker.training.hierarchical.collectives import Collectives
-from gradsum.worker.training.hierarchical.two_level_sums import SumInFlight, Turns
+from gradsum.worker.training.hierarchical.two_level_sums import OrderedStage, SumInFlight
 from gradsum.worker.training.optimizer.parameters import Tracked
 from gradsum.worker.training.optimizer.window import WindowEnd
 from tests.worker.lanes import Lane, everywhere
@@ -79,7 +79,7 @@ class Sums:
     def supports(self, tensor: torch.Tensor) -> bool:
         return True
 
-    def blank(self, length: int, dtype: torch.dtype) -> torch.Tensor:
+    def allocate_padded(self, length: int, dtype: torch.dtype) -> torch.Tensor:
         if self.full:
             self.full -= 1
             raise torch.cuda.OutOfMemoryError("CUDA out of memory")
@@ -115,7 +115,7 @@ def test_a_bucket_waits_for_its_gradients_but_the_host_does_not(
         gradient = torch.zeros(2)
         lanes.stream = Lane(3, threading.RLock())
         lanes.stream.start(lambda g=gradient, n=index: g.fill_(n + 1.0), ())  # type: ignore[misc]
-        round_.give(index, gradient)
+        round_.add_gradient(index, gradient)
     sums: Any = Sums()
     with NoValuesOfTheHost():
         round_.begin(sums, average=True, priority=0)
@@ -191,16 +191,16 @@ def test_the_process_group_of_a_gpu_ends_before_the_job_is_left(
 
 def test_steps_have_the_order_of_their_places_not_of_their_events() -> None:
     taken: list[Any] = []
-    turns = Turns(taken.append)
+    turns = OrderedStage(taken.append)
     a: Any = "a"
     b: Any = "b"
     c: Any = "c"
     turns.add(a)
-    turns.due(b)
+    turns.mark_ready(b)
     turns.add(b)
-    turns.due(c)
+    turns.mark_ready(c)
     assert taken == []
-    turns.due(a)
+    turns.mark_ready(a)
     assert taken == ["a", "b"]
     turns.add(c)
     assert taken == ["a", "b", "c"]

@@ -59,7 +59,7 @@ def test_a_process_group_is_summed_by_machine_if_it_is_spread_evenly() -> None:
             r"torch.distributed.*missing on rank 2-3(.|\n)*init_process_group",
         ),
         (homes("aabb", gpus="0101"), None),
-        (homes("aabb", gpus="0100"), r"ranks 2 and 3 use the same one of host-b(.|\n)*set_device"),
+        (homes("aabb", gpus="0100"), r"ranks 2 and 3 share a GPU on host-b(.|\n)*set_device"),
     ],
 )
 def test_what_is_lacking_is_named_with_a_remedy(

@@ -112,7 +112,7 @@ def test_a_changed_gradient_is_named(lanes, complete, replaced):
         optimizer, a, b, c = warmed_up(client)
         backward(a + b + c if complete else a + b, 1.0)
         b.grad = b.grad * 2 if replaced else b.grad.mul_(2)
-        with pytest.raises(UsageError, match="'opt0/b' was changed"):
+        with pytest.raises(UsageError, match="'opt0/b' was modified"):
             optimizer.step()
 
     NaiveCluster(1).run(work)

@@ -26,7 +26,7 @@ def lanes(monkeypatch):
 def test_sizes_share_one_buffer_for_each_power_of_two(lanes):
     pool = SharedStaging()
     for nbytes in range(1000, 4000, 7):
-        pool.give(pool.take(lanes, nbytes))
+        pool.release(pool.acquire(lanes, nbytes))
     assert sorted(map(len, lanes.memory)) == [1024, 2048, 4096]
     assert lanes.allocations == 3
     del pool
@@ -35,13 +35,13 @@ def test_sizes_share_one_buffer_for_each_power_of_two(lanes):
 
 def test_a_buffer_is_not_shared_while_the_device_reads_it_or_between_devices(lanes):
     pool = SharedStaging()
-    first = pool.take(lanes, 100)
-    first.landed = lanes.run_inbound(lambda: None, [], [])
-    pool.give(first)
-    assert pool.take(lanes, 100) is not first
-    first.landed.run()
-    assert pool.take(LateLanes(), 100) is not first
-    assert pool.take_clean(lanes, 120) is first
+    first = pool.acquire(lanes, 100)
+    first.last_read = lanes.run_inbound(lambda: None, [], [])
+    pool.release(first)
+    assert pool.acquire(lanes, 100) is not first
+    first.last_read.run()
+    assert pool.acquire(LateLanes(), 100) is not first
+    assert pool.acquire_zeroed(lanes, 120) is first
     assert first.host[:120].tolist() == [0] * 120
     assert lanes.waits == 0
 

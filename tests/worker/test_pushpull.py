@@ -145,7 +145,7 @@ def test_a_change_under_way_is_reported() -> None:
         handle = start(client, tensor)
         tensor.mul_(2)
         client.session.barrier()
-        with pytest.raises(UsageError, match="'x' was changed while its sum"):
+        with pytest.raises(UsageError, match="'x' was modified while it"):
             handle.wait()
 
     NaiveCluster(2).run(work)

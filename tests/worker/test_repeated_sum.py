@@ -89,5 +89,14 @@ def test_memory_stays_reserved_after_a_timeout(client, monkeypatch):
 def test_a_change_during_the_wait_is_detected(client, monkeypatch):
     tensor, wait = torch.ones(2, 2), NaiveHandle.wait
     monkeypatch.setattr(NaiveHandle, "wait", lambda handle: (tensor.add_(1), wait(handle))[1])
-    with pytest.raises(UsageError, match="'t' was changed"):
+    with pytest.raises(UsageError, match="'t' was modified"):
         api.push_pull(tensor, name="t")
+
+
+def test_the_priority_survives_the_fallback_to_the_general_path(client):
+    for priority in (3, None):
+        api.push_pull(torch.ones(2, 2).t(), name="t", priority=priority)
+    assert [each[3] for each in client.session.cluster.handed[1:]] == [
+        -3,
+        pushpull.HIGHEST_PRIORITY,
+    ]

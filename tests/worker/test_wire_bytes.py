@@ -78,7 +78,7 @@ def test_writing_the_wire_bytes_is_no_change_by_the_user() -> None:
     wire_bytes(tensor)[:] = bytes(range(16))
     watch.require_same(tensor, "t")
     tensor.add_(1)
-    with pytest.raises(UsageError, match=r"(?s)'t' was changed.*synchronize\(\)"):
+    with pytest.raises(UsageError, match=r"(?s)'t' was modified.*synchronize\(\)"):
         watch.require_same(tensor, "t")
 
 

@@ -1,1 +1,1 @@
-"""Calls that all ranks make together: push_pull, broadcast, allgather, join."""
+"""Collective operations: push_pull, all-reduce, broadcast, allgather and join."""

@@ -26,13 +26,13 @@ class _Use(NamedTuple):
 class _List(NamedTuple):
     """A list of tensors that one round writes to, and their storages."""
 
-    places: frozenset[int]
+    storages: frozenset[int]
     tensors: tuple[torch.Tensor, ...]
     handle: Handle
 
 
 class OpenMemory:
-    """The memory in use by one client's push_pull calls, by storage."""
+    """Tracks the memory used by pending push_pull calls, indexed by storage."""
 
     def __init__(self) -> None:
         self._uses: dict[int, list[_Use]] = {}
@@ -43,51 +43,55 @@ class OpenMemory:
         here costs nothing unless another call overlaps it in time. Use it without the lock."""
 
     def in_use(self) -> bool:
-        """Return whether any round may be open."""
+        """Return whether any push_pull may still be using a tensor's memory."""
         return bool(self._uses or self._lists or self.blocking)
 
     def require_free(self, pairs: Sequence[tuple[str, torch.Tensor]], writes: bool) -> None:
-        """Raise UsageError if a tensor's memory is used by an open round or by another of
-        ``pairs``. writes: the new round writes to the tensors."""
+        """Raise UsageError if a tensor overlaps a pending push_pull or another tensor of ``pairs``.
+
+        ``writes`` tells whether the new call writes to its tensors.
+        """
         with self._lock:
             self._forget_done()
             here: dict[int, list[_Use]] = {}
             for name, tensor in pairs:
-                use, place = _Use(name, _span(tensor), writes, None), _storage(tensor)
-                for other in self._at(place) + here.get(place, []):
+                use, storage = _Use(name, _span(tensor), writes, None), _storage(tensor)
+                for other in self._find_uses(storage) + here.get(storage, []):
                     _require_apart(use, other)
-                here.setdefault(place, []).append(use)
+                here.setdefault(storage, []).append(use)
 
     def require_apart(self, name: str, tensors: Sequence[torch.Tensor], writes: bool) -> None:
-        """``require_free`` for a list, with a fast check first: without a common storage nothing
-        can overlap."""
-        places = [_storage(tensor) for tensor in tensors]
+        """Raise UsageError if tensors of a list overlap each other or a pending push_pull.
+
+        Address ranges are compared only if a storage is shared.
+        """
+        storages = [_storage(tensor) for tensor in tensors]
         with self._lock:
             self._forget_done()
-            busy = not self._uses.keys().isdisjoint(places) or any(
-                not each.places.isdisjoint(places) for each in self._lists
+            busy = not self._uses.keys().isdisjoint(storages) or any(
+                not each.storages.isdisjoint(storages) for each in self._lists
             )
-        if busy or len(set(places)) < len(places):
+        if busy or len(set(storages)) < len(storages):
             self.require_free([(f"{name}.{i}", t) for i, t in enumerate(tensors)], writes)
 
-    def _at(self, place: int) -> list[_Use]:
-        """All uses of a storage, including those by lists."""
-        return self._uses.get(place, []) + [
+    def _find_uses(self, storage: int) -> list[_Use]:
+        """Return the pending operations that use a storage, including those on tensor lists."""
+        return self._uses.get(storage, []) + [
             _Use(each.handle.name, _span(tensor), True, each.handle)
             for each in self._lists
-            if place in each.places
+            if storage in each.storages
             for tensor in each.tensors
-            if _storage(tensor) == place
+            if _storage(tensor) == storage
         ]
 
     def add_all(self, handle: Handle, tensors: Sequence[torch.Tensor]) -> None:
-        """Remember the memory of a list that the round writes to, until the handle is done."""
-        places = frozenset(_storage(tensor) for tensor in tensors)
+        """Mark the tensors' memory as being written until the handle is done."""
+        storages = frozenset(_storage(tensor) for tensor in tensors)
         with self._lock:
-            self._lists.append(_List(places, tuple(tensors), handle))
+            self._lists.append(_List(storages, tuple(tensors), handle))
 
     def add(self, name: str, tensor: torch.Tensor, writes: bool, handle: Handle) -> None:
-        """Remember the memory until the handle is done."""
+        """Mark the tensor's memory as in use until the handle is done."""
         use = _Use(name, _span(tensor), writes, handle)
         with self._lock:
             self._uses.setdefault(_storage(tensor), []).append(use)
@@ -98,12 +102,12 @@ class OpenMemory:
             self._uses.setdefault(_storage(tensor), []).append(use)
             self.blocking.pop(handle, None)
         self._lists = [each for each in self._lists if not each.handle.done()]
-        for place, uses in list(self._uses.items()):
+        for storage, uses in list(self._uses.items()):
             rest = [use for use in uses if use.handle is not None and not use.handle.done()]
             if rest:
-                self._uses[place] = rest
+                self._uses[storage] = rest
             else:
-                del self._uses[place]
+                del self._uses[storage]
 
 
 def _require_apart(new: _Use, old: _Use) -> None:
@@ -111,9 +115,9 @@ def _require_apart(new: _Use, old: _Use) -> None:
     if not overlap or not (new.name == old.name or new.writes or old.writes):
         return
     raise UsageError(
-        f"tensor {new.name!r} is pushed again while its round is open"
+        f"tensor {new.name!r} is pushed again while its previous sum is pending"
         if new.name == old.name
-        else f"tensor {new.name!r} shares memory with {old.name!r}, whose round is open",
+        else f"tensor {new.name!r} shares memory with {old.name!r}, whose sum is still pending",
         tensor=new.name,
         hint="call synchronize() on the first handle, or push a copy",
     )
@@ -124,7 +128,7 @@ def _storage(tensor: torch.Tensor) -> int:
 
 
 def _span(tensor: torch.Tensor) -> range:
-    """The addresses from the first to the last element."""
+    """Return the address range from the tensor's first to its last element."""
     if not tensor.numel():
         return range(0)
     steps = zip(tensor.shape, tensor.stride(), strict=True)

@@ -19,43 +19,43 @@ from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.wire_bytes import dtype_name, host_copy, require_dense, wire_bytes
 
-_LEAST: Final = 1024
-"""Bytes of the smallest buffer."""
+_MIN_BUFFER_BYTES: Final = 1024
+"""The minimum size of an allgather buffer, in bytes."""
 
 
 class AllGatherHandle:
-    """An allgather in flight."""
+    """The handle of a pending allgather."""
 
     def __init__(
         self,
         like: torch.Tensor,
         rows: list[int],
-        rooms: list[torch.Tensor],
-        flights: list[broadcast.BroadcastHandle],
+        buffers: list[torch.Tensor],
+        handles: list[broadcast.BroadcastHandle],
         own: slice,
     ) -> None:
         self._like = like
         self._rows = rows
-        self._rooms = rooms
-        self._flights = flights
+        self._buffers = buffers
+        self._handles = handles
         self._result: torch.Tensor | None = None
         self.own: Final = own
         """This rank's rows in the result."""
 
     def poll(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
-        return all(flight.done() for flight in self._flights)
+        """Return whether ``wait`` would return or raise without blocking."""
+        return all(handle.done() for handle in self._handles)
 
     def wait(self) -> torch.Tensor:
         """Wait for the result: the rows of rank 0, then those of rank 1, and so on."""
         if self._result is None:
-            for flight in self._flights:
-                flight.wait()
+            for handle in self._handles:
+                handle.wait()
             parts = []
-            for rows, room in zip(self._rows, self._rooms, strict=True):
+            for rows, buffer in zip(self._rows, self._buffers, strict=True):
                 shape = (rows, *self._like.shape[1:])
                 part = torch.empty(shape, dtype=self._like.dtype, device="cpu")
-                wire_bytes(part)[:] = wire_bytes(room)[: part.nbytes]
+                wire_bytes(part)[:] = wire_bytes(buffer)[: part.nbytes]
                 parts.append(part)
             self._result = torch.cat(parts).to(self._like.device)
         return self._result
@@ -63,32 +63,32 @@ class AllGatherHandle:
 
 def begin(client: Client, tensor: torch.Tensor, name: str) -> AllGatherHandle:
     """Start an allgather. All ranks call it with the same name. A scalar counts as one row."""
-    mine = host_copy(require_dense(tensor, name).detach())
-    mine = mine.reshape(1) if mine.dim() == 0 else mine
-    seen = client.session.gather(f"allgather {name}", _described(mine))
+    local = host_copy(require_dense(tensor, name).detach())
+    local = local.reshape(1) if local.dim() == 0 else local
+    seen = client.session.gather(f"allgather {name}", _described(local))
     kinds = {rank: (dtype, tuple(rest)) for rank, (dtype, _, rest) in seen.items()}
     first = min(kinds)
-    odd = next((rank for rank, kind in kinds.items() if kind != kinds[first]), None)
-    if odd is not None:
+    mismatched = next((rank for rank, kind in kinds.items() if kind != kinds[first]), None)
+    if mismatched is not None:
         raise MismatchError(
             f"allgather {name!r}: rank {first} has rows of {kinds[first]}, "
-            f"rank {odd} of {kinds[odd]}",
+            f"rank {mismatched} of {kinds[mismatched]}",
             tensor=name,
             hint="ranks may differ in the first dimension only",
         )
     rows = {rank: int(seen[rank][1]) for rank in sorted(seen)}
-    each = mine.element_size() * mine.shape[1:].numel()
-    rooms, flights = [], []
+    each = local.element_size() * local.shape[1:].numel()
+    buffers, handles = [], []
     for rank, count in rows.items():
-        room = torch.zeros(_rounded(count * each), dtype=torch.uint8, device="cpu")
+        buffer = torch.zeros(_rounded(count * each), dtype=torch.uint8, device="cpu")
         if rank == client.session.rank:
-            wire_bytes(room)[: mine.nbytes] = wire_bytes(mine)
-        pair = (f"gathered/{name}/{room.numel()}", room)
-        rooms.append(room)
-        flights.append(broadcast.begin(client, [pair], rank))
+            wire_bytes(buffer)[: local.nbytes] = wire_bytes(local)
+        pair = (f"gathered/{name}/{buffer.numel()}", buffer)
+        buffers.append(buffer)
+        handles.append(broadcast.begin(client, [pair], rank))
     before = sum(count for rank, count in rows.items() if rank < client.session.rank)
     own = slice(before, before + rows[client.session.rank])
-    return AllGatherHandle(tensor, list(rows.values()), rooms, flights, own)
+    return AllGatherHandle(tensor, list(rows.values()), buffers, handles, own)
 
 
 def _described(tensor: torch.Tensor) -> list[Any]:
@@ -96,4 +96,4 @@ def _described(tensor: torch.Tensor) -> list[Any]:
 
 
 def _rounded(nbytes: int) -> int:
-    return max(_LEAST, 1 << max(nbytes - 1, 0).bit_length())
+    return max(_MIN_BUFFER_BYTES, 1 << max(nbytes - 1, 0).bit_length())

@@ -2,18 +2,18 @@
 
 Rules:
 
-- Calls have no names. A call is identified by its group, dtype, number of elements and turn (V2);
-  every rank must make the same calls in the same order, as for all collectives.
-- Calls of equal size take turns under AT_ONCE names, so they do not wait for each other. The
-  names of a group share one reservation of the servers' memory (``pools``).
+- Calls have no names. A call is identified by its group, dtype, number of elements and call count
+  (V2); every rank must make the same calls in the same order, as for all collectives.
+- Calls of equal size rotate through MAX_IN_FLIGHT names, so they do not wait for each other. The
+  names of a group share one reservation of the servers' memory (``MemoryReservation``).
 - A call of all workers is a fence point. A call of a smaller group is not, since the groups make
   different numbers of calls.
-- The names that a group registers last as long as the job. After NAMES of them, new kinds of calls
-  do not use the service, on all ranks from the same call on.
+- The names that a group registers last as long as the job. After MAX_NAMES of them, new kinds of
+  calls do not use the service, on all ranks from the same call on.
 
 Code that waits in C++ gets a torch future, which the I/O thread completes when the round ends.
-Torch keeps the text of an exception only if a callback raised it, so each future that is returned
-is the result of a callback.
+Torch keeps the message of an exception only if a callback raised it, so each future that is
+returned is the result of a callback.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ from gradsum.worker.tensors.wire_bytes import (
 log = logging.getLogger(__name__)
 
 MAX_IN_FLIGHT: Final = 4
-"""Calls of the same dtype and size that can be in flight at once."""
+"""The number of all-reduces of one dtype and size that can be in flight at once."""
 
-NAMES: Final = 4096
-"""Tensor names that one group may register."""
+MAX_NAMES: Final = 4096
+"""The maximum number of tensor names that one process group may register."""
 
-_SHOWN: Final = 48
+_MAX_LABEL_LENGTH: Final = 48
 """Characters of the list of ranks to include in a group's name, which has limited length."""
 
 T = TypeVar("T")
@@ -78,10 +78,12 @@ def require_fixed(session: Session, what: str) -> None:
 
 
 class AllReduce:
-    """Sums and means of one group of ranks."""
+    """Runs the all-reduces of one group of ranks through the service."""
 
     def __init__(self, client: Client, group: str, ranks: tuple[int, ...] = ()) -> None:
-        """group: a name, the same on all its ranks. ranks: ascending; () means all workers."""
+        """Create the group named ``group`` on each of its sorted ``ranks``; () means all
+        workers.
+        """
         self._client = client
         self._group = group
         self._policy = Policy(ranks=ranks)
@@ -90,14 +92,14 @@ class AllReduce:
         self._ignores_compression = client.session.settings.compression != "none"
 
     def supports(self, tensor: torch.Tensor) -> bool:
-        """Whether the service can sum this tensor. The answer is the same on all ranks."""
+        """Return whether the service can sum this tensor. The answer is the same on all ranks."""
         if tensor.dtype not in SUMMABLE or tensor.layout != torch.strided or not tensor.numel():
             return False
         calls = self._calls.get((tensor.dtype, tensor.numel()), 0)
-        return calls >= MAX_IN_FLIGHT or self._names < NAMES
+        return calls >= MAX_IN_FLIGHT or self._names < MAX_NAMES
 
     def has_failed(self) -> bool:
-        """Return whether the job has ended before this rank has left it."""
+        """Return whether the job failed or was stopped while this rank was still a member."""
         session = self._client.session
         try:
             session.check()
@@ -109,21 +111,24 @@ class AllReduce:
 
     @classmethod
     def among(cls, client: Client, ranks: Iterable[int], kind: str) -> Self:
-        """Create a group of some ranks. Only these call it, and they create their groups of a
-        ``kind`` in the same order."""
+        """Create a subgroup of ranks.
+
+        Only its members call this, and they must create groups of one ``kind`` in the same order.
+        """
         chosen = tuple(sorted(ranks))
-        label = f"{kind} of {len(chosen)}: {_short(chosen)}"
+        label = f"{kind} of {len(chosen)}: {_label_ranks(chosen)}"
         return cls(client, f"{label} #{client.turn(label)}", chosen)
 
     @profiled("gradsum::push")
     def begin(self, tensor: torch.Tensor, *, average: bool, staging: Staging | None = None) -> Sum:
-        """Start one call. The tensor must not be read or written before the handle is done.
+        """Start an in-place all-reduce. Do not access the tensor until its handle is done.
 
-        staging: pinned memory to use; by default that of the process.
+        ``staging`` is the pool of pinned memory; it defaults to the process-wide one.
         """
         if _thread.completing:
             raise UsageError(
-                "all_reduce() in a callback of another sum's future: it would block the thread "
+                "all_reduce() is not allowed in a callback of another sum's future: "
+                "it would block the thread "
                 "that receives sums, and ranks could start their calls in different orders",
                 hint="wait() for the first all-reduce, then start the second one",
             )
@@ -171,19 +176,23 @@ class AllReduce:
         return spec._replace(shape=(tensor.numel(),))
 
 
-def _short(ranks: tuple[int, ...]) -> str:
-    """A name of limited length for a set of ranks."""
+def _label_ranks(ranks: tuple[int, ...]) -> str:
+    """Return a name of limited length for a set of ranks."""
     text = format_ranges(ranks)
-    if len(text) <= _SHOWN:
+    if len(text) <= _MAX_LABEL_LENGTH:
         return text
-    return f"{text[:_SHOWN]}.. {hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}"
+    return (
+        f"{text[:_MAX_LABEL_LENGTH]}.. {hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}"
+    )
 
 
 def future_of_all(
     handles: Sequence[Handle], result: Callable[[], T], devices: Sequence[torch.device]
 ) -> torch.futures.Future[T]:
-    """Return a future that gets the value of ``result()`` when all rounds have ended, or their
-    first error. devices: those of the result; ``torch.futures.collect_all`` would lose them."""
+    """Return a future that resolves to ``result()`` when all handles are done, or to their error.
+
+    ``devices`` are those of the result, which ``torch.futures.collect_all`` would not preserve.
+    """
     accelerators: list[Any] = [each for each in dict.fromkeys(devices) if each.type != "cpu"]
     raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
     ended = itertools.count(1)

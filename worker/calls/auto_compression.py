@@ -1,9 +1,8 @@
-"""``compression="auto"``: measures the links once, and chooses for all ranks.
+"""``compression="auto"``: measures the bandwidth once and selects a compression for all ranks.
 
-- In shared memory, and on links faster than a core compresses, nothing is compressed.
-- Else tensors are sent as int8, the strongest form that hardly changes how a model learns. Stronger
-  ones are for the user to choose.
-- An elastic job compresses nothing: a rank that comes later could not take part in the measurement.
+- Nothing is compressed over shared memory, or over links faster than a CPU core can compress.
+- Otherwise tensors are sent as int8, the strongest format that barely affects convergence.
+- Elastic jobs are not compressed, since a rank that joins later would miss the measurement.
 """
 
 from __future__ import annotations
@@ -23,12 +22,14 @@ from gradsum.worker.tensors.compression import AUTO, Compression, Compressor, re
 
 CHOICE: Final = "int8"
 FAST: Final = 250e6
-"""Bytes/s from which int8 would cost more time than it saves: it takes away three quarters of the
-bytes, and a core codes and decodes 0.5 GB/s."""
+"""The bandwidth in bytes/s above which int8 costs more time than it saves.
+
+It removes 75% of the bytes, and a core encodes and decodes 0.5 GB/s.
+"""
 
 SMALL, LARGE = 64 << 10, 1 << 20
-"""Bytes of the tensors that are summed to measure the links. Their difference leaves out delays."""
-ROUNDS: Final = 3  # the fastest counts
+"""Sizes of the two bandwidth probes, in bytes. Subtracting their times cancels the latency."""
+ROUNDS: Final = 3  # per probe; the fastest is used
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -36,15 +37,17 @@ _log = logging.getLogger("gradsum.worker")
 def resolve_compression(
     client: Client, compression: Compressor | str | None, default: str = "none"
 ) -> Compressor:
-    """The compressor of an argument, for ``auto`` the one that fits this job. default: for None.
-    All ranks call it."""
+    """Return the Compressor for a ``compression`` argument, using ``default`` for None.
+
+    The first use of "auto" measures the bandwidth, so all ranks must make the call.
+    """
     compressor = require_compressor(compression, default)
     if compressor.name != AUTO:
         return compressor
-    chosen: Compressor | None = client.chosen
+    chosen: Compressor | None = client.auto_compressor
     if chosen is None:
         chosen, why = _choose(client)
-        client.chosen = chosen
+        client.auto_compressor = chosen
         client.session.notes["compression"] = f"{chosen.name}, because {why}"
         _log.info("compression auto: %s, because %s", chosen.name, why)
     return chosen
@@ -56,28 +59,28 @@ def _choose(client: Client) -> tuple[Compressor, str]:
         return Compression.none, "there is one worker"
     if session.elastic:
         return Compression.none, "the job is elastic"
-    small = _seconds(client, SMALL)  # before that, no server has said whether it shares memory
+    small = _time_sum(client, SMALL)  # transports are known only after a first sum
     shared = all(how == "shm" for how in session.transports().values())
-    places = set(map(tuple, session.gather("places of workers", [machine(), shared]).values()))
-    if len(places) == 1 and shared:
+    locations = set(map(tuple, session.gather("places of workers", [machine(), shared]).values()))
+    if len(locations) == 1 and shared:
         return Compression.none, "all gradients stay in the memory of one machine"
-    seconds = max(session.gather("speed of links", _seconds(client, LARGE) - small).values())
+    seconds = max(session.gather("speed of links", _time_sum(client, LARGE) - small).values())
     if seconds * FAST <= LARGE - SMALL:
         return Compression.none, "links are faster than a core compresses"
     rate = (LARGE - SMALL) / seconds
     return require_compressor(CHOICE), f"the slowest link carries {rate / 1e6:.3g} MB/s"
 
 
-def _seconds(client: Client, nbytes: int) -> float:
-    """The shortest time of a sum of so many bytes."""
+def _time_sum(client: Client, nbytes: int) -> float:
+    """Sum a tensor of ``nbytes`` several times and return the shortest time in seconds."""
     tensor = torch.empty(nbytes // 4, dtype=torch.float32, device="cpu")
     shape = tuple(tensor.shape)
-    name = f'compression="auto", which all ranks need, {nbytes}'  # warnings of a rank that waits
+    name = f'compression="auto", which all ranks need, {nbytes}'  # shown in stall warnings
     spec = TensorSpec(name, "float32", "float32", shape, Policy())
     (entry,) = client.enter([spec])
     found = []
     for _ in range(ROUNDS):
-        tensor.fill_(1)  # zeros would not travel
+        tensor.fill_(1)  # zeros would not be sent
         start = time.perf_counter()
         entry.sum(
             client.session, tensor, tensor, average=True, priority=HIGHEST_PRIORITY

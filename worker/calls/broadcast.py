@@ -57,7 +57,7 @@ def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Para
         return  # a rank that joins a running job receives them with its State
     root = require_rank(client, root)
     pairs = [(f"{prefix}{name}", tensor) for name, tensor in _pairs(params)]
-    require_same(client, f"broadcast of {prefix}*", entries(pairs, f"{_place(root)}/"), root)
+    require_same(client, f"broadcast of {prefix}*", entries(pairs, f"{_name_prefix(root)}/"), root)
     tensors(client, pairs, root)
     for synchronizer in list(client.outer.values()):
         synchronizer.note_broadcast(tensor for _, tensor in pairs)
@@ -66,19 +66,19 @@ def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Para
 def tensors(
     client: Client, pairs: list[tuple[str, torch.Tensor]], root: int, ranks: tuple[int, ...] = ()
 ) -> None:
-    """Broadcast named tensors. ranks: the ranks that take part; () means all."""
+    """Broadcast named tensors in place among ``ranks``, or among all ranks if it is empty."""
     begin(client, pairs, root, ranks).wait()
 
 
 class BroadcastHandle:
-    """The broadcasts of one call. ``wait`` starts the batches after the first ``BUFFERS``."""
+    """A pending broadcast. Batches beyond the first ``BUFFERS`` are started by ``wait``."""
 
     def __init__(
         self, client: Client, pairs: list[tuple[str, torch.Tensor]], policy: Policy
     ) -> None:
         self._session = client.session
         self._is_root = client.session.rank == policy.root
-        specs = [client.fitting(spec_of(name, tensor, policy)) for name, tensor in pairs]
+        specs = [client.disambiguate(spec_of(name, tensor, policy)) for name, tensor in pairs]
         self._entries = enumerate(client.enter(specs), HIGHEST_PRIORITY)
         self._pending = deque(split_batches([tensor for _, tensor in pairs]))
         self._reuses_buffers = len(self._pending) > BUFFERS
@@ -86,11 +86,11 @@ class BroadcastHandle:
         self._start_batches()
 
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
+        """Return whether ``wait`` would return or raise without blocking."""
         return not self._pending and all(h.done() for _, handles in self._started for h in handles)
 
     def wait(self) -> None:
-        """On the root: wait until everything was sent. On other ranks: until it has arrived."""
+        """Block until the root has sent all tensors or, on other ranks, until all have arrived."""
         try:
             while self._started:
                 batch, handles = self._started[0]
@@ -115,8 +115,11 @@ class BroadcastHandle:
             self._started.append((batch, handles))
 
     def _abandon_batches(self) -> None:
-        """Submit the remaining tensors without waiting. A job can survive a failed broadcast, and
-        all ranks must then have counted the same number of rounds for each name (V2)."""
+        """Submit the remaining tensors without waiting.
+
+        A job can survive a failed broadcast, and all ranks must then have counted the same number
+        of rounds for each name (V2).
+        """
         while self._pending:
             for tensor in self._pending.popleft().tensors:
                 if self._is_root:
@@ -127,7 +130,7 @@ class BroadcastHandle:
     def _submit(
         self, source: memoryview | None, sink: Sink | None, ready: Ready | None = None
     ) -> Handle:
-        """Start the round of the next tensor."""
+        """Submit the next tensor of the broadcast and return its handle."""
         priority, entry = next(self._entries)
         return entry.submit(self._session, source, sink, priority, ready)
 
@@ -137,38 +140,42 @@ def begin(
 ) -> BroadcastHandle:
     """Start to broadcast named tensors."""
     policy = Policy(kind=BROADCAST, root=root, ranks=tuple(sorted(ranks)))
-    place = _place(root, *ranks)
-    return BroadcastHandle(client, [(f"{place}/{name}", tensor) for name, tensor in pairs], policy)
+    prefix = _name_prefix(root, *ranks)
+    return BroadcastHandle(client, [(f"{prefix}/{name}", tensor) for name, tensor in pairs], policy)
 
 
-def _place(*ranks: int) -> str:
-    """The prefix of a broadcast's tensor names: the root, and the ranks if not all take part."""
+def _name_prefix(*ranks: int) -> str:
+    """Return the prefix of a broadcast's tensor names: the root, and the ranks if not all take
+    part.
+    """
     return f"broadcast/{'.'.join(map(str, ranks))}"
 
 
 def value(
     client: Client, obj: Any, root: int = 0, name: str | None = None, ranks: tuple[int, ...] = ()
 ) -> Any:
-    """Return the root's ``obj`` on every rank; the argument of other ranks is ignored. The root
-    raises TypeError for a type that tensors/serialization.py does not list."""
+    """Return the root's ``obj`` on every rank; the argument of other ranks is ignored.
+
+    The root raises TypeError for a type that tensors/serialization.py does not list.
+    """
     client.session.check()
     root = require_rank(client, root)
-    am_root = client.session.rank == root
-    data = encode(obj) if am_root else b""
+    is_root = client.session.rank == root
+    data = encode(obj) if is_root else b""
     if not ranks:
         require_same_once(client, f"broadcast of the object {name or 'value'!r}", (), root)
     size = torch.tensor(len(data), dtype=torch.int64, device="cpu")
-    place = f"object/{name or 'value'}"
-    tensors(client, [(f"{place}/size", size)], root, ranks)
+    prefix = f"object/{name or 'value'}"
+    tensors(client, [(f"{prefix}/size", size)], root, ranks)
     length = int(size)
-    # Round up, so that changing lengths register few tensor names; this wastes at most 25 %.
+    # Round up, so that changing lengths register few tensor names; this wastes at most 25%.
     unit = 1 << max(length.bit_length() - 3, 0)
     capacity = -(-max(length, 1) // unit) * unit
-    room = torch.zeros(capacity, dtype=torch.uint8, device="cpu")
-    if am_root:
-        wire_bytes(room)[:length] = data
-    tensors(client, [(f"{place}/{capacity}", room)], root, ranks)
-    return obj if am_root else decode(wire_bytes(room)[:length])
+    buffer = torch.zeros(capacity, dtype=torch.uint8, device="cpu")
+    if is_root:
+        wire_bytes(buffer)[:length] = data
+    tensors(client, [(f"{prefix}/{capacity}", buffer)], root, ranks)
+    return obj if is_root else decode(wire_bytes(buffer)[:length])
 
 
 def optimizer_state(client: Client, optimizer: torch.optim.Optimizer, root: int = 0) -> None:
@@ -178,17 +185,17 @@ def optimizer_state(client: Client, optimizer: torch.optim.Optimizer, root: int 
         return  # a rank that joins a running job receives it with its State
     root = require_rank(client, root)
     require_same(client, "broadcast of an optimizer's state", _parameters(optimizer), root)
-    am_root = client.session.rank == root
+    is_root = client.session.rank == root
     found: list[torch.Tensor] = []
     state = optimizer.state_dict()
-    plan = _lift(without_local(state), found) if am_root else None
-    plan = value(client, plan, root, "optimizer state")
-    specs = [(t.dtype, tuple(t.shape)) for t in found] if am_root else _specs(plan)
-    held = found if am_root else [torch.empty(s, dtype=d, device="cpu") for d, s in specs]
+    structure = _extract_tensors(without_local(state), found) if is_root else None
+    structure = value(client, structure, root, "optimizer state")
+    specs = [(t.dtype, tuple(t.shape)) for t in found] if is_root else _specs(structure)
+    held = found if is_root else [torch.empty(s, dtype=d, device="cpu") for d, s in specs]
     tensors(client, [(f"state/{i}", tensor) for i, tensor in enumerate(held)], root)
-    if not am_root:
+    if not is_root:
         optimizer.load_state_dict(
-            with_residuals(_lower(plan, iter(held)), state, client.session.rank)
+            with_residuals(_restore_tensors(structure, iter(held)), state, client.session.rank)
         )
 
 
@@ -212,22 +219,22 @@ def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:
     return list(pairs.items())
 
 
-def _lift(node: Any, found: list[torch.Tensor]) -> Any:
+def _extract_tensors(node: Any, found: list[torch.Tensor]) -> Any:
     """Replace each tensor in a nested structure by a marker, and append the tensor to ``found``."""
     if isinstance(node, torch.Tensor):
         found.append(node)
         return ("tensor", dtype_name(node.dtype), tuple(node.shape))
     if isinstance(node, dict):
-        return ("dict", [(key, _lift(child, found)) for key, child in node.items()])
+        return ("dict", [(key, _extract_tensors(child, found)) for key, child in node.items()])
     if isinstance(node, list | tuple):
         tag = "list" if isinstance(node, list) else "tuple"
-        return (tag, [_lift(child, found) for child in node])
+        return (tag, [_extract_tensors(child, found) for child in node])
     return ("value", node)
 
 
-def _specs(plan: Any) -> list[tuple[torch.dtype, tuple[int, ...]]]:
-    """The dtype and shape of each marker, in order."""
-    tag, *rest = plan
+def _specs(structure: Any) -> list[tuple[torch.dtype, tuple[int, ...]]]:
+    """Return the dtype and shape of each tensor marker in a nested structure, in order."""
+    tag, *rest = structure
     if tag == "tensor":
         return [(getattr(torch, rest[0]), rest[1])]
     if tag == "dict":
@@ -235,29 +242,31 @@ def _specs(plan: Any) -> list[tuple[torch.dtype, tuple[int, ...]]]:
     return [s for child in rest[0] for s in _specs(child)] if tag in ("list", "tuple") else []
 
 
-def _lower(plan: Any, found: Any) -> Any:
-    """The reverse of ``_lift``: replace each marker by the next tensor of ``found``."""
-    tag, *rest = plan
+def _restore_tensors(structure: Any, found: Any) -> Any:
+    """Rebuild a nested structure, replacing each tensor marker with the next item of ``found``."""
+    tag, *rest = structure
     if tag == "tensor":
         return next(found)
     if tag == "value":
         return rest[0]
     if tag == "dict":
-        return {key: _lower(child, found) for key, child in rest[0]}
-    children = [_lower(child, found) for child in rest[0]]
+        return {key: _restore_tensors(child, found) for key, child in rest[0]}
+    children = [_restore_tensors(child, found) for child in rest[0]]
     return children if tag == "list" else tuple(children)
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[Signature]:
-    """The parameters by position, since an optimizer's state has no names."""
+    """Yield the position and shape of each parameter, since optimizer state has no names."""
     for number, group in enumerate(optimizer.param_groups):
-        for place, parameter in enumerate(group["params"]):
-            yield f"group {number}, parameter {place}", f"{list(parameter.shape)}"
+        for index, parameter in enumerate(group["params"]):
+            yield f"group {number}, parameter {index}", f"{list(parameter.shape)}"
 
 
 def require_rank(client: Client, root: Any) -> int:
-    """The root as an int; UsageError if there is no such rank."""
+    """Return ``root`` as an int. Raise UsageError if it is not a rank of the job."""
     rank = require_int(root, "root_rank")
     if rank not in client.session.ranks:
-        raise UsageError(f"root_rank={rank}, but ranks are {format_ranges(client.session.ranks)}")
+        raise UsageError(
+            f"root_rank={rank}, but the job's ranks are {format_ranges(client.session.ranks)}"
+        )
     return rank

@@ -28,7 +28,7 @@ from gradsum.worker.interfaces import Handle, Session
 
 
 class Client:
-    """A session and what belongs to it."""
+    """A worker's state in one job: its session, registered tensors and wrapped optimizers."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -40,17 +40,17 @@ class Client:
         self.compression_states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         """The CompressionState of each module, which outlives the module's wrappers."""
         self.memory = OpenMemory()
-        self.chosen: Any = None
-        """The Compressor that ``compression="auto"`` stands for, once that is known."""
+        self.auto_compressor: Any = None
+        """The Compressor selected by ``compression="auto"``; None until it is first used."""
         self.fusions: dict[tuple[str | None, Any], Any] = {}  # of lists, by name and compression
         self.repeated: dict[str | None, RepeatedSum] = {}  # by the name of the call
-        self.pools: dict[str, Any] = {}  # see pools.py
+        self.pools: dict[str, Any] = {}  # the MemoryReservation of each pool of names
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.closing: weakref.WeakSet[Any] = weakref.WeakSet()
         """Objects to ``close`` before this process leaves the job, or to ``abort`` if it failed."""
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        """The OuterSteps of optimizers that step alone, by name, in the order of their creation."""
+        """The synchronizers of local SGD and asynchronous optimizers, by name in creation order."""
         self._entries: dict[str, Entry] = {}
         self._policies: dict[str, Policy] = {}
         self._turns: dict[str, int] = {}
@@ -70,7 +70,7 @@ class Client:
             entry = self._entries.get(name)
             if (entry.spec.policy if entry else self._policies.setdefault(name, chosen)) != chosen:
                 raise MismatchError(
-                    f"name {name!r} has another policy already",
+                    f"name {name!r} already has another policy",
                     tensor=name,
                     hint="declare a name once, before its first use",
                 )
@@ -80,7 +80,7 @@ class Client:
         self._optimizers.append(weakref.ref(optimizer))
 
     def close(self) -> None:
-        """Make all delayed steps, and leave the job."""
+        """Apply all delayed optimizer steps, then leave the job."""
         try:
             self.apply_delayed_steps()
             self.session.check()
@@ -92,12 +92,12 @@ class Client:
         self.session.close()
 
     def apply_delayed_steps(self) -> None:
-        """Make all steps that ``cross_barrier`` has delayed."""
+        """Apply all optimizer steps that ``cross_barrier`` has delayed."""
         for optimizer in self.optimizers():
             optimizer.settle()
 
     def flush(self) -> None:
-        """Finish what optimizers have begun; see ``api.flush``."""
+        """Complete the pending work of all wrapped optimizers; see ``api.flush``."""
         for optimizer in self.optimizers():
             optimizer.flush()
         for steps in list(self.outer.values()):
@@ -107,37 +107,41 @@ class Client:
         """Stop the wrapped optimizers of these parameters from pushing until their next step."""
         self.apply_delayed_steps()
         keys = {id(parameter) for parameter in parameters}
-        for holder in list(self.gradient_keys):
-            if holder.holds(keys):
-                holder.give_way(frozenset())
+        for owner in list(self.gradient_keys):
+            if owner.holds(keys):
+                owner.give_way(frozenset())
 
     def catch_up(self) -> None:
-        """This rank has joined a running job: continue with the version numbers of the others."""
+        """Advance all tensor versions to those of the other ranks, after joining a running job."""
         for entry in self._entries.values():
             entry.catch_up(self.session.begun(entry.key))
         for gradients in list(self.gradient_keys):
             gradients.catch_up()
 
     def optimizers(self) -> list[Any]:
-        """The wrapped optimizers, in the order of wrapping."""
+        """Return the wrapped optimizers, in the order of wrapping."""
         return [alive for ref in self._optimizers if (alive := ref()) is not None]
 
     def turn(self, what: str) -> int:
-        """The number of earlier calls with the same argument. It numbers calls on all ranks."""
+        """Return the counter named ``what`` and increment it, to number calls alike on all
+        ranks.
+        """
         with self._lock:
             turn = self._turns.get(what, 0)
             self._turns[what] = turn + 1
         return turn
 
     def policy(self, name: str) -> Policy:
-        """The declared policy of a name, or the default: all ranks contribute and receive."""
+        """Return the declared policy of a name, or the default: all ranks contribute and
+        receive.
+        """
         return self._policies.get(name, _DEFAULT)
 
-    def fitting(self, spec: TensorSpec) -> TensorSpec:
-        """The spec under its own name or, if this rank has used it for something else, ``name#2``.
+    def disambiguate(self, spec: TensorSpec) -> TensorSpec:
+        """Return the spec, renamed to ``name#2`` and so on if a different tensor has its name.
 
-        For names that the user did not choose: two models may both have a "0.weight". Ranks that
-        make the same calls get the same name.
+        This is for generated names: two models may both have a "0.weight". Ranks that make the same
+        calls get the same name.
         """
         for count in itertools.count(1):
             renamed = spec if count == 1 else spec._replace(name=f"{spec.name}#{count}")
@@ -147,7 +151,7 @@ class Client:
         return renamed
 
     def enter(self, specs: Sequence[TensorSpec], pool: tuple[str, int] = ("", 0)) -> list[Entry]:
-        """The entries for the specs; new ones are registered in one call.
+        """Return the Entry of each tensor spec, registering new ones in a single request.
 
         Raises MismatchError if this rank has used a name with another dtype, shape or policy.
         """
@@ -179,8 +183,14 @@ def _require_same(old: TensorSpec, new: TensorSpec) -> None:
 _DEFAULT = Policy()
 
 
-class Pool:
-    """This rank's sums in one pool. They are collective calls, so one starts at a time."""
+class MemoryReservation:
+    """Server memory that is reserved for a pool of tensor names.
+
+    A server needs memory for a tensor only while it is summed. Process groups and buckets use many
+    names, but few at a time, so a pool counts toward the job's memory limit with the peak bytes
+    that a rank has had in flight. The reservation grows before a sum would exceed it. The sums are
+    collective calls, so they start one at a time.
+    """
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = weakref.proxy(client)
@@ -191,8 +201,11 @@ class Pool:
         self._sums: dict[str, tuple[int, weakref.ref[Handle]]] = {}
 
     def enter(self, spec: TensorSpec) -> Entry:
-        """Register a name if it is new, and reserve memory for its next sum. Call ``track`` once
-        that has started. Raises ProtocolError if the job would exceed its limit."""
+        """Register a tensor if it is new, and reserve server memory for its next sum.
+
+        Call ``track`` once the sum has started. Raises ProtocolError if the job's limit is
+        exceeded.
+        """
         client: Client = self._client
         needed = self._reserved
         if spec.name not in self._sums and self._used + spec.held > needed:
@@ -204,8 +217,10 @@ class Pool:
         return client.enter([spec], (self._name, needed))[0]
 
     def track(self, spec: TensorSpec, handle: Handle) -> None:
-        """Count a sum as in flight until its handle is done. Sums of one name run one after the
-        other (V2), so they count once."""
+        """Count a sum as in flight until its handle is done.
+
+        Sums of one name run one after the other (V2), so they count once.
+        """
         nbytes = spec.held
         if spec.name not in self._sums:
             self._used += nbytes
@@ -219,9 +234,11 @@ class Pool:
                 self._used -= nbytes
 
 
-def pool_of(client: Client, spec: TensorSpec) -> Pool:
-    """Return the pool of the names that have this prefix, up to the first "/", and this domain."""
+def pool_of(client: Client, spec: TensorSpec) -> MemoryReservation:
+    """Return the reservation shared by tensors with the same ranks and name prefix (up to "/")."""
     prefix, ranks = spec.name.partition("/")[0], spec.policy.ranks
     name = f"{prefix}/{ranks[0]}+{len(ranks)}" if ranks else prefix
-    pool: Pool = client.pools.get(name) or client.pools.setdefault(name, Pool(client, name))
+    pool: MemoryReservation = client.pools.get(name) or client.pools.setdefault(
+        name, MemoryReservation(client, name)
+    )
     return pool

@@ -1,4 +1,4 @@
-"""A tensor name of this process, and the sums that are started under it."""
+"""A registered tensor name, and the pending sums started under it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ Through: TypeAlias = Callable[[TensorSink], Sink]
 
 
 class Sum:
-    """One tensor of a call in flight."""
+    """The pending sum of one tensor."""
 
     __slots__ = ("_sink", "handle", "tensor")
 
     def __init__(self, tensor: torch.Tensor, sink: Result, handle: Handle) -> None:
-        """tensor: the one that gets the sum."""
+        """Create a pending sum whose result is written to ``tensor``."""
         self.tensor = tensor
         self.handle = handle
         self._sink = sink
@@ -36,13 +36,15 @@ class Sum:
 
 
 class Entry:
-    """A registered name: its key, the number of rounds started so far, and the pinned memory that a
-    device's tensors of this name pass through."""
+    """A registered tensor name with its key, round counter, encoder and pinned memory pool."""
 
     __slots__ = ("_count", "_lock", "coder", "key", "spec", "staging")
 
     def __init__(self, key: int, spec: TensorSpec, begun: int = 0) -> None:
-        """begun: versions that had ended when this rank joined a running job."""
+        """Create an entry.
+
+        ``begun`` counts the rounds completed before this rank joined the job.
+        """
         self.key = key
         self.spec = spec
         self.staging: Staging = shared_staging()
@@ -51,7 +53,7 @@ class Entry:
         self._lock = threading.Lock()
 
     def catch_up(self, begun: int) -> None:
-        """This rank has joined a running job, whose other ranks have started ``begun`` rounds."""
+        """Advance the round counter to ``begun``, after this rank has joined a running job."""
         self._count = max(self._count, begun)
 
     def sum(
@@ -65,10 +67,12 @@ class Entry:
         staging: Staging | None = None,
         through: Through | None = None,
     ) -> Sum:
-        """Push a tensor as the next round of this name. The sum or mean is written to ``target``.
+        """Start the next sum of this tensor name.
 
-        staging: pinned memory to use; None for that of the name. through: makes a sink that passes
-        the sum on to the given one.
+        Args:
+            target: Receives the sum or mean.
+            staging: The pool of pinned memory; defaults to that of the entry.
+            through: A function that wraps the sink, for example to rescale the sum.
         """
         sink, (source, ready) = stage_tensor(
             tensor,
@@ -80,8 +84,8 @@ class Entry:
             self._count + 1,
             relayed=self.coder is not None and session.relayed,
         )
-        taker = sink if through is None else through(sink)
-        return Sum(target, sink, self.submit(session, source, taker, priority, ready))
+        wrapped = sink if through is None else through(sink)
+        return Sum(target, sink, self.submit(session, source, wrapped, priority, ready))
 
     def submit(
         self,
@@ -91,7 +95,7 @@ class Entry:
         priority: int,
         ready: Ready | None = None,
     ) -> Handle:
-        """Start the next round of this name. The lock passes versions to the session in order."""
+        """Submit the tensor's next round to the session. The lock keeps versions in order."""
         with self._lock:
             handle = session.submit(self.key, self._count + 1, source, sink, priority, ready)
             self._count += 1

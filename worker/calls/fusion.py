@@ -1,13 +1,13 @@
 """Tensor fusion: the small tensors of a list share one buffer, which is summed as one tensor.
 
-This is possible because every rank passes a list as a whole: no tensor of it waits for another one
-that never comes. Rules:
+This is possible because every rank passes a list in one call, so no tensor waits for a missing one.
+Rules:
 
 - Tensors of the same dtype that are smaller than ``pack_bytes`` share a buffer.
 - They are copied in when the list is pushed, and copied out when its result is awaited.
 - Each tensor is also registered under its own name, so that an error can name both sides if the
   lists differ between ranks (I1).
-- The division of a list is computed once. Later calls only check that the list has not changed.
+- The grouping of a list is computed once. Later calls only check that the list has not changed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class FusedRound:
-    """One round of a fused tensor."""
+    """The pending sum of several small tensors in one buffer."""
 
     __slots__ = ("_buffer", "_fused", "_inplace", "_sum", "_tensors", "_versions", "handle")
 
@@ -57,13 +57,13 @@ class FusedRound:
         self.handle = found.handle
 
     def finish(self) -> dict[int, torch.Tensor]:
-        """The results by their place in the list. Call it after the handle is done."""
+        """Return the results, keyed by list position. Call it after the handle is done."""
         self._sum.finish()
         buffer = self._buffer
         if self._inplace:
             if self._versions != _versions(self._tensors):
                 raise UsageError(
-                    f"a tensor of {self.handle.name!r} was changed while its sum was on the way",
+                    f"a tensor of {self.handle.name!r} was modified while it was being summed",
                     tensor=self.handle.name,
                     hint="call synchronize() before you change it",
                 )
@@ -73,7 +73,7 @@ class FusedRound:
         else:
             results = [view.clone() for view in buffer.views]
         self._fused.release(buffer)
-        return dict(zip(self._fused.places, results, strict=True))
+        return dict(zip(self._fused.positions, results, strict=True))
 
 
 def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
@@ -81,16 +81,18 @@ def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 
 def _device(tensors: Sequence[torch.Tensor]) -> torch.device:
-    """The device on which to fuse the tensors: their own, or the host if they have several."""
+    """Return the device on which to fuse the tensors: their own, or the host if they have
+    several.
+    """
     devices = {tensor.device for tensor in tensors}
     return devices.pop() if len(devices) == 1 else torch.device("cpu")
 
 
 class FusedTensor:
-    """The tensors at ``places`` of a list, summed as one tensor."""
+    """The small tensors at ``positions`` of a list, summed as one tensor."""
 
-    def __init__(self, entry: Entry, places: list[int], shapes: list[torch.Size]) -> None:
-        self.places = places
+    def __init__(self, entry: Entry, positions: list[int], shapes: list[torch.Size]) -> None:
+        self.positions = positions
         self._entry = entry
         self._layout = FlatLayout(shapes)
         self._dtype: torch.dtype = getattr(torch, entry.spec.dtype)
@@ -121,14 +123,13 @@ class FusedTensor:
             return FlatBuffer(self._layout, flat)
 
     def release(self, buffer: FlatBuffer) -> None:
-        """The buffer can be used for another round."""
+        """Return a host buffer to the pool. Device buffers are left to torch's allocator."""
         if isinstance(buffer, HostFlatBuffer):
             self._pool.release(buffer)
 
 
 class Fusion:
-    """The division of one list, made at its first call: ``fused`` tensors, and those that are
-    summed ``alone``."""
+    """The cached grouping of a tensor list into ``fused`` buffers and tensors summed ``alone``."""
 
     def __init__(
         self, client: Client, specs: list[TensorSpec], tensors: Sequence[torch.Tensor], name: str
@@ -136,32 +137,32 @@ class Fusion:
         self._signature = _signature(tensors)
         limit = client.session.pack_bytes
         groups: dict[tuple[str, str, Policy], list[int]] = {}
-        for place, (spec, tensor) in enumerate(zip(specs, tensors, strict=True)):
+        for position, (spec, tensor) in enumerate(zip(specs, tensors, strict=True)):
             small = 0 < spec.nbytes < limit
             if small and tensor.dtype in SUMMABLE and not tensor.is_complex():
-                groups.setdefault((spec.dtype, spec.wire, spec.policy), []).append(place)
-        kept = {kind: places for kind, places in groups.items() if len(places) > 1}
+                groups.setdefault((spec.dtype, spec.wire, spec.policy), []).append(position)
+        kept = {kind: positions for kind, positions in groups.items() if len(positions) > 1}
         buffers = [
             TensorSpec(
                 f"{name}[{kind[0] if numbers_of(kind[1]) == 1 else kind[1]}]",
                 kind[0],
                 kind[1],
-                (sum(tensors[place].numel() for place in places),),
+                (sum(tensors[position].numel() for position in positions),),
                 kind[2],
                 1,
             )
-            for kind, places in kept.items()
+            for kind, positions in kept.items()
         ]
         entries = client.enter([*specs, *buffers])
         self.fused = [
-            FusedTensor(entry, places, [tensors[place].shape for place in places])
-            for entry, places in zip(entries[len(specs) :], kept.values(), strict=True)
+            FusedTensor(entry, positions, [tensors[position].shape for position in positions])
+            for entry, positions in zip(entries[len(specs) :], kept.values(), strict=True)
         ]
-        taken = {place for places in kept.values() for place in places}
+        taken = {position for positions in kept.values() for position in positions}
         self.alone = [(p, entries[p]) for p in range(len(tensors)) if p not in taken]
 
     def fits(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Whether a list has the shapes, dtypes and devices that this division was made for."""
+        """Return whether a list has the shapes, dtypes and devices of this cached grouping."""
         tensorial = all(isinstance(tensor, torch.Tensor) for tensor in tensors)
         return tensorial and _signature(tensors) == self._signature
 

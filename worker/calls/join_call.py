@@ -35,26 +35,28 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     client.session.check()
     if client.machines is not None:
         raise UsageError(
-            "join() with GRADSUM_LOCAL=group: the ranks of a machine need each other for every sum",
-            hint="set GRADSUM_LOCAL=relay, or off, for all workers; or give all ranks equally many "
-            "batches and leave out join()",
+            "join() with GRADSUM_LOCAL=group: every sum requires all ranks of a machine",
+            hint="set GRADSUM_LOCAL=relay, or off, for all workers; or give all ranks the same "
+            "number of batches and omit join()",
         )
     optimizers = client.optimizers()
     for optimizer in optimizers:
         optimizer.flush()
-    alone = list(client.outer.values())
-    for steps in alone:
+    synchronizers = list(client.outer.values())
+    for steps in synchronizers:
         steps.leave()
-    chosen = states or (*optimizers, *(steps.optimizer for steps in alone))
+    chosen = states or (*optimizers, *(steps.optimizer for steps in synchronizers))
     named = [pair for i, state in enumerate(chosen) for pair in _tensors(f"join.{i}.", state)]
-    last = _furthest(client, client.session.join(), sum(o.windows for o in [*optimizers, *alone]))
+    last = _furthest(
+        client, client.session.join(), sum(o.windows for o in [*optimizers, *synchronizers])
+    )
     require_same(client, "join()", entries(named), last)
     broadcast.tensors(client, named, last)
     return last
 
 
 def _furthest(client: Client, last: int, windows: int) -> int:
-    """The rank that has closed the most windows; ``last`` if it is among several."""
+    """Return the rank that took the most optimizer steps, preferring ``last`` in a tie."""
     seen = client.session.gather("join", windows)
     return max(seen, key=lambda rank: (seen[rank], rank == last, -rank))
 
@@ -90,8 +92,8 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
         return
     longest = max(value[0] for value in seen.values())
     rows = _all_digests(client, digests, longest)
-    places = range(longest)
-    wrong = [i for i in places if len({tuple(row[i : i + 1]) for row in rows.values()}) > 1]
+    positions = range(longest)
+    wrong = [i for i in positions if len({tuple(row[i : i + 1]) for row in rows.values()}) > 1]
     names = [name for name, _ in named]
     own = _running(state) if isinstance(state, torch.nn.Module) else frozenset()
     serious = [i for i in wrong if i >= len(names) or names[i] not in own]
@@ -101,7 +103,7 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
 
 
 def _common(client: Client, named: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-    """Where ranks train alone, replace their parameters by the common ones."""
+    """Replace parameters trained with local SGD by their last synchronized values."""
     outer = {
         mine.data_ptr(): common
         for steps in client.outer.values()
@@ -112,7 +114,7 @@ def _common(client: Client, named: list[tuple[str, Any]]) -> list[tuple[str, Any
 
 
 def _running(module: torch.nn.Module) -> frozenset[str]:
-    """Names of the statistics that norm layers compute from a rank's own batches."""
+    """Return the names of the running statistics of a module's normalization layers."""
     return frozenset(
         f"{prefix}.{name}" if prefix else name
         for prefix, layer in module.named_modules(remove_duplicate=False)

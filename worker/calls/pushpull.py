@@ -38,9 +38,9 @@ Named: TypeAlias = list[tuple[str, torch.Tensor]]
 
 
 class _Part(NamedTuple):
-    """A tensor that is summed alone, and its place in the call's list."""
+    """An unfused tensor of a push_pull, with its position in the list and its pending sum."""
 
-    place: int
+    position: int
     tensor: torch.Tensor
     watch: VersionGuard
     sum: Sum
@@ -57,9 +57,9 @@ class PushPullHandle:
         self._lock = threading.Lock()
 
     def poll(self) -> bool:
-        """Whether the result is ready. After True the tensors may be modified again.
+        """Return whether the result is ready; if so, the tensors may be modified again.
 
-        Raises the error that ended the round, as ``wait`` does.
+        Raises the operation's error if it failed, as ``wait`` does.
         """
         if not all(handle.done() for handle in self._handles()):
             return False
@@ -67,8 +67,10 @@ class PushPullHandle:
         return True
 
     def wait(self, timeout: float | None = None) -> Result:
-        """Wait for the sum or mean; a second call returns the same tensors. Raises StallTimeout
-        after ``timeout`` seconds."""
+        """Wait for the sum or mean; a second call returns the same tensors.
+
+        Raises StallTimeout after ``timeout`` seconds.
+        """
         with self._lock:
             if self._result is None:
                 results = self._finish(timeout)
@@ -86,13 +88,15 @@ class PushPullHandle:
             rest = None if deadline is None else max(0.0, deadline - time.monotonic())
             if not handle.wait(rest).present:
                 name = handle.name
-                raise ProtocolError(f"round of {name!r} ended without a sum", tensor=name)
+                raise ProtocolError(
+                    f"round of {name!r} completed without returning a sum", tensor=name
+                )
         for part in self._parts:
             part.watch.require_same(part.tensor, part.sum.handle.name)
-        results = {part.place: part.sum.finish() for part in self._parts}
+        results = {part.position: part.sum.finish() for part in self._parts}
         for fused in self._fused:
             results.update(fused.finish())
-        return [results[place] for place in sorted(results)]
+        return [results[position] for position in sorted(results)]
 
 
 @profiled("gradsum::push")
@@ -107,12 +111,14 @@ def start(
     inplace: bool,
     waits: bool = False,
 ) -> PushPullHandle:
-    """Start the rounds of all tensors; see ``api.push_pull`` for the arguments. waits: the caller
-    does nothing else before they have ended."""
+    """Start a push_pull and return its handle; see ``api.push_pull`` for the arguments.
+
+    ``waits`` is True if the caller blocks on the handle immediately.
+    """
     policy = client.policy(name or "")
     if policy.op == STATE and average:
         raise UsageError(
-            f"the running value {name!r} has no mean: ranks push it as often as they like",
+            f"the running value {name!r} cannot be averaged: ranks push it at different rates",
             tensor=name,
             hint="pass average=False, and divide what you push",
         )
@@ -122,8 +128,8 @@ def start(
         client.session.check()
     if inplace:
         require_writable(tensors, name or "")
-    priority = HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
-    call = _Call(client, average, priority, inplace)
+    order = HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
+    call = _PushPullCall(client, average, order, inplace)
     if not isinstance(tensors, list | tuple):
         pairs = _named(tensors, name)
         client.memory.require_free(pairs, inplace)
@@ -154,7 +160,7 @@ def _specs(
     ]
 
 
-class _Call(NamedTuple):
+class _PushPullCall(NamedTuple):
     """The arguments that all tensors of one call share."""
 
     client: Client
@@ -162,8 +168,8 @@ class _Call(NamedTuple):
     priority: int
     inplace: bool
 
-    def alone(self, place: int, entry: Entry, tensor: torch.Tensor) -> _Part:
-        """Start the round of one tensor."""
+    def alone(self, position: int, entry: Entry, tensor: torch.Tensor) -> _Part:
+        """Start the sum of one unfused tensor."""
         target = (
             tensor
             if self.inplace
@@ -174,14 +180,14 @@ class _Call(NamedTuple):
             self.client.session, tensor, target, average=self.average, priority=self.priority
         )
         self.client.memory.add(entry.spec.name, tensor, self.inplace, found.handle)
-        return _Part(place, tensor, watch, found)
+        return _Part(position, tensor, watch, found)
 
     def many(self, fusion: Fusion, tensors: Sequence[torch.Tensor]) -> PushPullHandle:
-        """Start the rounds of a list."""
-        parts = [self.alone(place, entry, tensors[place]) for place, entry in fusion.alone]
+        """Start the sums of a tensor list, fusing the small tensors."""
+        parts = [self.alone(position, entry, tensors[position]) for position, entry in fusion.alone]
         rounds = []
         for fused in fusion.fused:
-            members = [tensors[place] for place in fused.places]
+            members = [tensors[position] for position in fused.positions]
             round_ = fused.begin(
                 self.client.session, members, self.average, self.priority, self.inplace
             )

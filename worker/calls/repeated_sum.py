@@ -36,9 +36,10 @@ def is_repeatable(entry: Entry, tensor: torch.Tensor) -> bool:
 
 
 class RepeatedSum:
-    """What the calls with one name share. listed: the tensor is passed as a list of one."""
+    """Cached state for repeated push_pull calls with one name.
 
-    __slots__ = ("_dtype", "_entry", "_listed", "_memory", "_session", "_shape")
+    ``listed`` is True if the tensor is passed as a one-element list.
+    """
 
     def __init__(self, session: Session, memory: OpenMemory, entry: Entry, listed: bool) -> None:
         self._session = session
@@ -78,7 +79,7 @@ class RepeatedSum:
         outcome = handle.wait()
         memory.blocking.pop(handle, None)  # not after a timeout: the round is still open then
         if not outcome.present:
-            raise ProtocolError(f"round of {name!r} ended without a sum", tensor=name)
+            raise ProtocolError(f"round of {name!r} completed without returning a sum", tensor=name)
         if tensor._version != version:
             raise changed_error(name)
         return [result] if self._listed else result

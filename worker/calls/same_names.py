@@ -4,9 +4,9 @@ Rules:
 
 - A difference raises MismatchError on every rank, before any data is sent. It names both sides.
 - The call itself does not need the other ranks yet, and the root of a broadcast may be far ahead of
-  its readers. So a rank waits for the others' answers for MOMENT seconds only, and only at the
-  first call with a set of tensors.
-- Answers that arrive later are compared by a thread, which ends the job if they differ.
+  the receivers. So a rank waits for the others' answers for CHECK_TIMEOUT seconds only, and only at
+  the first call with a set of tensors.
+- Answers that arrive later are compared by a thread, which fails the job if they differ.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
-MOMENT: Final = 5.0
+CHECK_TIMEOUT: Final = 5.0
 """Seconds to wait for the other ranks' answers before the call continues without them."""
 
 Signature: TypeAlias = tuple[str, str]
-"""A tensor's name, and a text (dtype and shape) that must be the same on all ranks."""
+"""A tensor's name, and a string (dtype and shape) that must be the same on all ranks."""
 
 _HINT: Final = "build the same model on every rank before this call, and pass the same part of it"
 
 
-def entries(pairs: Iterable[tuple[str, torch.Tensor]], place: str = "") -> list[Signature]:
-    """The entries of named tensors. place: put before each name."""
-    return [(f"{place}{name}", f"{dtype_name(t.dtype)}{list(t.shape)}") for name, t in pairs]
+def entries(pairs: Iterable[tuple[str, torch.Tensor]], prefix: str = "") -> list[Signature]:
+    """Return each tensor's prefixed name with its dtype and shape, for comparison across ranks."""
+    return [(f"{prefix}{name}", f"{dtype_name(t.dtype)}{list(t.shape)}") for name, t in pairs]
 
 
 def require_same(
@@ -44,19 +44,20 @@ def require_same(
 ) -> None:
     """Raise MismatchError unless all ranks pass the same root and tensors, in any order.
 
-    call: describes the operation; the n-th call with this text on one rank is compared with the
-    n-th on the others. wait: False if the call must return at once.
+    Args:
+        call: Describes the operation. The n-th calls with this string are compared across ranks.
+        wait: If False, return immediately and compare in the background.
     """
     mine, session = sorted(named), client.session
     digest = _digest(mine)
     answer = session.gather_async(call, (root, len(mine), digest))
     known = client.turn(f"{call} {digest.hex()}") > 0
-    moment = MOMENT if wait and not known else 0.0
+    timeout = CHECK_TIMEOUT if wait and not known else 0.0
     try:
-        seen = answer(moment)
+        seen = answer(timeout)
     except StallTimeout:
         later = threading.Thread(
-            target=_look_later,
+            target=_compare_in_background,
             args=(session, call, mine, answer),
             name="gradsum-alike",
             daemon=True,
@@ -71,16 +72,17 @@ def require_same(
 def require_same_once(
     client: Client, call: str, named: Iterable[Signature], root: int, *, wait: bool = True
 ) -> None:
-    """``require_same`` for calls that are made in every step: only the first one with the same
-    arguments is compared. Elastic jobs are not checked, since workers that join make their first
-    call later."""
+    """Check that ranks pass the same root and tensors, on the first such call only.
+
+    Elastic jobs are not checked, since workers that join make their first call later.
+    """
     named = tuple(named)
     if not client.session.elastic and client.turn(f"{call} {root} {named}") == 0:
         require_same(client, call, named, root, wait=wait)
 
 
 def require_same_settings(client: Client, what: str, mine: str) -> None:
-    """Raise MismatchError on all ranks unless each passes the same text; blocks until all have."""
+    """Compare a settings string across ranks, blocking; raise MismatchError if it differs."""
     seen = client.session.gather(f"settings of {what}", mine)
     if len(set(seen.values())) > 1:
         raise MismatchError(
@@ -89,7 +91,7 @@ def require_same_settings(client: Client, what: str, mine: str) -> None:
         )
 
 
-def _look_later(
+def _compare_in_background(
     session: Session, call: str, mine: list[Signature], answer: Callable[[float], dict[int, Any]]
 ) -> None:
     try:
@@ -107,15 +109,15 @@ def _compare(session: Session, call: str, mine: list[Signature], seen: Mapping[i
     if len(set(roots.values())) > 1:
         hint = "if the root is computed, all ranks must get the same result: use broadcast_object()"
         raise MismatchError(
-            f"ranks name different roots in {call}: {format_by_rank(roots)}", hint=hint
+            f"ranks passed different roots in {call}: {format_by_rank(roots)}", hint=hint
         )
     counts = {rank: f"{value[1]} tensors" for rank, value in seen.items()}
-    text = f"ranks name different tensors in {call}: {format_by_rank(counts)}"
+    text = f"ranks passed different tensors in {call}: {format_by_rank(counts)}"
     name = None
     try:
         most = max(value[1] for value in seen.values())
         first = _first_difference(session, f"{call}: difference", mine, most)
-    except PeerLost:  # a rank has continued without this check, and has ended
+    except PeerLost:  # a rank skipped this check and has exited
         first = {}
     if first:
         name = min(entry[0] for entry in first.values() if entry)
@@ -130,8 +132,10 @@ def _compare(session: Session, call: str, mine: list[Signature], seen: Mapping[i
 def _first_difference(
     session: Session, tag: str, mine: list[Signature], most: int
 ) -> dict[int, Any]:
-    """Each rank's entry at the first place where the sorted lists differ. A binary search over
-    hashes of prefixes, so that little is sent for lists of any length."""
+    """Return each rank's entry at the first index where the ranks' sorted lists differ.
+
+    This is a binary search over prefix hashes, so little is sent even for long lists.
+    """
     same, other = 0, most  # lengths of a prefix that is equal, and of one that is not
     while other - same > 1:
         middle = (same + other) // 2
@@ -144,7 +148,7 @@ def _first_difference(
 
 
 def format_by_rank(by_rank: Mapping[int, str]) -> str:
-    """``4 tensors on rank 0, 6 tensors on ranks 1-3``."""
+    """Format values grouped by rank, as in "4 tensors on rank 0, 6 tensors on ranks 1-3"."""
     found: dict[str, set[int]] = {}
     for rank, text in sorted(by_rank.items()):
         found.setdefault(text, set()).add(rank)

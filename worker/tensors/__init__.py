@@ -1,1 +1,1 @@
-"""Tensors as bytes: memory, dtypes, names, and copies to and from devices."""
+"""Conversion of tensors to and from network payloads: buffers, compression and device copies."""

@@ -31,7 +31,7 @@ BATCH_BYTES: Final = 64 << 20
 
 
 def split_batches(tensors: Sequence[torch.Tensor]) -> list[Batch]:
-    """Group consecutive tensors into batches. All need a buffer of the same size."""
+    """Group consecutive tensors into batches that all use pinned buffers of the same size."""
     sizes = [align_size(t.nbytes) for t in tensors if devices.lanes_of(t.device) is not None]
     capacity = block_size(max([min(sum(sizes), BATCH_BYTES), *sizes]))
     batches = [Batch(capacity)]
@@ -67,16 +67,16 @@ class Batch:
         self.tensors.append(tensor)
         return True
 
-    def _take_buffer(self) -> None:
+    def _acquire_buffer(self) -> None:
         if self._lanes is not None:
-            self._pinned = self._staging.take(self._lanes, self._capacity)
+            self._pinned = self._staging.acquire(self._lanes, self._capacity)
             staged = [self.tensors[index] for index in self._indices]
             layout = FlatLayout([t.shape for t in staged], [t.dtype for t in staged])
             self._views = dict(zip(self._indices, layout.split(self._pinned.host), strict=True))
 
     def read_tensors(self) -> list[tuple[memoryview, Ready | None]]:
-        """On the root: return the bytes of each tensor, and the event that makes them valid."""
-        self._take_buffer()
+        """Return the bytes of each tensor and the event after which they are valid (root only)."""
+        self._acquire_buffer()
         views = self._views
         ready = None if self._lanes is None else self._copy_to_host(self._lanes)
         return [
@@ -94,8 +94,8 @@ class Batch:
         return lanes.run_outbound(work, sources, [lanes.record_event()])
 
     def create_sinks(self) -> list[Sink]:
-        """On other ranks: return a sink for each tensor."""
-        self._take_buffer()
+        """Return a sink for each tensor, to receive the broadcast on a non-root rank."""
+        self._acquire_buffer()
         sinks: list[Sink] = []
         for index, tensor in enumerate(self.tensors):
             if index in self._views:
@@ -106,7 +106,7 @@ class Batch:
         return sinks
 
     def write_tensors(self, present: Sequence[bool]) -> None:
-        """Copy the received bytes to the tensors. present: whether each tensor has arrived."""
+        """Copy the received bytes to the tensors whose flag in ``present`` is set."""
         for sink in self._cpu_sinks:
             sink.finish()
         if self._pinned is None:
@@ -119,17 +119,17 @@ class Batch:
                 lanes.copy(target, view)
 
         targets = [target for target, _ in copies]
-        end = self._pinned.landed = lanes.run_inbound(work, targets, [lanes.record_event()])
+        end = self._pinned.last_read = lanes.run_inbound(work, targets, [lanes.record_event()])
         for target in targets:
             lanes.wait_event(end, target)
 
     def release_buffer(self, *, wait: bool) -> None:
-        """Return the buffer to the pool. wait: first block until the device has read it."""
+        """Return the buffer to the pool. If ``wait``, first block until the device has read it."""
         pinned, self._pinned = self._pinned, None
         if pinned is not None:
-            if wait and pinned.landed is not None:
-                pinned.landed.wait()
-            self._staging.give(pinned)
+            if wait and pinned.last_read is not None:
+                pinned.last_read.wait()
+            self._staging.release(pinned)
 
 
 class _BufferSink:

@@ -1,7 +1,8 @@
 """CodedSink: copies a compressed sum to a device, and decodes it there.
 
-The size of a sum is known only when all slices have arrived. They are then joined in pinned memory,
-so that the number of kernels depends on the size of the tensor and not on the number of slices.
+The size of a sum is known only when all slices have arrived. They are then concatenated in pinned
+memory, so that the number of kernels depends on the size of the tensor and not on the number of
+slices.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from gradsum.worker.tensors.sinks import TensorSink
 
 
 class _Piece(NamedTuple):
-    """The sum of one slice. start: its first element in the tensor."""
+    """The compressed sum of one slice, which begins at element ``start`` of the tensor."""
 
     start: int
     divisor: int
@@ -41,16 +42,18 @@ class _Batch:
         self.spans = [slice(at, at + size) for at, size in zip(starts, sizes, strict=True)]
 
     def move_to(self, host: torch.Tensor) -> None:
-        """Write each field to its span of ``host``."""
+        """Concatenate the pieces' encoded fields into the pinned buffer ``host``."""
         for parts, span in zip(self._fields, self.spans, strict=True):
             np.concatenate(parts, out=host.numpy()[span])
         self._fields = []
 
 
 class CodedSink(TensorSink):
-    """The sink of a coded tensor on a device.
+    """Receives a compressed sum and decodes it on the target's device.
 
-    after: what writing the target must wait for. pushed: the buffer with this rank's push.
+    Args:
+        after: Events to wait for before writing the target.
+        pushed: The pinned buffer that holds this rank's push; reused for the sum if it fits.
     """
 
     def __init__(
@@ -75,7 +78,7 @@ class CodedSink(TensorSink):
         self._after = after
         self._pushed = pushed
         self._pieces: dict[int, _Piece] = {}
-        self._landing: tuple[torch.Tensor, Ready] | None = None
+        self._result: tuple[torch.Tensor, Ready] | None = None
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         if payload:
@@ -84,24 +87,24 @@ class CodedSink(TensorSink):
             self._pieces[start] = _Piece(start, members if self.average else 1, reply)
 
     def whole(self) -> None:
-        self._land()
+        self._copy_to_device()
 
     def finish(self) -> torch.Tensor:
-        target, end = self._land()
+        target, end = self._copy_to_device()
         self._lanes.wait_event(end, target)
         return target
 
-    def _land(self) -> tuple[torch.Tensor, Ready]:
-        """Start to copy and decode, once. Returns the tensor and the end of that work."""
-        if self._landing is not None:
-            return self._landing
+    def _copy_to_device(self) -> tuple[torch.Tensor, Ready]:
+        """Start the copy and decoding if needed; return the target and the completion event."""
+        if self._result is not None:
+            return self._result
         lanes, batches = self._lanes, self._take_batches()
         *starts, nbytes = accumulate((batch.nbytes for batch in batches), initial=0)
         pinned, self._pushed = self._pushed, None
         if pinned is None or pinned.host.numel() < nbytes:
             if pinned is not None:
-                self._staging.give(pinned)
-            pinned = self._staging.take_clean(lanes, nbytes)
+                self._staging.release(pinned)
+            pinned = self._staging.acquire_zeroed(lanes, nbytes)
         staged = [
             (b, pinned.host[at : at + b.nbytes]) for b, at in zip(batches, starts, strict=True)
         ]
@@ -110,12 +113,12 @@ class CodedSink(TensorSink):
         with lanes.inbound_stream():
             target = self._make_target()
         data = target.data
-        pinned.landed = end = lanes.run_inbound(
+        pinned.last_read = end = lanes.run_inbound(
             lambda: self._decode(staged, data), [data], self._after
         )
-        self._staging.give(pinned)
-        self._landing = target, end
-        return self._landing
+        self._staging.release(pinned)
+        self._result = target, end
+        return self._result
 
     def _take_batches(self) -> list[_Batch]:
         groups: list[list[_Piece]] = []

@@ -37,7 +37,7 @@ class CoderState(NamedTuple):
     momentum: torch.Tensor | None = None
 
 
-class _Push(NamedTuple):
+class _UncommittedPush(NamedTuple):
     """An uncommitted push: its gradient in float32 and its bytes, on the gradient's device."""
 
     gradient: torch.Tensor
@@ -51,15 +51,15 @@ class Coder:
         self.form = form
         self.stateful = bool(form.feedback or form.momentum)
         self.deferred = False
-        """Whether the owner calls ``commit``; otherwise encoding commits."""
+        """Whether the caller must call ``commit``. If False, encoding updates the state itself."""
         self.scale: torch.Tensor | None = None
         """The loss scale of the gradient, read when encoding and by ``commit``; None for 1."""
         self.seed: int | None = None
-        """Replaces name and version as the seed of random codings."""
+        """The seed of randomized codings; None derives it from the tensor name and version."""
         self._name = name
         self._state = CoderState()
-        self._push: _Push | None = None
-        self._host_push: _Push | None = None
+        self._push: _UncommittedPush | None = None
+        self._host_push: _UncommittedPush | None = None
         self._task: Task | None = None
         self._device: torch.device | None = None  # of the last task
 
@@ -69,7 +69,7 @@ class Coder:
 
         May be assigned tensors on any device; those of another size count as zeros.
         """
-        self._hand_over(self._state)
+        self._wait_for_task(self._state)
         return self._state
 
     @state.setter
@@ -81,7 +81,7 @@ class Coder:
         """A flat float32 copy of the uncommitted gradient, valid until the next push."""
         if self._push is None:
             return None
-        self._hand_over(self._push)
+        self._wait_for_task(self._push)
         return self._push.gradient
 
     def encode(self, tensor: torch.Tensor, version: int) -> memoryview:
@@ -93,9 +93,10 @@ class Coder:
     def start_encoding(
         self, tensor: torch.Tensor, version: int, host: torch.Tensor, after: Ready | None = None
     ) -> Ready:
-        """Start to write the push of ``version`` to ``host``. Replaces an uncommitted push.
+        """Start encoding ``tensor`` into the buffer ``host``, and return the completion event.
 
-        The tensor must not change until the result is done. after: when ``host`` may be written.
+        This replaces any uncommitted push. The tensor must not change until the event completes.
+        ``host`` is not written before the event ``after``.
         """
         source, ops = self._select_ops(tensor)
         seed = make_seed(self._name, version) if self.seed is None else self.seed
@@ -105,7 +106,7 @@ class Coder:
             self._push = push = self._allocate_push(source, ops)
         return self._submit(
             ops,
-            lambda: _Pass(self.form, ops, inputs).encode(source, seed, host, push),
+            lambda: _EncodingPass(self.form, ops, inputs).encode(source, seed, host, push),
             [source, *inputs, *(push or ())],
             after,
         )
@@ -113,7 +114,10 @@ class Coder:
     def start_padding(
         self, tensor: torch.Tensor, host: torch.Tensor, after: Ready | None = None
     ) -> Ready:
-        """Start to write whole blocks of float32 to ``host``, for a relay that encodes the sum."""
+        """Start copying the tensor to ``host`` as float32, padded to a multiple of the block size.
+
+        This is used when a relay compresses the machine's sum instead.
+        """
         source, ops = self._select_ops(tensor)
 
         def work() -> None:
@@ -125,7 +129,7 @@ class Coder:
         return self._submit(ops, work, [source], after)
 
     def commit(self, unused: Sequence[slice] = ()) -> None:
-        """Update the state with the last push. unused: elements whose sum was not applied."""
+        """Update residual and momentum from the last push, except for the ``unused`` elements."""
         if self._push is None:
             return
         push, self._push = self._push, None
@@ -133,20 +137,25 @@ class Coder:
         inputs = self._capture_inputs(gradient)
         kept = [range(len(gradient))[elements] for elements in unused]
         self._submit(
-            ops, lambda: _Pass(self.form, ops, inputs).commit(push, kept), [*push, *inputs]
+            ops, lambda: _EncodingPass(self.form, ops, inputs).commit(push, kept), [*push, *inputs]
         )
 
     def roll_back(self) -> None:
-        """Forget the last push, unless it is committed."""
+        """Discard the uncommitted push, leaving residual and momentum unchanged."""
         self._push = None
 
-    def _allocate_push(self, source: torch.Tensor, ops: Ops) -> _Push:
-        """Reuse host memory, to avoid page faults. A device has torch's caching allocator."""
+    def _allocate_push(self, source: torch.Tensor, ops: Ops) -> _UncommittedPush:
+        """Return buffers for an uncommitted gradient and its encoding.
+
+        Host memory is reused to avoid page faults; devices rely on torch's caching allocator.
+        """
         push = self._host_push if ops.lanes is None else None
         if push is None or push.gradient.numel() != source.numel():
             with torch.inference_mode(False):
                 gradient = ops.allocate(source.numel(), torch.float32)
-                push = _Push(gradient, ops.allocate(self._count_bytes(source), torch.uint8))
+                push = _UncommittedPush(
+                    gradient, ops.allocate(self._count_bytes(source), torch.uint8)
+                )
         self._host_push = push if ops.lanes is None else None
         return push
 
@@ -154,11 +163,11 @@ class Coder:
         return -(-tensor.numel() // self.form.coding.block) * self.form.coding.block_bytes
 
     def _select_ops(self, tensor: torch.Tensor) -> tuple[torch.Tensor, Ops]:
-        """Return the tensor to read and its operations. Devices without lanes use the host."""
+        """Return the tensor to encode and its array backend. Non-CUDA tensors use the host."""
         lanes = devices.lanes_of(tensor.device)
         source = tensor.data.cpu() if lanes is None else tensor.data
         if source.device != self._device:
-            self._hand_over(self._state)  # it is about to move
+            self._wait_for_task(self._state)  # the state is about to change device
             self._device = source.device
         if lanes is None:
             return source, HostOps(self.form.coding)
@@ -167,8 +176,8 @@ class Coder:
     def _capture_inputs(self, like: torch.Tensor) -> list[torch.Tensor | None]:
         """Return residual, momentum and a copy of the scale, which GradScaler updates in place."""
         self._state = CoderState(
-            _fit(self._state.residual, like) if self.form.feedback else None,
-            _fit(self._state.momentum, like) if self.form.momentum else None,
+            _match_state(self._state.residual, like) if self.form.feedback else None,
+            _match_state(self._state.momentum, like) if self.form.momentum else None,
         )
         if self.scale is None or not self.stateful:
             return [*self._state, None]
@@ -182,13 +191,13 @@ class Coder:
         after: Ready | None = None,
     ) -> Task:
         lanes = ops.lanes
-        points = [] if lanes is None else [lanes.record_event()]
+        events = [] if lanes is None else [lanes.record_event()]
         if after is not None:
-            points.append(after)
+            events.append(after)
 
         def run() -> Ready | None:
             if lanes is not None:
-                return lanes.run_outbound(work, [each for each in uses if each is not None], points)
+                return lanes.run_outbound(work, [each for each in uses if each is not None], events)
             with np.errstate(all="ignore"):
                 work()
             return None
@@ -198,12 +207,12 @@ class Coder:
         self._task = task
         return task
 
-    def _hand_over(self, tensors: Sequence[torch.Tensor | None]) -> None:
+    def _wait_for_task(self, tensors: Sequence[torch.Tensor | None]) -> None:
         if self._task is not None:
             self._task.hand_over([t for t in tensors if t is not None and t.device == self._device])
 
 
-class _Pass:
+class _EncodingPass:
     """One pass over a tensor, chunk by chunk, on the coding thread."""
 
     def __init__(self, form: CodingSpec, ops: Ops, inputs: Sequence[torch.Tensor | None]) -> None:
@@ -214,9 +223,12 @@ class _Pass:
         self._states = [each for each in arrays[:2] if each is not None]
 
     def encode(
-        self, source: torch.Tensor, seed: int, host: torch.Tensor, push: _Push | None
+        self, source: torch.Tensor, seed: int, host: torch.Tensor, push: _UncommittedPush | None
     ) -> None:
-        """Write the bytes to ``host``. Fill ``push`` for a later commit, or else commit now."""
+        """Encode ``source`` into ``host``.
+
+        Fill ``push`` for a later commit; if None, commit now.
+        """
         ops = self._ops
         flat = ops.flatten(source)
         copies = [ops.flatten(each) for each in push or ()]
@@ -231,8 +243,8 @@ class _Pass:
             else:
                 self._subtract_sent(coded, elements)
 
-    def commit(self, push: _Push, kept: Sequence[range]) -> None:
-        """Update the state, except for the elements in ``kept``."""
+    def commit(self, push: _UncommittedPush, kept: Sequence[range]) -> None:
+        """Update residual and momentum, except for the element ranges in ``kept``."""
         gradient, coded = map(self._ops.flatten, push)
         for elements, span in self._split(len(gradient)):
             parts = [slice(max(k.start, elements.start), min(k.stop, elements.stop)) for k in kept]
@@ -244,7 +256,7 @@ class _Pass:
                 view[:] = copy
 
     def _split(self, count: int) -> Iterator[tuple[slice, slice]]:
-        """Yield the elements of each chunk, and its bytes in the push."""
+        """Yield each chunk's element range in the tensor and its byte range in the encoding."""
         chunk, coding = self._ops.chunk, self._form.coding
         nbytes = chunk // coding.block * coding.block_bytes
         for i in range(-(-count // chunk)):
@@ -274,7 +286,7 @@ class _Pass:
         return residual
 
     def _subtract_sent(self, coded: Values, elements: slice) -> None:
-        """Remove from the state what was pushed, and what is not finite."""
+        """Subtract the transmitted values from the residual, and zero non-finite state."""
         if self._residual is not None:
             momentum = None if self._momentum is None else self._momentum[elements]
             self._ops.subtract_sent(coded, self._residual[elements], momentum, self._scale)
@@ -287,8 +299,8 @@ def make_seed(name: str, step: int) -> int:
     return zlib.crc32(name.encode(errors="replace")) + step * 0x5BD1E995
 
 
-def _fit(kept: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
-    """Return a state tensor for ``like``: ``kept`` on its device, or zeros."""
+def _match_state(kept: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
+    """Return ``kept`` on the device of ``like``, or zeros if it is None or has another size."""
     if kept is not None and kept.numel() == like.numel():
         return kept.detach().to(like.device, torch.float32).contiguous()
     with torch.inference_mode(False):
@@ -306,7 +318,10 @@ Values: TypeAlias = Any
 
 
 class HostOps:
-    """Operations on CPU tensors. chunk: the number of elements to process at once."""
+    """Array operations for encoding CPU tensors, ``chunk`` elements at a time.
+
+    They use numpy, which is faster and starts no second OpenMP pool during the backward pass.
+    """
 
     lanes = None
     chunk = CHUNK_ELEMENTS
@@ -334,7 +349,7 @@ class HostOps:
         return values.astype("f4", copy=False)
 
     def pad(self, values: Array) -> Values:
-        """Return rows of whole blocks."""
+        """Pad the values to a multiple of the block size, and return one row per block."""
         block = self._coding.block
         if tail := len(values) % block:
             fill = np.resize(values[-tail:], block) if self._coding.wraps else np.zeros(block, "f4")
@@ -342,7 +357,7 @@ class HostOps:
         return values.reshape(-1, block)
 
     def encode(self, blocks: Array, seed: int) -> Values:
-        """Return the flat bytes of blocks."""
+        """Encode blocks and return them as a flat byte array."""
         return self._coding.encode(blocks, seed).reshape(-1)
 
     def subtract_sent(
@@ -375,7 +390,7 @@ class HostOps:
 
 
 class DeviceOps:
-    """The same operations on a device. All but ``allocate`` must run on a lane."""
+    """The torch counterpart of ``HostOps``. All but ``allocate`` must run on a copy stream."""
 
     def __init__(self, coding: Coding, lanes: Lanes, device: torch.device) -> None:
         self.lanes = lanes

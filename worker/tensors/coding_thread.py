@@ -1,7 +1,7 @@
 """The coding thread: encodes tensors and updates residuals while the backward pass continues.
 
 Tasks run in the order of their submission. For a tensor on a device, the thread only launches
-kernels on the outbound lane, behind the work that the submitting thread had started.
+kernels on the outbound copy stream, after the work that the submitting thread had started.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ TIMEOUT: Final = 600.0
 
 
 class Task:
-    """Work on one tensor. It is a ``Ready`` whose methods raise the error of the work."""
+    """An encoding job for one tensor. It can be polled like an event, and re-raises any error."""
 
     def __init__(
         self, name: str, lanes: Lanes | None, run: Callable[[], Ready | None], previous: Task | None
     ) -> None:
-        """run: returns the end of its kernels, if any. previous: a task that must succeed first."""
+        """Create a task that calls ``run`` if the task ``previous`` succeeded.
+
+        ``run`` returns the completion event of its kernels, or None on the host.
+        """
         self.stream: object = lanes or CODING_THREAD  # tasks of one stream complete in order
         self._name = name
         self._lanes = lanes
@@ -40,7 +43,7 @@ class Task:
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """Do the work, and release its tensors."""
+        """Run the task, record any exception, and drop the references to its tensors."""
         try:
             self._error = None if self._previous is None else self._previous._error
             if self._error is None:
@@ -63,8 +66,10 @@ class Task:
             end.wait()
 
     def hand_over(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Order the caller's next operations on ``tensors`` behind this task. Waits for the coding
-        thread, but not for the device."""
+        """Make the caller's stream wait for this task before it uses ``tensors``.
+
+        This blocks on the coding thread, but not on the device.
+        """
         end = self._join()
         if end is not None and self._lanes is not None:
             for tensor in tensors:
@@ -87,7 +92,7 @@ class Task:
 
 
 class _CodingThread:
-    """Starts with the first task. Once the interpreter exits, tasks run on the calling thread."""
+    """A lazily started background thread. At interpreter exit, tasks run on the caller instead."""
 
     def __init__(self) -> None:
         self._reset()

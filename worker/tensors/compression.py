@@ -3,8 +3,9 @@
 - ``Compression.fp16`` and ``Compression.bf16`` are casts. fp16 turns values beyond 65504 into
   infinities; bf16 keeps the range of float32 and has fewer digits.
 - A string such as "topk:0.01+ef" names a coding (proto/codings/). "fp16", "bf16" and "none" are the
-  casts. Tensors with fewer than LEAST elements are sent unchanged: coding would save little. If the
-  coding has the momentum that the optimizer lacks, they are sent as int8, with the same options.
+  casts. Tensors with fewer than MIN_CODED_ELEMENTS elements are sent unchanged: coding would save
+  little. If the coding applies momentum in place of the optimizer, they are sent as int8, with the
+  same options.
 - Only floating-point tensors are compressed. Sums are computed in float32, and the result has the
   tensor's own dtype.
 """
@@ -21,28 +22,35 @@ from gradsum.worker.tensors.wire_bytes import dtype_name
 AUTO: Final = "auto"
 """Selects a compression by the speed of the links; see calls/auto_compression.py."""
 
-LEAST: Final = 4096
-"""Elements of the smallest tensor that is coded."""
+MIN_CODED_ELEMENTS: Final = 4096
+"""Tensors with fewer elements are not quantized or sparsified."""
 
 
 class Compressor(NamedTuple):
-    """What to do with tensors. wire: the dtype to cast float32 and float64 to; coding: the name of
-    a coding. With neither, tensors are sent unchanged."""
+    """A compression method. Without ``wire`` or ``coding``, tensors are sent unchanged.
+
+    Attributes:
+        wire: The dtype to which float32 and float64 tensors are cast.
+        coding: The name of a compressed format, such as "int8".
+    """
 
     name: str
     wire: torch.dtype | None = None
     coding: str = ""
 
     def wire_for(self, tensor: torch.Tensor) -> torch.dtype | None:
-        """The dtype to which this tensor is cast; None for its own."""
+        """Return the dtype to which this tensor is cast; None for its own."""
         return self.wire if tensor.dtype in _CAST else None
 
     def form_for(self, tensor: torch.Tensor, *, alone: bool) -> str | None:
-        """The wire type of this tensor; None for its own dtype. alone: there is no other rank."""
+        """Return the format in which to send the tensor, or None to send it in its own dtype.
+
+        Codings are disabled if ``alone`` is set, which means that there is no other rank.
+        """
         if self.coding:
             if tensor.dtype not in _CODED or alone:
                 return None
-            if tensor.numel() >= LEAST:
+            if tensor.numel() >= MIN_CODED_ELEMENTS:
                 return wire_of(self.coding)
             if not tensor.numel() or "+nesterov:" not in self.coding:
                 return None
@@ -52,9 +60,12 @@ class Compressor(NamedTuple):
 
 
 class Compression:
-    """Values for the argument ``compression``, under BytePS's names.
+    """Values for the ``compression`` argument, with the same names as in BytePS.
 
-    none: send tensors unchanged. fp16, bf16: cast float32 and float64 tensors to 16 bits.
+    Attributes:
+        none: Send tensors unchanged.
+        fp16: Cast float32 and float64 tensors to float16.
+        bf16: Cast float32 and float64 tensors to bfloat16.
     """
 
     none: ClassVar[Compressor] = Compressor("none")
@@ -63,8 +74,12 @@ class Compression:
 
 
 def require_compressor(value: object, default: str = "none") -> Compressor:
-    """The compressor of an argument. default: the setting, for None. Raises TypeError for another
-    type, and ConfigError for a text that names no compression."""
+    """Convert a ``compression`` argument to a Compressor, using ``default`` for None.
+
+    Raises:
+        TypeError: If the value is neither a Compressor nor a string.
+        ConfigError: If the string is not a valid compression.
+    """
     if value is None:
         value = default
     if isinstance(value, Compressor):
@@ -72,7 +87,7 @@ def require_compressor(value: object, default: str = "none") -> Compressor:
     if not isinstance(value, str):
         raise TypeError(
             f"compression={value!r}: use Compression.none, Compression.fp16, Compression.bf16, or "
-            'a text such as "int8" or "topk:0.01+ef"'
+            'a string such as "int8" or "topk:0.01+ef"'
         )
     found = getattr(Compression, value, None) if value in CASTS else None
     if isinstance(found, Compressor):

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from gradsum.proto.codings.coding import GOLDEN, TINY, Coding, ReplyLayout
 from gradsum.proto.codings.dithering import MANTISSA, MIXERS, Dithering
-from gradsum.proto.codings.fp8 import TOP, Fp8
+from gradsum.proto.codings.fp8 import FP8_MAX, Fp8
 from gradsum.proto.codings.int8 import Int8
 from gradsum.proto.codings.onebit import OneBit
 from gradsum.proto.codings.randomk import INDEX_BITS, SEED_SHIFTS, RandomK
@@ -34,7 +34,7 @@ def encode_blocks(coding: Coding, values: Tensor, seed: int) -> Tensor:
             levels, head = _normalize(values, 127)
             body = levels.round_().to(torch.int8)
         case Fp8():
-            levels, head = _normalize(values, TOP)
+            levels, head = _normalize(values, FP8_MAX)
             body = levels.to(torch.float8_e4m3fn)
         case Dithering():
             head, body = _encode_dithering(coding, values, seed)

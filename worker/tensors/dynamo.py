@@ -18,12 +18,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def untraced(function: F) -> F:
-    """Decorator: Dynamo compiles neither the function nor anything that it calls."""
+    """Exclude the decorated function and everything it calls from ``torch.compile``."""
     return _exclude(function, recursive=True)
 
 
 def untraced_frame(function: F) -> F:
-    """Decorator: Dynamo does not compile the function, but may compile those that it calls."""
+    """Exclude the decorated function, but not the functions it calls, from ``torch.compile``."""
     return _exclude(function, recursive=False)
 
 

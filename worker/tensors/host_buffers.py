@@ -1,15 +1,15 @@
-"""Places: where the pieces of a sum are written on the host, and how they get into the tensor.
+"""Host buffers: pools of pinned memory, and the destinations to which sums are written.
 
-A dense CPU tensor is its own place. The sum of a CUDA tensor arrives in pinned memory, and is
-copied to the device as soon as it is complete. Rules:
+A contiguous CPU tensor receives its sum directly. The sum of a CUDA tensor arrives in pinned memory
+and is copied to the device as soon as it is complete.
 
-- Pinned buffers are reused, since an allocation takes milliseconds. Gradients and their buckets
-  have a ``Staging`` each, which is freed with the optimizer. All other tensors use
-  ``shared_staging()``, so memory grows with the bytes in flight, not with names or sizes.
-- Taking a buffer never blocks. Ranks may start sums in different orders, so waiting for another
+- Pinned buffers are reused, since an allocation takes milliseconds. Each gradient or bucket has a
+  ``Staging`` pool, which is freed with the optimizer. All other tensors use ``shared_staging()``,
+  so memory grows with the bytes in flight, not with names or sizes.
+- Acquiring a buffer never blocks. Ranks may start sums in different orders, so waiting for another
   sum's buffer could deadlock.
 - The sum overwrites the pushed bytes, unless elements are cast for the network.
-- A buffer is returned as soon as the copy to the device was started.
+- A buffer is released as soon as the copy to the device has started.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.wire_bytes import is_zero_copy
 
-ALIGNED: Final = 16
+ALIGNMENT: Final = 16
 """Alignment of tensors in a buffer, in bytes: the size of the largest element type."""
 
 
-class Place(Protocol):
-    """The host memory of one sum."""
+class Destination(Protocol):
+    """The host memory that receives a sum on its way to the target tensor."""
 
     @property
     def dense(self) -> torch.Tensor:
@@ -41,14 +41,14 @@ class Place(Protocol):
         zero, unless this rank has pushed them."""
 
     def whole(self) -> None:
-        """All pieces were written. Called on the I/O thread."""
+        """Start any copy to the device. Called on the I/O thread after the last write."""
 
-    def settle(self) -> torch.Tensor:
-        """The tensor, ready to use by the calling thread."""
+    def finish(self) -> torch.Tensor:
+        """Return the target tensor with the sum, safe to use on the caller's stream."""
 
 
-class HostPlace:
-    """The place of a CPU tensor: its own memory, if that is dense."""
+class HostDestination:
+    """Receives the sum of a CPU tensor: in place if it is contiguous, otherwise in a copy."""
 
     __slots__ = ("_target", "dense")
 
@@ -61,7 +61,7 @@ class HostPlace:
 
     def whole(self) -> None: ...
 
-    def settle(self) -> torch.Tensor:
+    def finish(self) -> torch.Tensor:
         if not is_zero_copy(self._target.data):
             with torch.inference_mode():
                 self._target.copy_(self.dense)
@@ -69,56 +69,54 @@ class HostPlace:
 
 
 def align_size(nbytes: int) -> int:
-    """Round a size up to a multiple of ``ALIGNED``."""
-    return -(-nbytes // ALIGNED) * ALIGNED
+    """Round a size up to a multiple of ``ALIGNMENT``."""
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT
 
 
 def block_size(nbytes: int) -> int:
     """Return the bytes that torch pins for an allocation: the next power of two."""
-    return 1 << (max(nbytes, ALIGNED) - 1).bit_length()
+    return 1 << (max(nbytes, ALIGNMENT) - 1).bit_length()
 
 
 class Pinned:
-    """A pinned buffer for one device. landed: the end of the last copy from it to the device."""
+    """A pinned buffer. ``last_read`` is the completion event of its last copy to the device."""
 
-    __slots__ = ("host", "landed", "lanes")
+    __slots__ = ("host", "last_read", "lanes")
 
     def __init__(self, lanes: Lanes, nbytes: int) -> None:
         self.lanes = lanes
         self.host = lanes.allocate_pinned(block_size(nbytes))
-        self.landed: Ready | None = None
+        self.last_read: Ready | None = None
 
     def is_idle(self) -> bool:
-        """Whether the device has finished reading the buffer."""
-        return self.landed is None or self.landed.done()
+        """Return whether the device has finished reading the buffer."""
+        return self.last_read is None or self.last_read.done()
 
 
 class Staging:
     """The pinned memory of one gradient or bucket: one buffer for each round in flight."""
 
-    __slots__ = ("_free",)
-
     def __init__(self) -> None:
         self._free: list[Pinned] = []
 
-    def take(self, lanes: Lanes, nbytes: int) -> Pinned:
-        """Return a buffer of at least ``nbytes``. A copy into it must wait for ``landed``."""
+    def acquire(self, lanes: Lanes, nbytes: int) -> Pinned:
+        """Return a buffer of at least ``nbytes``. A copy into it must wait for ``last_read``."""
         while self._free:
             found = self._free.pop()
             if found.host.numel() >= nbytes:
                 return found
         return Pinned(lanes, nbytes)
 
-    def take_clean(self, lanes: Lanes, nbytes: int) -> Pinned:
+    def acquire_zeroed(self, lanes: Lanes, nbytes: int) -> Pinned:
         """Return a buffer that starts with ``nbytes`` zeros and that the host may write now."""
-        found = self.take(lanes, nbytes)
+        found = self.acquire(lanes, nbytes)
         if not found.is_idle():
             found = Pinned(lanes, nbytes)
         with torch.inference_mode():  # it may have been allocated in this mode
             found.host[:nbytes].zero_()
         return found
 
-    def give(self, pinned: Pinned) -> None:
+    def release(self, pinned: Pinned) -> None:
         """Make a buffer available for another round. The caller must not access it again."""
         self._free.append(pinned)
 
@@ -130,13 +128,11 @@ class SharedStaging(Staging):
     not evict any: torch would keep them pinned in its cache.
     """
 
-    __slots__ = ("__weakref__", "_lock", "_queues")
-
     def __init__(self) -> None:
         self._queues: defaultdict[tuple[Lanes, int], deque[Pinned]] = defaultdict(deque)
         self._lock = threading.Lock()
 
-    def take(self, lanes: Lanes, nbytes: int) -> Pinned:
+    def acquire(self, lanes: Lanes, nbytes: int) -> Pinned:
         """Return an idle buffer, so that a push never waits for the copy of an unrelated sum."""
         with self._lock:
             queue = self._queues[lanes, block_size(nbytes)]
@@ -144,7 +140,7 @@ class SharedStaging(Staging):
                 return queue.popleft()
         return Pinned(lanes, nbytes)
 
-    def give(self, pinned: Pinned) -> None:
+    def release(self, pinned: Pinned) -> None:
         with self._lock:
             self._queues[pinned.lanes, pinned.host.numel()].append(pinned)
 
@@ -154,7 +150,7 @@ _creating: Final = threading.Lock()
 
 
 def shared_staging() -> SharedStaging:
-    """Return the pool of this process. The tensor names of a job keep it alive."""
+    """Return the process-wide pool of pinned buffers. Registered tensors keep it alive."""
     global _shared
     with _creating:
         pool = None if _shared is None else _shared()
@@ -164,18 +160,22 @@ def shared_staging() -> SharedStaging:
         return pool
 
 
-def typed(host: torch.Tensor, like: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
-    """The first bytes of host memory in the shape of a tensor, and in its dtype or another one."""
+def view_like(
+    host: torch.Tensor, like: torch.Tensor, dtype: torch.dtype | None = None
+) -> torch.Tensor:
+    """View the start of a byte buffer with the shape of ``like``, and its dtype by default."""
     chosen = dtype or like.dtype
     return host[: like.numel() * chosen.itemsize].view(chosen).view(like.shape)
 
 
-class DevicePlace:
-    """The place of a tensor on another device.
+class DeviceDestination:
+    """Receives a sum in pinned memory and copies it to a device tensor.
 
-    like: a tensor of the same shape and dtype. target: the tensor, or a function that creates it
-    when the sum is there. after: what the copy to the device must wait for. pushed: the memory in
-    which this rank's push lies, and the offset at which the sum is to be written.
+    Args:
+        like: A tensor of the same shape and dtype.
+        target: The tensor, or a function that creates it when the sum has arrived.
+        after: Events that the copy to the device waits for.
+        pushed: The buffer that holds this rank's push, and the offset at which to write the sum.
     """
 
     def __init__(
@@ -197,24 +197,24 @@ class DevicePlace:
         if pushed is not None:
             self._pinned, self._offset = pushed
         self._dense: torch.Tensor | None = None
-        self._landing: tuple[torch.Tensor, Ready] | None = None
+        self._result: tuple[torch.Tensor, Ready] | None = None
 
     @property
     def dense(self) -> torch.Tensor:
         if self._dense is None:
             if self._pinned is None:
                 nbytes = self._like.numel() * self._like.element_size()
-                self._pinned = self._staging.take_clean(self._lanes, nbytes)
-            self._dense = typed(self._pinned.host[self._offset :], self._like)
+                self._pinned = self._staging.acquire_zeroed(self._lanes, nbytes)
+            self._dense = view_like(self._pinned.host[self._offset :], self._like)
         return self._dense
 
     def whole(self) -> None:
-        self._land()
+        self._copy_to_device()
 
-    def _land(self) -> tuple[torch.Tensor, Ready]:
-        """Start the copy to the device, once. Returns the tensor and the end of the copy."""
-        if self._landing is not None:
-            return self._landing
+    def _copy_to_device(self) -> tuple[torch.Tensor, Ready]:
+        """Start the copy to the device if needed; return the target and the completion event."""
+        if self._result is not None:
+            return self._result
         lanes, dense, pinned, target = self._lanes, self.dense, self._pinned, self._target
         if not isinstance(target, torch.Tensor):
             with lanes.inbound_stream():
@@ -222,41 +222,41 @@ class DevicePlace:
         data = target.data
         end = lanes.run_inbound(lambda: lanes.copy(data, dense), [data], self._after)
         if pinned is not None:
-            pinned.landed = end
-            self._staging.give(pinned)
-        self._landing = target, end
-        return self._landing
+            pinned.last_read = end
+            self._staging.release(pinned)
+        self._result = target, end
+        return self._result
 
-    def settle(self) -> torch.Tensor:
-        target, end = self._land()
+    def finish(self) -> torch.Tensor:
+        target, end = self._copy_to_device()
         self._lanes.wait_event(end, target)
         return target
 
 
-def place_of(target: torch.Tensor) -> Place:
-    """The place of a tensor that this rank does not push."""
+def destination_of(target: torch.Tensor) -> Destination:
+    """Return a Destination that writes to ``target`` without reusing the buffer of a push."""
     lanes = devices.lanes_of(target.device)
     if lanes is None:
-        return HostPlace(target)
-    return DevicePlace(lanes, target, target, shared_staging(), [lanes.record_event()])
+        return HostDestination(target)
+    return DeviceDestination(lanes, target, target, shared_staging(), [lanes.record_event()])
 
 
-class LaterPlace:
-    """The place of a tensor that a function creates when the first piece arrives."""
+class LazyDestination:
+    """A Destination whose target tensor is created when the first piece of the sum arrives."""
 
     def __init__(self, make: Callable[[], torch.Tensor]) -> None:
         self._make = make
 
     @cached_property
-    def _place(self) -> Place:
-        return place_of(self._make())
+    def _destination(self) -> Destination:
+        return destination_of(self._make())
 
     @property
     def dense(self) -> torch.Tensor:
-        return self._place.dense
+        return self._destination.dense
 
     def whole(self) -> None:
-        self._place.whole()
+        self._destination.whole()
 
-    def settle(self) -> torch.Tensor:
-        return self._place.settle()
+    def finish(self) -> torch.Tensor:
+        return self._destination.finish()

@@ -1,13 +1,13 @@
-"""Lanes: two CUDA streams for each device, on which all copies to and from the host run.
+"""Lanes: the two CUDA streams per device that run all copies to and from the host.
 
-One lane carries tensors out, one carries sums in. They are made once, since torch has only 32
-streams for each device and gives them out again after that: a lane for each tensor would soon wait
-for other tensors, and for streams of the user. Rules:
+The outbound stream copies tensors to the host, and the inbound stream copies sums back. They are
+created once because torch recycles a pool of 32 streams per device: with a stream per tensor,
+copies would wait for other tensors and for the user's streams.
 
-- Nothing here makes the host wait for the device, except ``Ready.wait``.
-- Memory on the device stays reserved until the lanes that use it are done.
-- No call makes a CUDA context on a device that the process does not use: a new thread's current
-  device is 0, and a context there takes half a gigabyte from the rank that owns it.
+- Only ``Ready.wait`` blocks the host on the device.
+- Device memory stays allocated until the streams that use it are done.
+- No call creates a CUDA context on an unused device. A new thread defaults to device 0, and a
+  context there takes half a gigabyte from the rank that owns it.
 """
 
 from __future__ import annotations
@@ -32,39 +32,42 @@ RELAXED: Final = 2
 
 
 class Lanes(Protocol):
-    """The copies between one device and the host, which run beside the device's computation."""
+    """A device's outbound and inbound copy streams, which overlap with its computation."""
 
     def allocate_pinned(self, nbytes: int) -> torch.Tensor:
-        """Bytes of host memory from and to which copies are asynchronous, not initialised."""
+        """Allocate ``nbytes`` of uninitialized pinned host memory."""
 
     def record_event(self) -> Ready:
-        """The end of all work that the calling thread has started on the device so far."""
+        """Record an event on the calling thread's current stream."""
 
     def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> Ready:
-        """Run ``work`` on the lane out, behind the points in ``after``; returns its end.
+        """Run ``work`` on the device-to-host stream and return its completion event.
 
-        uses: tensors on the device that the work reads or writes.
+        Args:
+            work: Launches the copies and kernels.
+            uses: The device tensors that it reads or writes.
+            after: Events that the stream waits for first.
         """
 
     def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
     ) -> Ready:
-        """The same on the lane in."""
+        """Run ``work`` on the host-to-device stream; otherwise like ``run_outbound``."""
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Copy between host and device. To be called by ``work``."""
+        """Start a non-blocking copy between host and device. Call it from a ``work`` function."""
 
     def inbound_stream(self) -> AbstractContextManager[Any]:
-        """Work that the calling thread starts inside the block runs on the lane in."""
+        """Return a context manager that makes the host-to-device stream current."""
 
     def wait_event(self, end: Ready, tensor: torch.Tensor) -> None:
-        """Later work of the calling thread, which uses the tensor, waits for a point on a lane."""
+        """Make the current stream wait for the event ``end``, and record its use of ``tensor``."""
 
 
-class CudaPoint:
-    """A CUDA event. stream: its lane, if any. The events of one lane complete in order."""
+class CudaEvent:
+    """A CUDA event and its copy stream, if any. Events of one stream complete in order."""
 
     __slots__ = ("_device", "event", "stream")
 
@@ -76,24 +79,24 @@ class CudaPoint:
         self.event: torch.cuda.Event | None = event
 
     def done(self) -> bool:
-        """Whether the device has passed it. The I/O thread asks again and again."""
+        """Return whether the event has completed. The I/O thread polls this."""
         event = self.event
         if event is not None:
-            settle_on(self._device)
+            _set_thread_device(self._device)
             if not event.query():
                 return False
             self.event = None
         return True
 
     def wait(self) -> None:
-        """Block until it has."""
+        """Block until the event has completed."""
         event = self.event
         if event is not None:
             event.synchronize()
 
 
 class CudaLanes:
-    """The Lanes of a CUDA device."""
+    """The two copy streams of a CUDA device."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -103,17 +106,17 @@ class CudaLanes:
     def allocate_pinned(self, nbytes: int) -> torch.Tensor:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
-    def record_event(self) -> CudaPoint:
-        return CudaPoint(self._device, torch.cuda.current_stream(self._device).record_event())
+    def record_event(self) -> CudaEvent:
+        return CudaEvent(self._device, torch.cuda.current_stream(self._device).record_event())
 
     def run_outbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
-    ) -> CudaPoint:
+    ) -> CudaEvent:
         return self._run(self._out, work, uses, after)
 
     def run_inbound(
         self, work: Callable[[], None], uses: Sequence[torch.Tensor], after: Sequence[Ready]
-    ) -> CudaPoint:
+    ) -> CudaEvent:
         return self._run(self._in, work, uses, after)
 
     def _run(
@@ -122,15 +125,15 @@ class CudaLanes:
         work: Callable[[], None],
         uses: Sequence[torch.Tensor],
         after: Sequence[Ready],
-    ) -> CudaPoint:
+    ) -> CudaEvent:
         with self._on(stream):
             for point in after:
-                _follow(stream, point)
+                _wait_for_event(stream, point)
             with torch.inference_mode():  # in this mode every tensor can be written
                 work()
             for tensor in uses:
                 tensor.record_stream(stream)
-            return CudaPoint(self._device, stream.record_event(), stream)
+            return CudaEvent(self._device, stream.record_event(), stream)
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source, non_blocking=True)
@@ -140,34 +143,34 @@ class CudaLanes:
 
     @contextlib.contextmanager
     def _on(self, stream: torch.cuda.Stream) -> Iterator[None]:
-        """Without the outer block, leaving the inner one would make a context on device 0."""
-        settle_on(self._device)
+        """Make ``stream`` current. The device guard avoids creating a context on device 0."""
+        _set_thread_device(self._device)
         with torch.cuda.device(self._device), torch.cuda.stream(stream):
             yield
 
     def wait_event(self, end: Ready, tensor: torch.Tensor) -> None:
         caller = torch.cuda.current_stream(self._device)
-        _follow(caller, end)
+        _wait_for_event(caller, end)
         tensor.record_stream(caller)
 
 
-def _follow(stream: torch.cuda.Stream, point: Ready) -> None:
-    event = point.event if isinstance(point, CudaPoint) else None
-    if event is not None:  # None: the device has passed it
+def _wait_for_event(stream: torch.cuda.Stream, point: Ready) -> None:
+    event = point.event if isinstance(point, CudaEvent) else None
+    if event is not None:  # None: already completed
         stream.wait_event(event)
 
 
 _lanes: Final[dict[torch.device, Lanes]] = {}
-_making: Final = threading.Lock()
+_lanes_lock: Final = threading.Lock()
 
 
 def lanes_of(device: torch.device) -> Lanes | None:
-    """The lanes of a device, the same at every call; None for CPUs, which need no copies."""
+    """Return the cached copy streams of a CUDA device, or None for any other device."""
     if device.type != "cuda":
         return None
     found = _lanes.get(device)
     if found is None:
-        with _making:  # hooks of several devices run in threads of their own
+        with _lanes_lock:  # autograd runs each device's hooks on a separate thread
             found = _lanes.get(device) or _lanes.setdefault(device, CudaLanes(device))
     return found
 
@@ -175,9 +178,8 @@ def lanes_of(device: torch.device) -> Lanes | None:
 _thread: Final = threading.local()
 
 
-def settle_on(device: torch.device) -> None:
-    """If this is a thread of gradsum, make the device its current one. Other threads are the
-    user's, and keep theirs."""
+def _set_thread_device(device: torch.device) -> None:
+    """Set the current CUDA device on gradsum's own threads. Do nothing on user threads."""
     if getattr(_thread, "device", None) == device:
         return
     if threading.current_thread().name in (IO_THREAD, CODING_THREAD):
@@ -189,8 +191,8 @@ def settle_on(device: torch.device) -> None:
 def _allow_captures() -> None:
     """Let other threads capture CUDA graphs while this one queries events and starts copies.
 
-    By default such a call of any thread ends a capture with an error. Torch has no Python function
-    for the mode of a thread, so the driver is called.
+    By default such a call on any thread aborts a capture with an error. Torch has no Python
+    function for the mode of a thread, so the driver is called.
     """
     mode = ctypes.c_int(RELAXED)
     with contextlib.suppress(OSError, AttributeError):  # ROCm has another driver

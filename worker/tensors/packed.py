@@ -1,8 +1,13 @@
-"""Packed tensors: small ones of a device cross the bus together.
+"""Transfers of small tensors that are packed into one flat buffer.
 
-They are packed on the device before one copy out, and unpacked there after one copy in, because a
-copy of some bytes takes as long as one of 100 KiB. For the service they remain separate tensors. If
-the sum of one is needed before the others have theirs, it is copied alone.
+A host-device copy of a few bytes takes as long as one of 100 KiB, so tensors are packed on the
+device and copied once in each direction.
+
+- With ``stage_packed``, the service still sums them as separate tensors. A sum that is needed
+  before the others have arrived is copied on its own.
+- With ``HostTransfer`` and ``DeviceTransfer``, they are submitted as one operation.
+
+Sums are written through ``.data``, so version counters do not change (V4).
 """
 
 from __future__ import annotations
@@ -47,21 +52,24 @@ def stage_packed(
     staging: Staging,
     computed: Sequence[Ready],
 ) -> list[tuple[TensorSink, PushSource]]:
-    """What ``staging.exchange`` returns, for each of some tensors of one device. computed: marks
-    behind the kernels that compute them, which may run on several streams."""
-    round_ = _Round(lanes, parts, staging, computed)
-    ready = round_.leave()
+    """Start one copy of several device tensors to the host; return a sink and source for each.
+
+    ``computed`` holds events recorded after the kernels that produce the tensors, which may run on
+    several streams.
+    """
+    round_ = _PackedCopy(lanes, parts, staging, computed)
+    ready = round_.copy_to_host()
     return [
         (
-            TensorSink(_Place(round_, number), part.spec.wire, average),
-            PushSource(wire_bytes(round_.pushed[number]), ready),
+            TensorSink(_PackedDestination(round_, index), part.spec.wire, average),
+            PushSource(wire_bytes(round_.pushed[index]), ready),
         )
-        for number, part in enumerate(parts)
+        for index, part in enumerate(parts)
     ]
 
 
-class _Round:
-    """One round of some tensors that share pinned memory."""
+class _PackedCopy:
+    """One copy of packed tensors to pinned memory, and the copy of their sums back."""
 
     def __init__(
         self, lanes: Lanes, parts: Sequence[TensorPush], staging: Staging, computed: Sequence[Ready]
@@ -80,7 +88,7 @@ class _Round:
             self._push_layout = FlatLayout(shapes, sent)
             start = self._push_layout.numel
         stop = start + self._sum_layout.numel
-        self._pinned = staging.take(lanes, stop)
+        self._pinned = staging.acquire(lanes, stop)
         self._sum_memory = self._pinned.host[start:stop]
         self.pushed = self._push_layout.split(self._pinned.host)
         self.sums = self._sum_layout.split(self._sum_memory)
@@ -89,64 +97,64 @@ class _Round:
         self._ends: dict[int, Ready] = {}
         self._lock = threading.Lock()  # the I/O thread and one that waits for a single tensor
 
-    def leave(self) -> Ready:
+    def copy_to_host(self) -> Ready:
         """Pack the tensors on the device and start to copy them to the host."""
-        layout, landed = self._push_layout, self._pinned.landed
-        after = self._computed if landed is None else [*self._computed, landed]
+        layout, last_read = self._push_layout, self._pinned.last_read
+        after = self._computed if last_read is None else [*self._computed, last_read]
         host = self._pinned.host[: layout.numel]
         return pack_to_host(self._lanes, layout, host, dict(enumerate(self._sources)), after)
 
-    def arrived(self, number: int) -> None:
-        """The sum of a tensor is in. The last one starts the copy to the device."""
+    def mark_arrived(self, index: int) -> None:
+        """Record that a tensor's sum has arrived. After the last one, copy all to the device."""
         with self._lock:
-            self._waiting.discard(number)
+            self._waiting.discard(index)
             if self._waiting:
                 return
             rest = [n for n in range(len(self._sources)) if n not in self._ends]
             if rest:
-                self._land(rest)
-            self._staging.give(self._pinned)
+                self._copy_to_device(rest)
+            self._staging.release(self._pinned)
 
-    def _land(self, numbers: Sequence[int]) -> None:
+    def _copy_to_device(self, indices: Sequence[int]) -> None:
         """Start to copy the sums of some tensors to the device."""
-        targets = {number: self._target(number).data for number in numbers}
-        end = self._pinned.landed = unpack_from_host(
+        targets = {index: self._target(index).data for index in indices}
+        end = self._pinned.last_read = unpack_from_host(
             self._lanes, self._sum_layout, self._sum_memory, targets, self._computed
         )
-        self._ends.update(dict.fromkeys(numbers, end))
+        self._ends.update(dict.fromkeys(indices, end))
 
-    def _target(self, number: int) -> torch.Tensor:
-        target = self._targets[number]
+    def _target(self, index: int) -> torch.Tensor:
+        target = self._targets[index]
         if not isinstance(target, torch.Tensor):
             with self._lanes.inbound_stream():
-                target = self._targets[number] = target()
+                target = self._targets[index] = target()
         return target
 
-    def settle(self, number: int) -> torch.Tensor:
-        """A tensor with its sum, ready to use by the calling thread."""
+    def finish(self, index: int) -> torch.Tensor:
+        """Return the tensor that holds a sum, and make the current stream wait for its copy."""
         with self._lock:
-            if number not in self._ends:
-                self._land([number])
-        target = self._target(number)
-        self._lanes.wait_event(self._ends[number], target)
+            if index not in self._ends:
+                self._copy_to_device([index])
+        target = self._target(index)
+        self._lanes.wait_event(self._ends[index], target)
         return target
 
 
-class _Place:
-    """The place of one tensor of a round."""
+class _PackedDestination:
+    """The Destination of one tensor in a packed buffer."""
 
-    __slots__ = ("_number", "_round", "dense")
+    __slots__ = ("_index", "_round", "dense")
 
-    def __init__(self, round_: _Round, number: int) -> None:
+    def __init__(self, round_: _PackedCopy, index: int) -> None:
         self._round = round_
-        self._number = number
-        self.dense = round_.sums[number]
+        self._index = index
+        self.dense = round_.sums[index]
 
     def whole(self) -> None:
-        self._round.arrived(self._number)
+        self._round.mark_arrived(self._index)
 
-    def settle(self) -> torch.Tensor:
-        return self._round.settle(self._number)
+    def finish(self) -> torch.Tensor:
+        return self._round.finish(self._index)
 
 
 class PackedTensors:
@@ -181,7 +189,10 @@ class PackedTensors:
 
 
 class HostTransfer:
-    """One round of a buffer of CPU tensors. tensors: those that this rank pushes, by place."""
+    """Packs CPU tensors into a buffer for one round, and unpacks their sums afterward.
+
+    ``tensors`` holds those that this rank pushes, keyed by their index in the buffer.
+    """
 
     ready = None
     sink: Sink
@@ -219,9 +230,10 @@ class HostTransfer:
 
 
 class DeviceTransfer:
-    """One round of a buffer of tensors on another device; it is the place of its own sink.
+    """Copies packed device tensors to the host for one round, and their sums back.
 
-    computed: marks behind the kernels that compute the tensors, which may run on several streams.
+    It is the Destination of its own sink. ``computed`` holds events recorded after the kernels that
+    produce the tensors, which may run on several streams.
     """
 
     def __init__(
@@ -238,7 +250,7 @@ class DeviceTransfer:
         cast = WIRE[buffer.wire] != buffer.dtype
         self._start = align_size(buffer.nbytes) if cast else 0  # of the sums
         self._stop = self._start + buffer.layout.numel * buffer.dtype.itemsize
-        self._landed: Ready | None = None
+        self._copied: Ready | None = None
         self.source: memoryview | None = None
         self.ready: Ready | None = None
         if tensors:
@@ -252,12 +264,14 @@ class DeviceTransfer:
     @cached_property
     def _pinned(self) -> Pinned:
         staging = self._buffer.staging
-        return (staging.take if self._tensors else staging.take_clean)(self._lanes, self._stop)
+        return (staging.acquire if self._tensors else staging.acquire_zeroed)(
+            self._lanes, self._stop
+        )
 
     def _copy_to_host(self) -> None:
-        buffer, landed = self._buffer, self._pinned.landed
+        buffer, last_read = self._buffer, self._pinned.last_read
         host = self._pinned.host[: buffer.nbytes].view(WIRE[buffer.wire])
-        after = self._computed if landed is None else [*self._computed, landed]
+        after = self._computed if last_read is None else [*self._computed, last_read]
         self.ready = pack_to_host(self._lanes, buffer.layout, host, self._tensors, after)
         self.source = wire_bytes(host)
 
@@ -266,7 +280,7 @@ class DeviceTransfer:
         """The pinned memory in which the sums arrive."""
         return self._pinned.host[self._start : self._stop].view(self._buffer.dtype)
 
-    def settle(self) -> torch.Tensor:
+    def finish(self) -> torch.Tensor:
         """Return the sums on the host."""
         return self.dense
 
@@ -276,7 +290,7 @@ class DeviceTransfer:
             self._copy_to_device(self._tensors, self._computed)
 
     def _copy_to_device(self, targets: dict[int, torch.Tensor], after: Sequence[Ready]) -> None:
-        self._landed = self._pinned.landed = unpack_from_host(
+        self._copied = self._pinned.last_read = unpack_from_host(
             self._lanes, self._buffer.layout, self.dense, targets, after
         )
 
@@ -285,9 +299,9 @@ class DeviceTransfer:
         if others:
             targets = {index: tensor.data for index, tensor in others.items()}
             self._copy_to_device(targets, [self._lanes.record_event()])
-        self._buffer.staging.give(self._pinned)
+        self._buffer.staging.release(self._pinned)
 
     def await_copy(self, tensor: torch.Tensor) -> None:
         """Make the calling thread's stream wait until the tensor has its sum."""
-        if self._landed is not None:
-            self._lanes.wait_event(self._landed, tensor)
+        if self._copied is not None:
+            self._lanes.wait_event(self._copied, tensor)

@@ -19,12 +19,12 @@ from gradsum.errors import UsageError
 
 
 def plain_name(name: str) -> str:
-    """A parameter's name without the prefix of torch.compile."""
+    """Return a parameter's name without the prefix of torch.compile."""
     return name.replace("_orig_mod.", "")
 
 
 def is_pair(item: object) -> bool:
-    """Whether the item is a tuple of a name and one other value."""
+    """Return whether the item is a tuple of a name and one other value."""
     return isinstance(item, tuple) and len(item) == 2 and isinstance(item[0], str)
 
 
@@ -41,27 +41,28 @@ class ParameterNames:
         self._in_model = {id(p) for p in model.parameters()} if model else set()
         if named is None and model is not None:
             named = model.named_parameters()
-        self._by_place = named is None
+        self._by_position = named is None
         self._names: dict[int, str] = {}
         self._held: list[torch.Tensor] = []  # keeps the ids valid
         self._used: dict[str, torch.Tensor] = {}
-        self._handed: set[int] = set()
+        self._returned: set[int] = set()
         for name, parameter in _checked(named or ()):
             self._names.setdefault(id(parameter), name)
             self._held.append(parameter)
         self._require_all_named(groups)
 
     def _require_all_named(self, groups: list[dict[str, Any]]) -> None:
-        places = [place for place, p in _places(groups) if not self._name(place, p)]
-        if places:
+        positions = [position for position, p in _positions(groups) if not self._name(position, p)]
+        if positions:
             raise UsageError(
-                f"{len(places)} parameters of the optimizer have no name: {_few(places)}",
+                f"{len(positions)} parameters of the optimizer have no name: "
+                f"{_format_names(positions)}",
                 hint="pass named_parameters=model.named_parameters() of the whole model, or model=",
             )
 
-    def _name(self, place: str, parameter: torch.Tensor) -> str | None:
-        if self._by_place:
-            return place
+    def _name(self, position: str, parameter: torch.Tensor) -> str | None:
+        if self._by_position:
+            return position
         found = self._names.get(id(parameter))
         if found is None and self._model is not None:
             self._held.append(parameter)
@@ -72,38 +73,39 @@ class ParameterNames:
         return found
 
     def fresh(self, groups: list[dict[str, Any]]) -> list[tuple[str, torch.Tensor]]:
-        """Parameters not returned before, in the order of ``named_parameters``.
+        """Return the named parameters that are new since the last call.
 
-        A parameter that has replaced another one keeps the name.
+        They are in the order of ``named_parameters``. A replacement parameter keeps the old name.
         """
-        if self._handed.issuperset([id(p) for group in groups for p in group["params"]]):
+        if self._returned.issuperset([id(p) for group in groups for p in group["params"]]):
             return []
-        places = list(_places(groups))
+        positions = list(_positions(groups))
         self._require_all_named(groups)
-        found = {str(self._name(place, p)): p for place, p in places}
-        if not self._by_place:
+        found = {str(self._name(position, p)): p for position, p in positions}
+        if not self._by_position:
             rank = {name: i for i, name in enumerate(self._names.values())}
             found = {name: found[name] for name in sorted(found, key=rank.__getitem__)}
         new = [(name, p) for name, p in found.items() if self._used.get(name) is not p]
         self._used.update(new)
-        self._handed = {id(p) for p in self._used.values()}
+        self._returned = {id(p) for p in self._used.values()}
         return new
 
     def forget(self) -> None:
-        """Return all parameters again, for another job."""
+        """Reset the state so that ``fresh`` returns all parameters again, for a new job."""
         self._used.clear()
-        self._handed.clear()
+        self._returned.clear()
 
     def require_current(self) -> None:
         """Raise UsageError if the model's parameters were replaced after wrapping: the optimizer
-        would update parameters that the model does not use."""
+        would update parameters that the model does not use.
+        """
         if self._model is None:
             return
         now = {id(p) for p in self._model.parameters()}
         lost = [n for n, p in self._used.items() if id(p) in self._in_model and id(p) not in now]
         if lost:
             raise UsageError(
-                f"{len(lost)} parameters were replaced after wrapping: {_few(lost)}",
+                f"{len(lost)} parameters were replaced after wrapping: {_format_names(lost)}",
                 hint="the optimizer still holds the old ones: make a new optimizer and wrap it",
             )
 
@@ -123,11 +125,11 @@ def _checked(named: Iterable[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, t
         yield name, item[1]
 
 
-def _places(groups: list[dict[str, Any]]) -> Iterator[tuple[str, torch.Tensor]]:
+def _positions(groups: list[dict[str, Any]]) -> Iterator[tuple[str, torch.Tensor]]:
     for g, group in enumerate(groups):
         for i, parameter in enumerate(group["params"]):
             yield f"group{g}.{i}", parameter
 
 
-def _few(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     return ", ".join(names[:5]) + (", ..." if len(names) > 5 else "")

@@ -1,7 +1,7 @@
 """Names for gradsum's functions in torch's profiler.
 
 ``record_function`` costs microseconds even without a profiler. So it is used only while a profiler
-runs; otherwise a marked function reads one flag of torch.
+runs; otherwise a decorated function reads one flag of torch.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ R = TypeVar("R")
 
 
 def profiled(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Decorator: show calls of the function as ``name`` in profiles."""
+    """Return a decorator that labels calls of a function as ``name`` in torch's profiler."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)

@@ -29,23 +29,23 @@ class SavedState(NamedTuple):
 
 
 def rank_key(rank: int) -> str:
-    """Return the key of a rank's own state."""
+    """Return the state dict key under which a rank's local state is saved."""
     return f"rank{rank}"
 
 
 def pack_entry(state: SavedState, rank: int) -> SavedEntry:
-    """Build the entry for a state dict of ``rank``."""
+    """Build gradsum's state dict entry from the shared state and the local state of ``rank``."""
     return {SHARED: (state.shared,), rank_key(rank): (state.local,)}
 
 
 def unpack_entry(entry: Mapping[str, Any], rank: int) -> SavedState:
-    """Return the parts of an entry that ``rank`` may load."""
+    """Extract the shared state and the local state of ``rank`` from a state dict entry."""
     (shared,), (local,) = entry.get(SHARED, ({},)), entry.get(rank_key(rank), ({},))
     return SavedState(shared, local)
 
 
 def upgrade_entry(entry: SavedEntry) -> SavedEntry:
-    """Convert an entry of release 0.1, whose residuals include the loss scale."""
+    """Convert a state dict entry of release 0.1, whose residuals include the loss scale."""
     if "tensors" not in entry:
         return entry
     tensors = {

@@ -1,4 +1,4 @@
-"""Serialises Python values without pickle, for ``broadcast_object``.
+"""Serializes Python values without pickle, for ``broadcast_object``.
 
 - Supported types: None, bool, int, float, str, bytes, list, tuple, dict, Counter (used by some
   learning rate schedulers), tensors, numpy arrays and numpy scalars.
@@ -20,20 +20,22 @@ from gradsum.proto.codec import pack, unpack
 from gradsum.worker.tensors.wire_bytes import dtype_name, host_copy, require_dense, wire_bytes
 
 _PLAIN: Final = (type(None), bool, float, str, bytes)
-_WIDE: Final = 1 << 63  # msgpack has 64-bit integers only; larger ones are sent as text
+_WIDE: Final = 1 << 63  # msgpack has only 64-bit integers; larger ones are sent as strings
 
 
 def encode(value: Any) -> bytes:
-    """Encode a value. TypeError names the first part that is not supported."""
+    """Serialize a value to bytes. Raise TypeError if it contains an unsupported type."""
     return pack(_tag(value, "obj"))
 
 
 def decode(data: bytes | memoryview) -> Any:
-    """Decode the result of ``encode``; ProtocolError for other bytes."""
+    """Deserialize the result of ``encode``. Raise ProtocolError if the bytes are invalid."""
     try:
         return _untag(unpack(data, limit=max(len(data), 1)))
     except (TypeError, ValueError, KeyError, AttributeError) as error:
-        raise ProtocolError(f"not an encoded object: {type(error).__name__}") from None
+        raise ProtocolError(
+            f"the received bytes are not an encoded object: {type(error).__name__}"
+        ) from None
 
 
 def _tag(value: Any, path: str) -> Any:

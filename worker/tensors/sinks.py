@@ -1,8 +1,10 @@
 """Sinks write the pieces of a sum into a tensor, as they arrive.
 
-- Sinks run on the I/O thread and write disjoint pieces to a place on the host. Only ``finish``, on
-  the user's thread, writes to strided memory, and makes the user's next operations wait for a
-  device.
+For a mean they divide by the number of ranks, unless the server has done so: true division for
+floats and complex numbers, floor division for integers.
+
+- Sinks run on the I/O thread and write disjoint pieces to host memory. Only ``finish``, on the
+  user's thread, writes to strided memory, and makes the user's next operations wait for a device.
 - Tensors created in the user's ``inference_mode`` can be written in that mode only, and modes
   belong to a thread. So sinks write to the memory itself, or in ``inference_mode``, where every
   tensor is writable.
@@ -22,7 +24,7 @@ from gradsum.proto import kernels
 from gradsum.proto.codings.coding import Coding
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.dtypes import HALVES, size_of
-from gradsum.worker.tensors.host_buffers import LaterPlace, Place, place_of
+from gradsum.worker.tensors.host_buffers import Destination, LazyDestination, destination_of
 from gradsum.worker.tensors.wire_bytes import WIRE, reals, wire_bytes
 
 
@@ -37,7 +39,7 @@ class Discard:
 
 
 class IdentitySink:
-    """For a process that trains alone: the tensor holds its sum already, on whatever device."""
+    """A no-op sink for a single-process job, in which a tensor already equals its sum."""
 
     average = True
 
@@ -55,28 +57,33 @@ class IdentitySink:
 class TensorSink:
     """Writes a sum into a tensor.
 
-    target: the tensor, its place, or a function that creates the tensor when the first piece
-    arrives. A rank without a gradient needs a tensor for the mean only if another rank has pushed
-    one (V5). wire: element type of the payload. average: divide by the number of ranks.
+    Args:
+        target: The tensor, its Destination, or a function that creates the tensor when the first
+            piece arrives. A rank without a gradient needs one only if another rank pushed one (V5).
+        wire: The element type of the payload.
+        average: Whether to divide by the number of ranks.
     """
 
     def __init__(
-        self, target: torch.Tensor | Place | Callable[[], torch.Tensor], wire: str, average: bool
+        self,
+        target: torch.Tensor | Destination | Callable[[], torch.Tensor],
+        wire: str,
+        average: bool,
     ) -> None:
         self.average = average
         self._wire = wire
         self._flat: torch.Tensor | None = None
-        self._array: np.ndarray[Any, Any] | None = None  # the place's memory; bfloat16 as int16
+        self._array: np.ndarray[Any, Any] | None = None  # the destination; bfloat16 as int16
         self._same_type = False  # whether the tensor has the payload's element type
         self._code: int | None = None  # the payload's kernel type, if the tensor is float32
-        self._place: Place
+        self._destination: Destination
         if isinstance(target, torch.Tensor):
-            self._place = place_of(target)
+            self._destination = destination_of(target)
         else:
-            self._place = LaterPlace(target) if callable(target) else target
+            self._destination = LazyDestination(target) if callable(target) else target
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        """Write one piece of the sum. offset: its first byte in the payload of the whole tensor."""
+        """Write the piece of the sum that starts at byte ``offset`` of the tensor's payload."""
         array = self._array
         if array is None:
             if self._wire not in WIRE:
@@ -101,8 +108,8 @@ class TensorSink:
             self._convert(offset, payload, divisor, exponent)
 
     def _open(self) -> np.ndarray[Any, Any]:
-        """Look up the place's memory and element type, once for all pieces."""
-        dense = self._place.dense
+        """Return the destination's memory as a flat array, and cache it with its element type."""
+        dense = self._destination.dense
         if dense.dtype.is_complex:
             dense = reals(dense)
         dtype = dense.dtype
@@ -117,9 +124,9 @@ class TensorSink:
         return array
 
     def _convert(self, offset: int, payload: memoryview, divisor: int, exponent: int) -> None:
-        """Write a piece with torch: one that is coded, scaled, or of another type."""
+        """Write a piece of the sum that must be decoded, rescaled or cast first."""
         if self._flat is None:
-            self._flat = reals(self._place.dense)
+            self._flat = reals(self._destination.dense)
         if not payload:
             return
         form, size = form_of(self._wire), size_of(self._wire)
@@ -132,34 +139,34 @@ class TensorSink:
                 write_halves(piece, payload, self._wire, divisor, exponent)
 
     def whole(self) -> None:
-        """All pieces have arrived."""
-        self._place.whole()
+        """Start any copy to the device, once all pieces have been written."""
+        self._destination.whole()
 
     def finish(self) -> torch.Tensor:
-        """The tensor with the whole sum. Pieces that no rank has pushed are zero."""
-        return self._place.settle()
+        """Return the tensor with the whole sum. Pieces that no rank has pushed are zero."""
+        return self._destination.finish()
 
 
 class BitSink:
-    """Writes the root's bits of a broadcast, whatever the dtype."""
+    """Writes broadcast bytes to a tensor unchanged, whatever its dtype."""
 
     average = True
 
     def __init__(self, target: torch.Tensor) -> None:
-        self._place = place_of(target)
-        self._bytes = wire_bytes(self._place.dense)
+        self._destination = destination_of(target)
+        self._bytes = wire_bytes(self._destination.dense)
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write one piece of the root's bytes."""
         self._bytes[offset : offset + len(payload)] = payload
 
     def whole(self) -> None:
-        """All pieces have arrived."""
-        self._place.whole()
+        """Start any copy to the device, once all pieces have been written."""
+        self._destination.whole()
 
     def finish(self) -> torch.Tensor:
-        """The tensor with the root's values."""
-        return self._place.settle()
+        """Return the tensor with the root's values."""
+        return self._destination.finish()
 
 
 ARRAY_DTYPES: Final = frozenset(
@@ -169,7 +176,10 @@ ARRAY_DTYPES: Final = frozenset(
 
 
 class ArraySink:
-    """flat: a one-dimensional array. average: divide by the number of ranks."""
+    """Writes a sum to a flat numpy array without calling torch on the I/O thread.
+
+    If ``average`` is set, the sum is divided by the number of ranks.
+    """
 
     __slots__ = ("_flat", "average")
 
@@ -192,7 +202,10 @@ class ArraySink:
 
 
 def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) -> None:
-    """Write a payload of the array's own type in one pass. Half types need a divisor of 1."""
+    """Write ``payload / divisor`` to an array of the same dtype, rounding integers down.
+
+    For 16-bit floats the divisor must be 1.
+    """
     source = np.frombuffer(payload, dtype=out.dtype)
     if divisor == 1:
         out[...] = source
@@ -204,7 +217,7 @@ def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) ->
 
 @cache
 def _float16_table() -> np.ndarray[Any, Any]:
-    """Every float16 as float32. The product makes NaNs quiet, as the processor's cast does."""
+    """Return a float16-to-float32 lookup table. Multiplying quiets NaNs, like a hardware cast."""
     with np.errstate(invalid="ignore"):
         return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(1)
 
@@ -223,7 +236,7 @@ def write_widened(out: np.ndarray[Any, Any], payload: memoryview, wire: str, div
 def write_halves(
     piece: torch.Tensor, payload: memoryview, wire: str, divisor: int, exponent: int
 ) -> None:
-    """16-bit floats: value * 2**exponent / divisor, computed in a wider type and rounded once."""
+    """Write 16-bit floats times ``2**exponent / divisor`` to ``piece``, rounding only once."""
     raw = torch.empty(piece.shape, dtype=WIRE[wire], device="cpu")
     wire_bytes(raw)[:] = payload
     if divisor == 1 and not exponent:

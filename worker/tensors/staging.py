@@ -1,8 +1,8 @@
-"""Staging: what a tensor needs for one round, wherever it lies: bytes to push, and a sink.
+"""Prepares a tensor on any device for a round: the bytes to push, and a sink for the sum.
 
-A CUDA tensor is copied to pinned memory behind the kernels that compute it, and sent once the I/O
-thread sees that the copy has completed. Its sum arrives in the same memory. Casts and codings
-run on the device, so that fewer bytes cross the bus.
+A CUDA tensor is copied to pinned memory after the kernels that compute it, and sent once the I/O
+thread sees that the copy has completed. Its sum arrives in the same memory. Casts and codings run
+on the device, so that fewer bytes cross the bus.
 """
 
 from __future__ import annotations
@@ -22,7 +22,13 @@ from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
 from gradsum.worker.tensors.coded_sink import CodedSink
 from gradsum.worker.tensors.coder import Coder
-from gradsum.worker.tensors.host_buffers import DevicePlace, Pinned, Staging, align_size, typed
+from gradsum.worker.tensors.host_buffers import (
+    DeviceDestination,
+    Pinned,
+    Staging,
+    align_size,
+    view_like,
+)
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import WIRE, is_zero_copy, source_bytes, wire_bytes
@@ -31,8 +37,12 @@ Target: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
 
 
 class PushSource(NamedTuple):
-    """The bytes of a tensor to push. memory: None if there is nothing to push. ready: tells when
-    the bytes are valid; None if they are already."""
+    """The bytes of a tensor to push.
+
+    Attributes:
+        memory: The bytes, or None if there is nothing to push.
+        ready: The event after which they are valid, or None if they already are.
+    """
 
     memory: memoryview | None
     ready: Ready | None
@@ -40,7 +50,7 @@ class PushSource(NamedTuple):
 
 NO_SOURCE: Final = PushSource(None, None)
 LOCAL_SOURCE: Final = PushSource(memoryview(b""), None)
-"""A tensor that need not be sent, as nobody else takes part."""
+"""Placeholder for a tensor that is not sent because the job has a single process."""
 
 
 def stage_tensor(
@@ -54,27 +64,31 @@ def stage_tensor(
     *,
     relayed: bool = False,
 ) -> tuple[TensorSink, PushSource]:
-    """Return the sink and the bytes of a tensor, which must not change until its round has ended.
+    """Prepare a tensor for a push, and return the sink for its sum and the bytes to send.
 
-    target: receives the sum or mean. staging, coder: the pinned memory and encoder of this name.
-    relayed: send float32, since a relay encodes the machine's sum.
+    Args:
+        tensor: Must not change until its round has completed.
+        target: Receives the sum or mean.
+        staging: The pool of pinned memory.
+        coder: The tensor's encoder, if it is compressed.
+        relayed: Send float32, because a relay compresses the machine's sum.
     """
     if coder is not None:
-        return _exchange_coded(tensor, spec, target, average, staging, coder, version, relayed)
+        return _stage_coded(tensor, spec, target, average, staging, coder, version, relayed)
     lanes = devices.lanes_of(tensor.device)
     if lanes is None:
         return TensorSink(target, spec.wire, average), PushSource(source_bytes(tensor, spec), None)
     source = tensor.detach()
     cast = wire_type(source, spec)
     offset = 0 if cast is None else align_size(spec.nbytes)
-    pinned = staging.take(lanes, offset + source.numel() * source.element_size())
+    pinned = staging.acquire(lanes, offset + source.numel() * source.element_size())
     start = lanes.record_event()
-    leaving = _leave(lanes, source, cast, pinned, start)
-    place = DevicePlace(lanes, source, target, staging, [start], (pinned, offset))
-    return TensorSink(place, spec.wire, average), leaving
+    push = _copy_to_host(lanes, source, cast, pinned, start)
+    destination = DeviceDestination(lanes, source, target, staging, [start], (pinned, offset))
+    return TensorSink(destination, spec.wire, average), push
 
 
-def _exchange_coded(
+def _stage_coded(
     tensor: torch.Tensor,
     spec: TensorSpec,
     target: Target,
@@ -96,8 +110,8 @@ def _exchange_coded(
             return sink, PushSource(wire_bytes(tensor), None)
         host, free = torch.from_numpy(np.empty(nbytes, np.uint8)), None
     else:
-        pinned = staging.take(lanes, nbytes)
-        host, free = pinned.host[:nbytes], pinned.landed
+        pinned = staging.acquire(lanes, nbytes)
+        host, free = pinned.host[:nbytes], pinned.last_read
         sink = CodedSink(
             target,
             spec.wire,
@@ -113,22 +127,22 @@ def _exchange_coded(
     return sink, PushSource(host.numpy().data, coder.start_encoding(tensor, version, host, free))
 
 
-def _leave(
+def _copy_to_host(
     lanes: Lanes, source: torch.Tensor, cast: torch.dtype | None, pinned: Pinned, start: Ready
 ) -> PushSource:
     """Start to copy a tensor to the host."""
-    host = typed(pinned.host, source, cast)
+    host = view_like(pinned.host, source, cast)
 
     def work() -> None:
         dense = source.resolve_conj().resolve_neg()
         lanes.copy(host, dense if cast is None else dense.to(cast))
 
-    after = [start] if pinned.landed is None else [start, pinned.landed]
+    after = [start] if pinned.last_read is None else [start, pinned.last_read]
     return PushSource(wire_bytes(host), lanes.run_outbound(work, [source], after))
 
 
 def wire_type(tensor: torch.Tensor, spec: TensorSpec) -> torch.dtype | None:
-    """The dtype to which a tensor is cast for the network, if any."""
+    """Return the dtype to which a tensor is cast for the network, if any."""
     if tensor.is_complex() or spec.wire == spec.dtype:
         return None
     return WIRE[spec.wire]
@@ -141,8 +155,10 @@ def create_absent_sink(
     average: bool,
     staging: Staging,
 ) -> TensorSink:
-    """The sink of a tensor that only other ranks push. like: a tensor of the same shape, dtype and
-    device."""
+    """Return the sink for a tensor that only other ranks push.
+
+    ``like`` gives its shape, dtype and device.
+    """
     lanes = devices.lanes_of(like.device)
     if lanes is None:
         return TensorSink(target, spec.wire, average)
@@ -150,11 +166,13 @@ def create_absent_sink(
         return CodedSink(
             target, spec.wire, average, coding=form.coding, lanes=lanes, staging=staging
         )
-    return TensorSink(DevicePlace(lanes, like, target, staging), spec.wire, average)
+    return TensorSink(DeviceDestination(lanes, like, target, staging), spec.wire, average)
 
 
 def inbound_stream(device: torch.device) -> AbstractContextManager[Any]:
-    """For gradsum's own threads: run work on the lane in, so that it does not delay the user's
-    computation."""
+    """Return a context manager that selects the host-to-device stream; a no-op on the CPU.
+
+    Background threads use it so that their kernels do not delay the user's computation.
+    """
     lanes = devices.lanes_of(device)
     return contextlib.nullcontext() if lanes is None else lanes.inbound_stream()

@@ -44,16 +44,16 @@ WIRE: Final[Mapping[str, torch.dtype]] = {
 """Element type that is sent -> torch dtype."""
 
 _OPAQUE: Final = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
-"""Bytes per element -> the type as which a broadcast sends a dtype that has no sum."""
+"""Element size in bytes -> the integer type used to broadcast a dtype that cannot be summed."""
 
 
 def dtype_name(dtype: torch.dtype) -> str:
-    """The dtype's name without "torch.", such as "float32"."""
+    """Return the dtype's name without "torch.", such as "float32"."""
     return str(dtype).removeprefix("torch.")
 
 
 def require_dense(tensor: object, name: str) -> torch.Tensor:
-    """Return the tensor. TypeError if it is not a dense tensor with values."""
+    """Return the tensor. Raise TypeError for non-tensors and sparse, quantized or meta tensors."""
     if not isinstance(tensor, torch.Tensor):
         raise TypeError(
             f"{name!r} is a {type(tensor).__name__}, not a tensor: wrap it in torch.tensor(), "
@@ -64,13 +64,15 @@ def require_dense(tensor: object, name: str) -> torch.Tensor:
     if tensor.is_quantized:
         raise TypeError(f"{name!r} is a quantized tensor: call .dequantize() first")
     if tensor.is_meta:
-        raise TypeError(f"{name!r} is on the meta device and holds no values: materialise it first")
+        raise TypeError(f"{name!r} is on the meta device and holds no values: materialize it first")
     return tensor
 
 
 def is_expanded(tensor: torch.Tensor) -> bool:
-    """Whether several elements share memory, as after ``expand``. Torch refuses to write to such a
-    tensor."""
+    """Return whether several elements share memory, as after ``expand``.
+
+    Torch refuses to write to such a tensor.
+    """
     if tensor.is_contiguous() or not tensor.numel():
         return False
     extents = zip(tensor.stride(), tensor.shape, strict=True)
@@ -78,13 +80,15 @@ def is_expanded(tensor: torch.Tensor) -> bool:
 
 
 def require_writable(given: object, name: str) -> None:
-    """Raise UsageError if a tensor, or one of a list, cannot be written in place. Call it before
-    anything is sent: after a later error ranks would have different values."""
+    """Raise UsageError if a tensor, or any tensor of a list, cannot be written in place.
+
+    Call it before sending anything: a later error would leave ranks with different values.
+    """
     many = isinstance(given, list | tuple)
-    for place, tensor in enumerate(given if isinstance(given, list | tuple) else (given,)):
+    for position, tensor in enumerate(given if isinstance(given, list | tuple) else (given,)):
         if isinstance(tensor, torch.Tensor) and tensor.layout == torch.strided:
             if is_expanded(tensor):
-                which = f"{name}.{place}" if many else name
+                which = f"{name}.{position}" if many else name
                 raise UsageError(
                     f"{which!r} cannot be written in place: some of its elements share memory",
                     tensor=which,
@@ -95,7 +99,7 @@ def require_writable(given: object, name: str) -> None:
 def spec_of(
     name: str, tensor: torch.Tensor, policy: Policy, first: int = 1, wire: str | None = None
 ) -> TensorSpec:
-    """The entry of a tensor in the tensor table. wire: the type to send, None for the tensor's own.
+    """Build the TensorSpec that registers a tensor, sent as ``wire`` or else in its own dtype.
 
     Broadcasts support every dtype. For sums, bool and unsigned types of more than 8 bits raise
     TypeError.
@@ -109,22 +113,22 @@ def spec_of(
         return TensorSpec(
             name, dtype_name(tensor.dtype), _OPAQUE[tensor.element_size()], shape, policy, first
         )
-    remedy = "uint8 to count votes" if tensor.dtype == torch.bool else "float32 or int64"
+    remedy = "uint8 to count True values" if tensor.dtype == torch.bool else "float32 or int64"
     raise TypeError(
-        f"tensor {name!r} is {dtype_name(tensor.dtype)}, which has no sum: convert it with "
+        f"tensor {name!r} is {dtype_name(tensor.dtype)}, which cannot be summed: convert it with "
         f".to(torch.{remedy.split()[0]}) ({remedy})"
     )
 
 
 def is_zero_copy(tensor: torch.Tensor) -> bool:
-    """Whether the tensor's own memory can be sent and written to without a copy."""
+    """Return whether the tensor's own memory can be sent and written to without a copy."""
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """A dense row-major CPU tensor with the same values, in the tensor's own memory if possible.
+    """Return a contiguous CPU tensor with the same values, without a copy if possible.
 
-    For a CUDA tensor this blocks. Gradients and sums are copied by staging.py instead.
+    This blocks for a CUDA tensor. Gradients and sums are copied by staging.py instead.
     """
     source = tensor.data
     if is_zero_copy(source):
@@ -133,19 +137,20 @@ def host_copy(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def reals(dense: torch.Tensor) -> torch.Tensor:
-    """A flat view of a dense CPU tensor; complex numbers become pairs of reals."""
+    """Return a flat view of a dense CPU tensor; complex numbers become pairs of reals."""
     flat = torch.view_as_real(dense) if dense.is_complex() else dense
     return flat.as_strided((flat.numel(),), (1,))  # an extent of 1 may have any stride
 
 
 def wire_bytes(dense: torch.Tensor) -> memoryview:
-    """The memory of a dense CPU tensor. Writing to it changes the tensor."""
+    """Return a writable byte view of a contiguous CPU tensor."""
     return reals(dense.data).view(torch.uint8).numpy().data
 
 
 def source_bytes(tensor: torch.Tensor, spec: TensorSpec) -> memoryview:
-    """The bytes to send: the tensor's own memory, or a copy if it is strided, on another device, or
-    must be cast."""
+    """Return the bytes to send: the tensor's own memory, or a copy if it is strided, on another
+    device, or must be cast.
+    """
     dense = host_copy(tensor)
     if spec.wire != spec.dtype and not dense.is_complex():
         dense = dense.to(WIRE[spec.wire])
@@ -153,7 +158,7 @@ def source_bytes(tensor: torch.Tensor, spec: TensorSpec) -> memoryview:
 
 
 class VersionGuard:
-    """Remembers a tensor whose bytes are in flight, to detect changes by the user (V4)."""
+    """Detects in-place changes to a tensor while it is being sent, by its version counter (V4)."""
 
     __slots__ = ("_tensor", "_version")
 
@@ -171,7 +176,7 @@ class VersionGuard:
 def changed_error(name: str) -> UsageError:
     """Return the error for a tensor that was modified or replaced during its round."""
     return UsageError(
-        f"tensor {name!r} was changed while its sum was on the way",
+        f"tensor {name!r} was modified while it was being summed",
         tensor=name,
         hint="call synchronize() before you change, clip or replace it",
     )

@@ -77,7 +77,7 @@ def ranks_with_other_models_are_told_so(stage: Stage) -> None:
 
 @scenario()
 def a_root_may_be_far_ahead_of_its_readers(stage: Stage) -> None:
-    with mock.patch.object(same_names, "MOMENT", 0.05):
+    with mock.patch.object(same_names, "CHECK_TIMEOUT", 0.05):
         for turn in range(3):
             if stage.rank == 1 and turn == 0:
                 stage.meet()
@@ -93,7 +93,7 @@ def a_root_may_be_far_ahead_of_its_readers(stage: Stage) -> None:
 def a_root_that_is_ahead_hears_of_a_difference_later(stage: Stage) -> None:
     named = {name: torch.zeros(2) for name in stage.mine("ab", "a")}
     if stage.rank == 0:
-        with mock.patch.object(same_names, "MOMENT", 0.05):
+        with mock.patch.object(same_names, "CHECK_TIMEOUT", 0.05):
             gradsum.broadcast_parameters(named)
         stage.meet()
         raises(MismatchError, gradsum.barrier, "Parameter.b", "2 tensors on rank 0")

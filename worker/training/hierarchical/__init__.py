@@ -1,1 +1,1 @@
-"""Sums in two levels: first of the ranks of a machine, then of the machines."""
+"""Hierarchical reduction: within each machine first, then across machines."""

@@ -15,10 +15,10 @@ from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, be
 
 
 class MachineAllReduce(AllReduce):
-    """Call ``connect`` before the first sum."""
+    """An all-reduce that sums within each machine first. Call ``connect`` before using it."""
 
     def connect(self, ranks: MachineRanks, store: Store) -> None:
-        """ranks: those of the process group. store: through which only this group's ranks meet."""
+        """Set the group's ranks by machine, and a rendezvous store that is private to the group."""
         self._ranks = ranks
         self._store = store
         self._machine: dict[torch.device, TwoLevelSums] = {}
@@ -27,7 +27,7 @@ class MachineAllReduce(AllReduce):
         self, tensor: torch.Tensor, spec: TensorSpec, average: bool, staging: Staging | None
     ) -> Sum:
         sums = self._machine.get(tensor.device)
-        if sums is None:  # all ranks are here, since they make the same calls
+        if sums is None:  # collective: all ranks make the same calls
             sums = sums_of(self._client, self._ranks, tensor.device, self._store)
             self._machine[tensor.device] = sums
         found = begin_sum(

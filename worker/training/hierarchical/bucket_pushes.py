@@ -4,7 +4,7 @@ Rules:
 
 - Buckets begin in one order on all ranks, whatever the order in which hooks fire. A bucket begins
   early if this rank has all gradients of it and of those before it, else at the end of the window.
-- The most urgent buckets, which begin last, are collected first.
+- The highest-priority buckets, which begin last, are collected first.
 - Parameters that are frozen when they are registered, and dtypes that machines do not sum, are
   pushed by each rank. So a frozen parameter costs no bytes.
 """
@@ -44,8 +44,10 @@ def pushes_for(
     average: bool,
     compression: CompressionState,
 ) -> Pushes:
-    """The pushes of an optimizer with these parameter groups; in buckets if the ranks of a machine
-    sum first. All ranks call it."""
+    """Create the object that pushes an optimizer's gradients. All ranks must call this.
+
+    It uses buckets if gradients are reduced within each machine first.
+    """
     devices = (p.device for group in groups for p in group["params"] if p.requires_grad)
     sums = sums_by_machine(client, next(devices, torch.device("cpu")))
     if sums is None:
@@ -54,7 +56,7 @@ def pushes_for(
 
 
 class BucketPushes(Pushes):
-    """The rounds of the open window, in buckets or one by one."""
+    """Pushes a step's gradients in hierarchically reduced buckets, or singly if not eligible."""
 
     def __init__(
         self,
@@ -66,10 +68,10 @@ class BucketPushes(Pushes):
         sums: TwoLevelSums,
     ) -> None:
         super().__init__(session, tracked, rivals, average, compression)
-        self.waits = sums.waits or compression.stateful  # which commits what has been encoded
+        self.waits = sums.waits or compression.stateful  # a commit must follow the encoding
         self._sums = sums
         self._buckets: list[MachineBucket] = []
-        self._places: dict[int, tuple[int, int]] = {}  # by index: bucket, and place in it
+        self._positions: dict[int, tuple[int, int]] = {}  # index -> (bucket, position)
         self._rounds: list[BucketRound] = []
         self._begun = 0
 
@@ -77,14 +79,17 @@ class BucketPushes(Pushes):
         return parameter.requires_grad and self._sums.supports(parameter)
 
     def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
-        """Parameters in buckets have a name of their own only so that ranks can compare them. It is
-        that of a tensor without elements, for which servers need no memory."""
+        """Return the spec under which to register a parameter.
+
+        A bucketed parameter is registered only so that ranks can compare it. Its spec has zero
+        elements, so servers reserve no memory for it.
+        """
         if not self._in_bucket(parameter):
             return spec
         return spec._replace(shape=(0, *spec.shape), policy=Policy())
 
     def grow(self, count: int, group: str) -> None:
-        """Deal new parameters to buckets."""
+        """Assign the ``count`` most recently registered parameters to new buckets."""
         first = len(self._tracked) - count
         fresh = [
             (index, tracked)
@@ -92,29 +97,29 @@ class BucketPushes(Pushes):
             if self._in_bucket(tracked.parameter)
         ]
         for bucket in assign_buckets(fresh, group, len(self._buckets)):
-            for place, index in enumerate(bucket.parameters):
-                self._places[index] = (len(self._buckets), place)
+            for position, index in enumerate(bucket.parameters):
+                self._positions[index] = (len(self._buckets), position)
             self._buckets.append(bucket)
             self._rounds.append(BucketRound(bucket))
 
     def push(self, index: int, version: int) -> None:
-        if index not in self._places:
+        if index not in self._positions:
             super().push(index, version)
             return
         grad = self._tracked[index].dense_grad()
         if self._tracked[index].coder is not None:
             self._compression.keep_local(self._tracked[index].parameter, grad)
-        self._rounds[self._places[index][0]].give(index, grad)
+        self._rounds[self._positions[index][0]].add_gradient(index, grad)
         self._enter(index, grad, wanted=True)
-        if not self._rivals:  # else it may be another one that steps on all ranks
+        if not self._rivals:  # otherwise another optimizer may be the one that steps
             self._begin_complete()
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
-        """The window ends: all buckets begin that have not."""
-        alone = [index for index in end.absent if index not in self._places]
+        """Mark the missing gradients as absent, start the remaining buckets, and collect all."""
+        alone = [index for index in end.absent if index not in self._positions]
         super()._declare_absent(end._replace(absent=alone), wanted=wanted)
         for index in end.absent:
-            if index in self._places:
+            if index in self._positions:
                 self._enter(index, None, wanted=wanted)
         try:
             while self._begun < len(self._rounds):
@@ -122,27 +127,30 @@ class BucketPushes(Pushes):
         except GradsumError:
             raise
         except Exception as error:
-            raise self._sums.fail(_left_out(error, self._session.rank)) from error
+            raise self._sums.fail(_reduction_error(error, self._session.rank)) from error
         self._sums.collect(last_first=True)
         self._begun = 0
         self._rounds = [BucketRound(bucket) for bucket in self._buckets]
 
     def _enter(self, index: int, grad: torch.Tensor | None, *, wanted: bool) -> None:
-        """Add a gradient to the window's rounds. grad: None if this rank has none."""
+        """Track a bucketed gradient as pending.
+
+        ``grad`` is None if this rank did not compute it.
+        """
         tracked = self._tracked[index]
-        number, place = self._places[index]
+        number, position = self._positions[index]
         target = tracked.empty_grad if grad is None or self._rivals else grad
-        part = GradientInBucket(tracked.spec.name, self._rounds[number], place, target)
+        part = GradientInBucket(tracked.spec.name, self._rounds[number], position, target)
         priority = self._urgency.get(index, index)
         self._open_rounds.append(Round(tracked, part, part if wanted else None, grad, priority))
 
     def _begin_complete(self) -> None:
-        """Begin the next buckets, as long as they are complete."""
+        """Start reducing buckets in order, up to the first one with a missing gradient."""
         try:
             while self._begun < len(self._rounds) and self._rounds[self._begun].complete:
                 self._begin()
         except torch.cuda.OutOfMemoryError:
-            pass  # there is more after the backward pass, when the others begin
+            pass  # retried after the backward pass has freed memory
 
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
@@ -152,21 +160,21 @@ class BucketPushes(Pushes):
         self._begun += 1
 
     def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:
-        """Set up the coder of this rank's part of a bucket, which starts at element ``first``."""
+        """Set up the encoder for this rank's shard of a bucket, starting at element ``first``."""
         segments, layout = [], bucket.layout
         for index, offset, shape in zip(
             bucket.parameters, layout.offsets, layout.shapes, strict=True
         ):
             elements = slice(max(offset - first, 0), max(offset + shape.numel() - first, 0))
             segments.append(self._tracked[index].segment._replace(elements=elements))
-        name = f"{bucket.name.partition('/')[2]}/{self._sums.place}"
+        name = f"{bucket.name.partition('/')[2]}/{self._sums.local_rank}"
         self._compression.prepare_push(name, coder, segments)
 
 
-def _left_out(error: Exception, rank: int) -> UsageError:
-    """The others of the machine have begun this sum, and wait."""
+def _reduction_error(error: Exception, rank: int) -> UsageError:
+    """Build the error for a rank that cannot start a reduction that its local peers wait for."""
     return UsageError(
-        f"rank {rank} cannot take part in the sum of its machine: {error}",
-        hint="if it lacks memory, use a smaller batch; or set GRADSUM_LOCAL=relay for all workers, "
-        "which needs none on the device",
+        f"rank {rank} cannot take part in the reduction on its machine: {error}",
+        hint="if out of memory, use a smaller batch; or set GRADSUM_LOCAL=relay for all workers, "
+        "which needs no extra device memory",
     )

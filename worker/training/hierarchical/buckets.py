@@ -1,7 +1,7 @@
 """Buckets: gradients that the ranks of a machine sum as one tensor.
 
-A bucket ends with a number for each of its gradients: 1 if this rank has it, else 0. The sum of
-these numbers tells whether any rank has it (V5).
+A bucket ends with a presence flag for each of its gradients: 1 if this rank has it, else 0. The sum
+of these flags tells whether any rank has it (V5).
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from gradsum.worker.training.hierarchical.two_level_sums import Prepare, SumInFl
 from gradsum.worker.training.optimizer.parameters import Tracked
 
 BUCKET_BYTES: Final = 25 << 20
-"""A bucket is full with this size, which is also the default of torch's DistributedDataParallel."""
+"""The size at which a bucket is closed; the same default as in DistributedDataParallel."""
 
 
 class MachineBucket(NamedTuple):
-    """The gradients of some parameters of one dtype. wire: the type in which they are sent."""
+    """The layout of a bucket of gradients that have one dtype and are sent as type ``wire``."""
 
     name: str
     dtype: torch.dtype
@@ -41,10 +41,12 @@ class MachineBucket(NamedTuple):
 def assign_buckets(
     tracked: Iterable[tuple[int, Tracked]], group: str, first: int
 ) -> list[MachineBucket]:
-    """Deal parameters to buckets, the last registered first, as backward passes reach them.
+    """Assign parameters to buckets in reverse registration order, as backward reaches them.
 
-    Ranks may hold parameters in different orders, but give them the same keys. group: the name of
-    the optimizer. first: the number of the first bucket.
+    Args:
+        tracked: The parameters with their indices. The order may differ between ranks; keys do not.
+        group: The name of the optimizer.
+        first: The index of the first new bucket.
     """
     kinds: dict[tuple[torch.dtype, str], list[list[tuple[int, Tracked]]]] = {}
     rows: list[list[tuple[int, Tracked]]] = []
@@ -65,26 +67,28 @@ def _bucket(name: str, row: list[tuple[int, Tracked]]) -> MachineBucket:
 
 
 class BucketRound:
-    """One bucket in one window."""
+    """The reduction of one gradient bucket in one optimizer step."""
 
     def __init__(self, bucket: MachineBucket) -> None:
         self.bucket = bucket
-        self.given: dict[int, torch.Tensor] = {}
+        self.gradients: dict[int, torch.Tensor] = {}
         """This rank's gradients by the index of their parameter."""
         self.sum: SumInFlight | None = None
         self.counts: SumInFlight | None = None
-        """Of the numbers that say who has gradients, if they travel alone."""
+        """The sum of the presence flags, if sent separately because compression would alter
+        them.
+        """
         self._computed: list[tuple[Lanes, Ready, torch.Tensor]] = []
         self._counts: list[float] = []
 
     @property
     def complete(self) -> bool:
         """Whether this rank has all gradients of the bucket."""
-        return len(self.given) == len(self.bucket.parameters)
+        return len(self.gradients) == len(self.bucket.parameters)
 
-    def give(self, parameter: int, gradient: torch.Tensor) -> None:
-        """This rank has a gradient, which the device may still compute on the current stream."""
-        self.given[parameter] = gradient
+    def add_gradient(self, parameter: int, gradient: torch.Tensor) -> None:
+        """Add a gradient to the bucket. Its kernels may still be running on the current stream."""
+        self.gradients[parameter] = gradient
         lanes = devices.lanes_of(gradient.device)
         if lanes is not None:
             self._computed.append((lanes, lanes.record_event(), gradient))
@@ -92,26 +96,30 @@ class BucketRound:
     def begin(
         self, sums: TwoLevelSums, *, average: bool, priority: int, prepare: Prepare | None = None
     ) -> None:
-        """Start the sum. Gradients that were not given are zeros."""
+        """Pack the bucket and start its reduction. Missing gradients count as zeros."""
         bucket = self.bucket
         together = numbers_of(bucket.wire) == 1
         length = bucket.layout.numel + len(bucket.parameters)
         for lanes, computed, gradient in self._computed:
             lanes.wait_event(computed, gradient)
-        with torch.no_grad():  # and without values from the host, for which it would have to wait
-            whole = sums.blank(length, bucket.dtype)
-            whole[bucket.layout.numel : length].fill_(1)
-            FlatBuffer(bucket.layout, whole).pack(
-                {i: self.given[p] for i, p in enumerate(bucket.parameters) if p in self.given}
+        with torch.no_grad():  # copy no values from the host, which would synchronize
+            flat = sums.allocate_padded(length, bucket.dtype)
+            flat[bucket.layout.numel : length].fill_(1)
+            FlatBuffer(bucket.layout, flat).pack(
+                {
+                    i: self.gradients[p]
+                    for i, p in enumerate(bucket.parameters)
+                    if p in self.gradients
+                }
             )
-            for place, parameter in enumerate(bucket.parameters):
-                if parameter not in self.given:
-                    whole[bucket.layout.numel + place].zero_()
+            for position, parameter in enumerate(bucket.parameters):
+                if parameter not in self.gradients:
+                    flat[bucket.layout.numel + position].zero_()
         if not together:
-            counts = sums.blank(len(bucket.parameters), torch.float32)
-            counts[: len(bucket.parameters)].copy_(whole[bucket.layout.numel : length])
+            counts = sums.allocate_padded(len(bucket.parameters), torch.float32)
+            counts[: len(bucket.parameters)].copy_(flat[bucket.layout.numel : length])
             length = bucket.layout.numel
-            whole = sums.cut(whole, length)
+            flat = sums.truncate(flat, length)
             self.counts = sums.begin(
                 counts,
                 len(bucket.parameters),
@@ -121,7 +129,7 @@ class BucketRound:
                 wire="float32",
             )
         self.sum = sums.begin(
-            whole,
+            flat,
             length,
             bucket.name,
             average=average,
@@ -130,65 +138,67 @@ class BucketRound:
             prepare=prepare,
         )
 
-    def anybody(self, place: int) -> bool:
-        """After the sum is there: whether any rank has the gradient at this place."""
+    def is_present(self, position: int) -> bool:
+        """Return whether any rank computed the gradient at ``position``. The sum must be done."""
         if not self._counts and self.counts is not None:
             self._counts = self.counts.finish().tolist()
         elif not self._counts and self.sum is not None:
             self._counts = self.sum.finish()[self.bucket.layout.numel :].tolist()
-        return self._counts[place] > 0
+        return self._counts[position] > 0
 
 
 class GradientInBucket:
-    """One gradient's part in a round of its bucket: the handle and the sink of a Round."""
+    """The handle and the result of one gradient in a bucket's pending reduction."""
 
-    __slots__ = ("_place", "_round", "_target", "name")
+    __slots__ = ("_position", "_round", "_target", "name")
 
     def __init__(
         self,
         name: str,
         round_: BucketRound,
-        place: int,
+        position: int,
         target: torch.Tensor | Callable[[], torch.Tensor],
     ) -> None:
-        """place: in the bucket. target: what the mean is written to, or a function that creates
-        it."""
+        """Create the handle of the gradient at ``position`` in the bucket.
+
+        ``target`` is the tensor that receives the mean, or a function that creates it.
+        """
         self.name = name
         self._round = round_
-        self._place = place
+        self._position = position
         self._target = target
 
     def _sum(self) -> SumInFlight:
         if self._round.sum is None:
             raise UsageError(
-                f"the gradient of {self.name!r} is awaited before the end of its window",
+                f"the gradient of {self.name!r} was requested before its bucket was sent",
                 tensor=self.name,
                 hint="call optimizer.synchronize() or step()",
             )
         return self._round.sum
 
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
+        """Return whether ``wait`` would return or raise without blocking."""
         parts = (self._round.sum, self._round.counts or self._round.sum)
         return all(part is not None and part.done() for part in parts)
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """Block until the mean is there, or it is known that no rank has the gradient."""
+        """Block until the mean has arrived, or it is known that no rank has the gradient."""
         outcome = self._sum().wait(timeout)
         if self._round.counts is not None:
             self._round.counts.wait(timeout)
-        parameter = self._round.bucket.parameters[self._place]
-        present = parameter in self._round.given or self._round.anybody(self._place)
+        parameter = self._round.bucket.parameters[self._position]
+        present = parameter in self._round.gradients or self._round.is_present(self._position)
         return outcome._replace(present=present)
 
     def tell(self, call: Callable[[], None]) -> None:
-        """Run ``call()`` as soon as ``wait`` would return at once."""
+        """Register a callback to run when the reduction completes or fails."""
         counts = self._round.counts
         self._sum().tell(call if counts is None else lambda: counts.tell(call))
 
     def finish(self) -> torch.Tensor:
-        """After ``wait``: the gradient, which holds the mean."""
-        mean = self._round.bucket.layout.view(self._sum().finish(), self._place)
+        """Copy the mean from the bucket to the gradient and return it. Call it after ``wait``."""
+        mean = self._round.bucket.layout.view(self._sum().finish(), self._position)
         target = self._target if isinstance(self._target, torch.Tensor) else self._target()
         with torch.inference_mode():  # not a change by the user (V4)
             target.copy_(mean)

@@ -1,11 +1,10 @@
-"""The collective calls of the ranks of one machine: NCCL between GPUs, Gloo between CPUs.
+"""Collectives among the ranks of one machine: NCCL for GPUs, Gloo for CPUs.
 
-Gloo takes calls in any order if sums and results have a process group each: the ranks start all
-sums in one order, and collect the results in another one, which depends on when these arrive.
+With Gloo, reductions and all-gathers use separate process groups, so ranks may interleave the two
+differently, depending on when sums arrive.
 
-On a GPU the kernels of a call wait for those of the other ranks, and keep later ones waiting, those
-of other process groups too. So there all calls must have one order (``ordered``), and need only one
-process group.
+An NCCL kernel waits for the other ranks and blocks later kernels, even those of other process
+groups. On GPUs all calls therefore need one order (``ordered``), and one process group suffices.
 """
 
 from __future__ import annotations
@@ -29,21 +28,27 @@ _ABORT_TIMEOUT = 10.0
 
 
 class Collectives:
-    """The ranks of this machine. They create it together, and make the same calls in the same
-    order. Tensors are flat, and their length is a multiple of ``size``."""
+    """Reduce-scatter and all-gather among the ranks of this machine.
+
+    All of them create it together and make the same calls in the same order. Tensors are flat, and
+    their length is a multiple of ``size``.
+    """
 
     _aborting: threading.Thread | None = None
 
     def __init__(
         self, ranks: MachineRanks, device: torch.device, timeout: float, store: Store | None = None
     ) -> None:
-        """timeout: seconds for each call. store: by default that of torch's world."""
+        """Create the machine's process groups, with a ``timeout`` in seconds for each collective.
+
+        ``store`` defaults to that of torch's default process group.
+        """
         self.ranks = ranks
         self.device = device
         self.size = len(ranks.here)
-        self.place = ranks.here.index(ranks.rank)
+        self.local_rank = ranks.here.index(ranks.rank)
         self.ordered = device.type == "cuda"
-        self.whole = len(ranks.rows) == 1 and not self.ordered
+        self.replicated = len(ranks.rows) == 1 and not self.ordered
         """Whether ``reduce`` leaves the sum of all ranks on each of them."""
         name = f"gradsum {ranks.token} {device.type} {ranks.here[0]}"
         found = PrefixStore(name, store or _get_default_store())
@@ -55,15 +60,15 @@ class Collectives:
 
     def _open(self, store: Store, timeout: timedelta) -> Any:
         if self.device.type != "cuda":
-            return ProcessGroupGloo(store, self.place, self.size, timeout)
+            return ProcessGroupGloo(store, self.local_rank, self.size, timeout)
         options: Any = dist.ProcessGroupNCCL.Options()
         options._timeout = timeout
-        group: Any = dist.ProcessGroupNCCL(store, self.place, self.size, options)
+        group: Any = dist.ProcessGroupNCCL(store, self.local_rank, self.size, options)
         group.allreduce([torch.zeros(1, device=self.device)]).wait()  # the first call connects
         return group
 
     def close(self) -> None:
-        """End the process group of a GPU, as NCCL wants it before the process exits."""
+        """Shut down the NCCL process group, as NCCL requires before the process exits."""
         if self._aborting is not None:
             self.abort()
         elif self.device.type == "cuda":
@@ -72,15 +77,17 @@ class Collectives:
             (group.shutdown if hasattr(group, "shutdown") else group._shutdown)()
 
     def start_abort(self) -> None:
-        """Abort NCCL's kernels, which would wait for a failed rank and block every thread that
-        synchronizes the device. That can take long, and the I/O thread must not wait for it."""
+        """Abort NCCL's kernels on a background thread, since that is too slow for the I/O thread.
+
+        Otherwise they would wait for a failed rank and block every thread that synchronizes.
+        """
         if self.device.type == "cuda" and self._aborting is None:
             thread = threading.Thread(target=self._abort_group, name="gradsum-abort", daemon=True)
             thread.start()
             self._aborting = thread
 
     def abort(self) -> None:
-        """Abort NCCL's kernels, and wait for that."""
+        """Abort NCCL's kernels and wait for the abort to finish."""
         self.start_abort()
         if self._aborting is not None:
             self._aborting.join(_ABORT_TIMEOUT)
@@ -93,20 +100,19 @@ class Collectives:
         except RuntimeError as error:
             log.warning("could not abort the NCCL group of this machine: %s", error)
 
-    def part(self, whole: torch.Tensor) -> torch.Tensor:
-        """This rank's part of a tensor."""
-        length = whole.numel() // self.size
-        return whole.narrow(0, self.place * length, length)
+    def shard(self, flat: torch.Tensor) -> torch.Tensor:
+        """Return a view of this rank's shard of a flat tensor."""
+        length = flat.numel() // self.size
+        return flat.narrow(0, self.local_rank * length, length)
 
-    def reduce(self, whole: torch.Tensor) -> dist.Work:
-        """Start to sum a tensor in place. Only this rank's part of the result is valid,
-        unless ``whole`` is set."""
+    def reduce(self, flat: torch.Tensor) -> dist.Work:
+        """Start an in-place reduction. Unless ``replicated``, only this rank's shard is valid."""
         if self.device.type == "cuda":
-            work = self._sums._reduce_scatter_base(self.part(whole), whole)
-        else:  # torch makes Gloo's reduce-scatter of an all-reduce and copies
-            work = self._sums.allreduce([whole])
+            work = self._sums._reduce_scatter_base(self.shard(flat), flat)
+        else:  # Gloo's reduce-scatter is only an all-reduce plus copies
+            work = self._sums.allreduce([flat])
         return work  # type: ignore[no-any-return]
 
-    def gather(self, whole: torch.Tensor) -> torch.futures.Future[Any]:
-        """Start to fill a tensor with the parts of all ranks."""
-        return self._results._allgather_base(whole, self.part(whole)).get_future()  # type: ignore[no-any-return]
+    def gather(self, flat: torch.Tensor) -> torch.futures.Future[Any]:
+        """Start an in-place all-gather of the local ranks' shards."""
+        return self._results._allgather_base(flat, self.shard(flat)).get_future()  # type: ignore[no-any-return]

@@ -1,9 +1,9 @@
 """Which ranks share a machine, for ``GRADSUM_LOCAL=group``.
 
-The ranks tell each other where they run, so this does not depend on what a launcher has set. All of
-them decide by the same values, and so decide alike. Rules:
+The ranks tell each other where they run, so this does not depend on what a launcher has set. All
+ranks see the same data and reach the same result. Rules:
 
-- Processes share a machine if no link lies between them: see ``segment.machine``.
+- Processes share a machine if there is no network link between them: see ``segment.machine``.
 - All machines have the same number of workers.
 """
 
@@ -26,8 +26,13 @@ _REMEDY = "set GRADSUM_LOCAL=relay, or off, for all workers"
 
 
 class RankLocation(NamedTuple):
-    """Where a rank runs. gpu: an id of its GPU, "" without one or without NCCL. ready: whether
-    torch.distributed has the job's ranks. token: a random text."""
+    """Where a rank runs.
+
+    Attributes:
+        gpu: The ID of its GPU, or "" without a GPU or NCCL.
+        ready: Whether torch.distributed is initialized with the job's ranks.
+        token: A random string.
+    """
 
     machine: str
     host: str
@@ -37,8 +42,7 @@ class RankLocation(NamedTuple):
 
 
 class MachineRanks(NamedTuple):
-    """The ranks of each machine, seen by one of them. token: the same on all ranks, and new for
-    each arrangement."""
+    """The job's ranks grouped by machine. ``token`` identifies this grouping on all ranks."""
 
     rows: tuple[tuple[int, ...], ...]
     rank: int
@@ -51,21 +55,23 @@ class MachineRanks(NamedTuple):
 
     @property
     def column(self) -> tuple[int, ...]:
-        """The ranks at this rank's place on all machines, ascending."""
-        place = self.here.index(self.rank)
-        return tuple(sorted(row[place] for row in self.rows))
+        """The ranks on all machines that have the same local rank as this one, sorted."""
+        position = self.here.index(self.rank)
+        return tuple(sorted(row[position] for row in self.rows))
 
     def among(self, ranks: Collection[int]) -> Self | None:
-        """The same for some of the ranks; None unless each of their machines has equally many, and
-        more than one."""
+        """Return the grouping by machine restricted to ``ranks``.
+
+        Return None unless each remaining machine has the same number of ranks, and more than one.
+        """
         rows = [tuple(rank for rank in row if rank in ranks) for row in self.rows]
         left = tuple(row for row in rows if row)
         even = len({len(row) for row in left}) == 1 and len(left[0]) > 1
         return self._replace(rows=left) if even else None
 
 
-def home(device: torch.device, ready: bool) -> RankLocation:
-    """Where this process runs, with tensors on ``device``."""
+def locate_rank(device: torch.device, ready: bool) -> RankLocation:
+    """Return the machine, host name and GPU of this process."""
     gpu = ""
     if device.type == "cuda" and dist.is_nccl_available():
         found = torch.cuda.get_device_properties(device)
@@ -76,10 +82,10 @@ def home(device: torch.device, ready: bool) -> RankLocation:
 def find(
     session: Session, device: torch.device, *, ready: bool | None = None
 ) -> MachineRanks | None:
-    """The ranks to sum with inside the machines, if the setting ``local`` is ``group``; else None.
+    """Group the ranks by machine, or return None if hierarchical reduction does not apply.
 
-    All ranks call it. ready: whether torch.distributed has the job's ranks, if the caller knows it.
-    Raises UsageError if something is lacking.
+    All ranks must call this. ``ready`` tells whether torch.distributed has the job's ranks; None
+    detects it. Raises UsageError if a requirement of ``GRADSUM_LOCAL=group`` is not met.
     """
     if session.size == 1 or session.settings.local != "group":
         return None
@@ -94,31 +100,31 @@ def find(
             and dist.is_initialized()
             and ((dist.get_rank(), dist.get_world_size()) == (session.rank, session.size))
         )
-    seen = session.gather("machines", list(home(device, ready)))
-    homes = {rank: RankLocation(*seen[rank]) for rank in sorted(seen)}
-    found = arrange(homes, session.rank)
+    seen = session.gather("machines", list(locate_rank(device, ready)))
+    locations = {rank: RankLocation(*seen[rank]) for rank in sorted(seen)}
+    found = arrange(locations, session.rank)
     return found if len(found.here) > 1 else None
 
 
-def arrange(homes: Mapping[int, RankLocation], rank: int) -> MachineRanks:
-    """Arrange the ranks by machine. UsageError if they lack what sums inside a machine need."""
-    lacking = [each for each, its in homes.items() if not its.ready]
-    if lacking:
+def arrange(locations: Mapping[int, RankLocation], rank: int) -> MachineRanks:
+    """Group ranks by machine. Raise UsageError if they cannot reduce hierarchically."""
+    missing = [each for each, location in locations.items() if not location.ready]
+    if missing:
         raise UsageError(
             "GRADSUM_LOCAL=group needs a process group of torch.distributed with the job's ranks, "
-            f"missing on rank {format_ranges(lacking)}",
+            f"missing on rank {format_ranges(missing)}",
             hint="call torch.distributed.init_process_group(), with the ranks that gradsum has, "
             f"before the model or optimizer is wrapped; or {_REMEDY}",
         )
     rows: dict[str, list[int]] = {}
     gpus: dict[Any, int] = {}
-    for each, its in homes.items():
-        rows.setdefault(its.machine or f"unknown {each}", []).append(each)
-        other = gpus.setdefault((its.machine, its.gpu), each)
-        if its.gpu and other != each:
+    for each, location in locations.items():
+        rows.setdefault(location.machine or f"unknown {each}", []).append(each)
+        other = gpus.setdefault((location.machine, location.gpu), each)
+        if location.gpu and other != each:
             raise UsageError(
                 f"GRADSUM_LOCAL=group needs a GPU for each worker, but ranks {other} and {each} "
-                f"use the same one of {its.host}",
+                f"share a GPU on {location.host}",
                 hint=f"call torch.cuda.set_device(gradsum.local_rank()) first; or {_REMEDY}",
             )
     by_size = sorted(rows.values(), key=len)
@@ -126,11 +132,11 @@ def arrange(homes: Mapping[int, RankLocation], rank: int) -> MachineRanks:
     if len(few) < len(many):
         raise UsageError(
             "GRADSUM_LOCAL=group needs the same number of workers on each machine, but "
-            f"{_described(homes, many)} and {_described(homes, few)}",
+            f"{_described(locations, many)} and {_described(locations, few)}",
             hint=_REMEDY,
         )
-    return MachineRanks(tuple(map(tuple, rows.values())), rank, homes[min(homes)].token)
+    return MachineRanks(tuple(map(tuple, rows.values())), rank, locations[min(locations)].token)
 
 
-def _described(homes: Mapping[int, RankLocation], row: list[int]) -> str:
-    return f"{homes[row[0]].host} has {len(row)} (rank {format_ranges(row)})"
+def _described(locations: Mapping[int, RankLocation], row: list[int]) -> str:
+    return f"{locations[row[0]].host} has {len(row)} (rank {format_ranges(row)})"

@@ -1,17 +1,17 @@
 """Sums in two levels: inside each machine by torch.distributed, between machines by the service.
 
-The ranks of a machine sum a tensor, and each of them keeps one part of the result. The service sums
-this part over the ranks at the same place on all machines, so one copy of each byte leaves a
-machine. Then the ranks of a machine collect the parts. Rules:
+The ranks of a machine sum a tensor, and each of them keeps one shard of the result. The service
+sums this shard over the ranks with the same local rank on all machines, so one copy of each byte
+leaves a machine. Then the ranks of a machine all-gather the shards. Rules:
 
 - Each step is started by the thread that completes the one before, so a rank that computes, or
-  waits for something else, holds up no other.
+  waits for something else, does not delay the others.
 - Steps inside a machine have the same order on all its ranks, whatever arrives first.
 - On GPUs they also need the same order among all other calls that a program makes there. So only
   the program's own threads make them, and ``collect`` waits.
 - The mean is computed once, at the end. 16-bit types are summed in float32 and rounded once for the
   network. They are scaled by a power of two, so that sums may exceed their range if means do not.
-- All parts have the same length. The last ones may be padded, and only real elements are sent.
+- All shards have the same length. The last ones may be padded, and only real elements are sent.
 """
 
 from __future__ import annotations
@@ -50,8 +50,10 @@ Prepare = Callable[[Coder, int], None]
 
 
 def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None:
-    """New sums in two levels, for tensors on a device; None if each rank pushes all of its
-    gradients. All ranks call it. Arguments and errors: see ``ranks.find``."""
+    """Set up hierarchical reduction on ``device``, or return None if it does not apply.
+
+    All ranks must call this. See ``ranks.find`` for the errors.
+    """
     ranks = find(client.session, device)
     if ranks is None:
         return None
@@ -62,7 +64,10 @@ def sums_by_machine(client: Client, device: torch.device) -> TwoLevelSums | None
 def sums_of(
     client: Client, ranks: MachineRanks, device: torch.device, store: Store | None = None
 ) -> TwoLevelSums:
-    """New sums of these ranks, which all call it. store: where they meet, or None for torch's."""
+    """Set up hierarchical reduction among ``ranks``, all of which must call this.
+
+    ``store`` is used for the rendezvous; it defaults to torch's default store.
+    """
     # imported when it is used: torch can be built without torch.distributed
     from gradsum.worker.training.hierarchical.collectives import Collectives
 
@@ -82,8 +87,10 @@ def begin_sum(
     staging: Staging | None = None,
     prepare: Prepare | None = None,
 ) -> Sum:
-    """Start to sum a dense tensor in place: in two levels if ``sums`` takes it, which must then be
-    told to ``collect``. It must not be read or written before ``finish``."""
+    """Start an in-place sum of a dense tensor, hierarchically if ``sums`` supports the tensor.
+
+    In that case the caller must call ``sums.collect``. Do not access the tensor before ``finish``.
+    """
     if sums is not None and sums.supports(tensor):
         return sums.sum_in_place(tensor, spec, average=average, priority=priority, prepare=prepare)
     pool = pool_of(client, spec)
@@ -98,29 +105,33 @@ def begin_sum(
 
 
 class TwoLevelSums:
-    """The sums of one model, optimizer or process group. The ranks of a machine begin them in the
-    same order. They also collect them in the same order, which may be another one."""
+    """Runs the hierarchical reductions of one model, optimizer or process group.
+
+    The ranks of a machine must agree on the order of starting them, and on that of collecting them.
+    """
 
     def __init__(self, client: Client, machine: Collectives) -> None:
         self.waits = machine.ordered
-        """Whether ``collect`` returns only when the sums are there."""
+        """Whether ``collect`` blocks until the sums have arrived."""
         self._client = client
         self._machine = machine
         self._policy = Policy(ranks=machine.ranks.column)
-        self._pushes = Turns(self._guarded(self._push))
-        self._results = Turns(self._guarded(self._gather))
+        self._pushes = OrderedStage(self._guarded(self._push))
+        self._results = OrderedStage(self._guarded(self._gather))
         self._begun: list[SumInFlight] = []
         self._open: set[SumInFlight] = set()
         self._failure: GradsumError | None = None
 
     @property
-    def place(self) -> int:
+    def local_rank(self) -> int:
         """This rank's index on its machine."""
-        return self._machine.place
+        return self._machine.local_rank
 
     def supports(self, tensor: torch.Tensor) -> bool:
-        """Whether a tensor can be summed in two levels. Integers and complex numbers are not: their
-        means have rules of their own."""
+        """Return whether a tensor can be reduced hierarchically.
+
+        Integer and complex tensors cannot, since their means are computed differently.
+        """
         here = tensor.device == self._machine.device and tensor.numel() > 0
         return here and tensor.is_floating_point() and tensor.dtype in SUMMABLE
 
@@ -133,16 +144,16 @@ class TwoLevelSums:
         priority: int,
         prepare: Prepare | None = None,
     ) -> Sum:
-        """``begin`` for any dense tensor."""
+        """Start reducing a dense tensor in place, through a padded flat copy if necessary."""
         length, own = tensor.numel(), SUMMABLE[tensor.dtype][1]
         even = length % self._machine.size == 0
         if even and tensor.is_contiguous() and not (own in HALVES or tensor.is_inference()):
-            whole = tensor.detach().view(-1)
+            flat = tensor.detach().view(-1)
         else:
-            whole = self.blank(length, tensor.dtype)
-            whole[:length].view(tensor.shape).copy_(tensor.detach())
+            flat = self.allocate_padded(length, tensor.dtype)
+            flat[:length].view(tensor.shape).copy_(tensor.detach())
         each = self.begin(
-            whole,
+            flat,
             length,
             spec.name,
             average=average,
@@ -153,25 +164,25 @@ class TwoLevelSums:
         each.target = tensor
         return Sum(tensor, each, each)
 
-    def blank(self, length: int, dtype: torch.dtype) -> torch.Tensor:
-        """Flat memory for ``begin``, with zeros after the first ``length`` elements."""
+    def allocate_padded(self, length: int, dtype: torch.dtype) -> torch.Tensor:
+        """Allocate a flat buffer of ``length`` elements, zero-padded to split into equal shards."""
         wide = torch.float32 if SUMMABLE[dtype][1] in HALVES else dtype
-        room = -(-length // self._machine.size) * self._machine.size
+        padded = -(-length // self._machine.size) * self._machine.size
         with torch.inference_mode(False), torch.no_grad():  # other threads write to it
-            whole = torch.empty(room, dtype=wide, device=self._machine.device)
-            whole[length:].zero_()
-        return whole
+            flat = torch.empty(padded, dtype=wide, device=self._machine.device)
+            flat[length:].zero_()
+        return flat
 
-    def cut(self, whole: torch.Tensor, length: int) -> torch.Tensor:
-        """Memory of ``blank`` for fewer elements, with zeros after them."""
-        room = -(-length // self._machine.size) * self._machine.size
+    def truncate(self, flat: torch.Tensor, length: int) -> torch.Tensor:
+        """Shorten a flat buffer to ``length`` elements, zero-padded to split into equal shards."""
+        padded = -(-length // self._machine.size) * self._machine.size
         with torch.no_grad():
-            whole[length:room].zero_()
-        return whole[:room]
+            flat[length:padded].zero_()
+        return flat[:padded]
 
     def begin(
         self,
-        whole: torch.Tensor,
+        flat: torch.Tensor,
         length: int,
         name: str,
         *,
@@ -180,71 +191,73 @@ class TwoLevelSums:
         wire: str,
         prepare: Prepare | None = None,
     ) -> SumInFlight:
-        """Start to sum the first ``length`` elements of flat memory, in place.
+        """Start an in-place reduction of the first ``length`` elements of a flat buffer.
 
-        name: the same on all ranks, for one length and type. Call ``collect`` to get the result.
+        ``name`` is the same on all ranks, for one length and dtype. Call ``collect`` afterward.
         """
         session = self._client.session
         session.check()
         if self._failure is not None:
             raise self._failure.renew()
-        entry = self._entry(whole, length, name, wire)
+        entry = self._entry(flat, length, name, wire)
         size = self._machine.size
         if prepare is not None and entry is not None and entry.coder is not None:
-            prepare(entry.coder, self.place * whole.numel() // size)
+            prepare(entry.coder, self.local_rank * flat.numel() // size)
         exponent = (size - 1).bit_length() if wire in HALVES else 0
         if exponent:
             with torch.inference_mode():
-                whole.mul_(2.0**-exponent)
-        each = SumInFlight(session, name, whole, length, entry, average, priority, exponent)
+                flat.mul_(2.0**-exponent)
+        each = SumInFlight(session, name, flat, length, entry, average, priority, exponent)
         if entry is not None:
             pool_of(self._client, entry.spec).track(entry.spec, each)
-        each.reduction = self._machine.reduce(whole)
+        each.reduction = self._machine.reduce(flat)
         each.reduced = each.reduction.get_future()
         self._open.add(each)
         self._begun.append(each)
         self._pushes.add(each)
-        self._after(each.reduced, each, lambda: self._pushes.due(each))
+        self._after(each.reduced, each, lambda: self._pushes.mark_ready(each))
         return each
 
     def collect(self, *, last_first: bool = False) -> None:
-        """Collect the results of all sums that have begun, in that order or the reverse one. See
-        ``waits``."""
+        """Schedule the all-gathers of all started sums, in reverse order if ``last_first``.
+
+        On GPUs (see ``waits``) this blocks until each shard has arrived.
+        """
         begun, self._begun = self._begun, []
         for each in reversed(begun) if last_first else begun:
             if self.waits:
                 try:
-                    each.wait_for_part()
+                    each.wait_for_shard()
                 except GradsumError as error:
                     self.fail(error)
                     return
             self._results.add(each)
 
-    def _entry(self, whole: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
-        """The name of this rank's part, without padding."""
-        part = self._machine.part(whole)
-        real = min(part.numel(), length - self._machine.place * part.numel())
+    def _entry(self, flat: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
+        """Register this rank's unpadded shard and return its entry; None if nothing is sent."""
+        shard = self._machine.shard(flat)
+        real = min(shard.numel(), length - self._machine.local_rank * shard.numel())
         if real <= 0 or len(self._policy.ranks) == 1:
             return None
-        spec = spec_of(f"{name}/{self._machine.place}", part[:real], self._policy, 1, wire)
+        spec = spec_of(f"{name}/{self._machine.local_rank}", shard[:real], self._policy, 1, wire)
         return pool_of(self._client, spec).enter(spec)
 
     # -- steps, on any thread ------------------------------------------------------------------
 
     def _push(self, each: SumInFlight) -> None:
-        """The machine's sum is there: send this rank's part of it."""
+        """Push this rank's shard of the machine's sum to the service."""
         if each.entry is None or each.reduced is None:
-            self._part_is_in(each)
+            self._mark_shard_summed(each)
             return
         each.reduced.wait()  # done; makes a device's stream wait
-        part = self._machine.part(each.whole)[: each.entry.spec.shape[0]]
-        found = each.part = each.entry.sum(
+        shard = self._machine.shard(each.flat)[: each.entry.spec.shape[0]]
+        found = each.shard = each.entry.sum(
             self._client.session,
-            part,
-            part,
+            shard,
+            shard,
             average=each.average,
             priority=each.priority,
-            through=lambda sink: Share(sink, self._machine.size, each.exponent),
+            through=lambda sink: ShardSink(sink, self._machine.size, each.exponent),
         )
         found.handle.tell(lambda: self._arrived(each, found.handle))
 
@@ -257,27 +270,27 @@ class TwoLevelSums:
         except GradsumError as error:
             self.fail(error)
         else:
-            self._part_is_in(each)
+            self._mark_shard_summed(each)
 
-    def _part_is_in(self, each: SumInFlight) -> None:
-        self._results.due(each)
-        each.part_is_in()
+    def _mark_shard_summed(self, each: SumInFlight) -> None:
+        self._results.mark_ready(each)
+        each.mark_shard_summed()
 
     def _gather(self, each: SumInFlight) -> None:
-        """The sum of all machines is there: collect the parts."""
+        """Start the all-gather of the globally summed shards within the machine."""
         with inbound_stream(self._machine.device):
-            if each.part is not None:
-                each.part.finish()
+            if each.shard is not None:
+                each.shard.finish()
             elif each.reduced is not None:  # there is no other machine, or nothing but padding
                 each.reduced.wait()
-                part = each.whole if self._machine.whole else self._machine.part(each.whole)
+                shard = each.flat if self._machine.replicated else self._machine.shard(each.flat)
                 divisor = (self._machine.size if each.average else 1) / 2.0**each.exponent
-                with torch.no_grad():  # divided by a number, CUDA would multiply and round twice
-                    part.div_(torch.full_like(part[:1], divisor))
-            if each.reduced is not None and self._machine.whole:
+                with torch.no_grad():  # given a Python number, CUDA would round twice
+                    shard.div_(torch.full_like(shard[:1], divisor))
+            if each.reduced is not None and self._machine.replicated:
                 result = each.reduced
             else:
-                result = self._machine.gather(each.whole)
+                result = self._machine.gather(each.flat)
         self._after(result, each, lambda: self._end(each, result))
 
     def _end(self, each: SumInFlight, result: torch.futures.Future[Any] | GradsumError) -> None:
@@ -289,20 +302,20 @@ class TwoLevelSums:
     def _after(
         self, done: torch.futures.Future[Any], each: SumInFlight, step: Callable[[], None]
     ) -> None:
-        """Take a step when a call inside the machine has ended, or fail if that has failed."""
+        """Call ``step`` when the local collective ``done`` succeeds, or fail all sums if not."""
 
         def call(ended: torch.futures.Future[Any]) -> None:
             try:
                 ended.value()
             except Exception as error:
-                self.fail(self._explained(each, error))
+                self.fail(self._convert_error(each, error))
             else:
                 step()
 
         done.add_done_callback(call)
 
     def _guarded(self, step: Callable[[SumInFlight], None]) -> Callable[[SumInFlight], None]:
-        """Nobody would see an exception of these threads: it ends all sums instead."""
+        """Wrap a background callback so that its exceptions fail all sums instead of being lost."""
 
         def call(each: SumInFlight) -> None:
             try:
@@ -310,21 +323,23 @@ class TwoLevelSums:
             except GradsumError as error:
                 self.fail(error)
             except Exception as error:
-                self.fail(self._explained(each, error))
+                self.fail(self._convert_error(each, error))
 
         return call
 
     def fail(self, error: GradsumError) -> GradsumError:
-        """End all sums with an error, and return it. After a failure the collectives of the
-        machine's ranks no longer match, so those on a GPU are aborted."""
+        """Fail all pending sums with ``error``, and return it.
+
+        The collectives of the local ranks no longer match afterward, so those on a GPU are aborted.
+        """
         self._failure = self._failure or error
         self._machine.start_abort()
         for each in list(self._open):
             self._end(each, error)
         return error
 
-    def _explained(self, each: SumInFlight, error: Exception) -> GradsumError:
-        """An error of torch.distributed, or what has ended the job if that is known."""
+    def _convert_error(self, each: SumInFlight, error: Exception) -> GradsumError:
+        """Convert a torch.distributed error to a GradsumError, preferring the job's own failure."""
         try:
             self._client.session.check()
         except GradsumError as known:
@@ -339,84 +354,88 @@ class TwoLevelSums:
         )
 
 
-_CHECK: Final = 0.5
-"""Seconds between two looks at whether the job has failed."""
+_POLL_INTERVAL: Final = 0.5
+"""The interval in seconds between checks for a job failure."""
 
 _GRACE: Final = 2.0
-"""Seconds to wait beyond ``stall_timeout``: errors that name the missing ranks come by then."""
+"""Seconds to wait beyond ``stall_timeout``, so that an error naming the missing ranks wins."""
 
 
 class SumInFlight:
-    """A tensor in flight. It has the methods of a Handle, and ``finish`` as a TensorSink."""
+    """A pending hierarchical reduction. It implements Handle and the ``finish`` of a TensorSink."""
 
     def __init__(
         self,
         session: Session,
         name: str,
-        whole: torch.Tensor,
+        flat: torch.Tensor,
         length: int,
         entry: Entry | None,
         average: bool,
         priority: int,
         exponent: int,
     ) -> None:
-        """whole: flat memory; its first ``length`` elements are the tensor. entry: the name of this
-        rank's part; None if nothing of it is sent. exponent: ``whole`` was divided by 2**exponent.
+        """Create the handle.
+
+        Args:
+            flat: A buffer whose first ``length`` elements are the tensor.
+            entry: The registered name of this rank's shard, or None if the shard is not sent.
+            exponent: The buffer has been divided by ``2**exponent``.
         """
         self.name = name
-        self.whole = whole
+        self.flat = flat
         self.entry = entry
         self.average = average
         self.priority = priority
         self.exponent = exponent
         self.target: torch.Tensor | None = None
-        """The tensor to copy the result to; None if it stays in ``whole``."""
+        """The tensor to copy the result to; None if it stays in ``flat``."""
         self.reduction: torch.distributed.Work | None = None
-        """The collective that sums this rank's part inside the machine."""
+        """The collective that sums this rank's shard inside the machine."""
         self.reduced: torch.futures.Future[Any] | None = None
-        """Its future. On a GPU that is done as soon as the kernel is enqueued."""
-        self.part: Sum | None = None
-        """This rank's part, which the service sums."""
+        """The future of ``reduction``. On a GPU it completes once the kernel is enqueued."""
+        self.shard: Sum | None = None
+        """The pending sum of this rank's shard across machines."""
         self._session = session
         self._length = length
         self._result: torch.futures.Future[Any] | None = None
         self._error: GradsumError | None = None
-        self._part_in = threading.Event()
-        self._over = threading.Event()
+        self._shard_summed = threading.Event()
+        self._done = threading.Event()
         self._calls: deque[Callable[[], None]] = deque()
 
     def end(self, result: torch.futures.Future[Any] | GradsumError) -> None:
-        """The sum is there, or will never come."""
-        if self._over.is_set():
+        """Complete the handle with a result or an error and run its callbacks, at most once."""
+        if self._done.is_set():
             return
         if isinstance(result, GradsumError):
             self._error = result
         else:
             self._result = result
-        self._part_in.set()
-        self._over.set()
-        self._tell_all()
+        self._shard_summed.set()
+        self._done.set()
+        self._run_callbacks()
 
-    def part_is_in(self) -> None:
-        """The sum of this rank's part is there."""
-        self._part_in.set()
+    def mark_shard_summed(self) -> None:
+        """Signal that this rank's shard has been summed across machines."""
+        self._shard_summed.set()
 
-    def wait_for_part(self) -> None:
-        """Block until ``part_is_in`` or ``end`` was called. Raises what ``wait`` does."""
-        self._until(self._part_in, None)
+    def wait_for_shard(self) -> None:
+        """Block until this rank's shard has been summed across machines; raises like ``wait``."""
+        self._wait_for(self._shard_summed, None)
 
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
-        return self._over.is_set()
+        """Return whether ``wait`` would return or raise without blocking."""
+        return self._done.is_set()
 
     def tell(self, call: Callable[[], None]) -> None:
-        """Run ``call()`` as soon as ``wait`` would return at once."""
+        """Register a callback to run when the reduction completes or fails."""
         self._calls.append(call)
-        if self._over.is_set():
-            self._tell_all()
+        if self._done.is_set():
+            self._run_callbacks()
 
-    def _tell_all(self) -> None:
-        """Two threads may come here; a deque gives each call to one of them."""
+    def _run_callbacks(self) -> None:
+        """Run each pending callback exactly once, even if two threads call this concurrently."""
         while self._calls:
             try:
                 call = self._calls.popleft()
@@ -425,15 +444,15 @@ class SumInFlight:
             call()
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """Block until the sum is there. Raises the error that has ended it, or StallTimeout."""
-        self._until(self._over, timeout)
+        """Block until the reduction completes. Raise its error if it failed, or StallTimeout."""
+        self._wait_for(self._done, timeout)
         return Outcome(True, self._session.size)
 
-    def _until(self, event: threading.Event, timeout: float | None) -> None:
+    def _wait_for(self, event: threading.Event, timeout: float | None) -> None:
         stall_timeout = self._session.settings.stall_timeout
         limit = stall_timeout + _GRACE if timeout is None else timeout
         deadline = time.monotonic() + limit
-        while not event.wait(max(0.0, min(_CHECK, deadline - time.monotonic()))):
+        while not event.wait(max(0.0, min(_POLL_INTERVAL, deadline - time.monotonic()))):
             self._session.check()
             if time.monotonic() >= deadline:
                 raise self.timeout_error(limit)
@@ -445,7 +464,7 @@ class SumInFlight:
         return self.reduction is not None and self.reduction.is_completed()
 
     def timeout_error(self, seconds: float) -> StallTimeout:
-        """Return an error that says at which level the sum is stalled."""
+        """Build a StallTimeout that says whether a local worker or another machine is late."""
         return StallTimeout(
             f"tensor {self.name!r} is not summed after {seconds:g} s: waiting for "
             + ("other machines" if self.is_reduced() else "a worker of this machine"),
@@ -455,23 +474,23 @@ class SumInFlight:
         )
 
     def finish(self) -> torch.Tensor:
-        """After ``wait``: the tensor that holds the sum."""
+        """Return the tensor that holds the sum. Call it after ``wait``."""
         if self._result is not None:
             self._result.wait()  # makes the caller's stream wait, if there is one
-            if self.target is not None:  # else other streams may yet read parts of ``whole``
+            if self.target is not None:  # otherwise more streams may read ``flat`` later
                 self._result = None
                 with torch.inference_mode():
-                    self.target.copy_(self.whole[: self._length].view(self.target.shape))
-        return self.whole[: self._length] if self.target is None else self.target
+                    self.target.copy_(self.flat[: self._length].view(self.target.shape))
+        return self.flat[: self._length] if self.target is None else self.target
 
 
-class Share:
-    """The sink of a part: it has the sum of all machines, and wants the mean over all ranks."""
+class ShardSink:
+    """A sink wrapper that converts a shard's sum over machines to the mean over all ranks."""
 
     average = False  # the service must not divide, since it counts machines
 
     def __init__(self, sink: TensorSink, ranks: int, exponent: int) -> None:
-        """ranks: on each machine. exponent: the part was divided by 2**exponent."""
+        """Wrap ``sink`` for ``ranks`` ranks per machine and a shard divided by ``2**exponent``."""
         self._sink = sink
         self._ranks = ranks
         self._exponent = exponent
@@ -481,33 +500,33 @@ class Share:
         self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
 
     def whole(self) -> None:
-        """All pieces have arrived."""
+        """Notify the wrapped sink that all pieces have been written."""
         self._sink.whole()
 
 
-class Turns:
-    """Takes a step for each sum, in the order of ``add``, once it and all before it are due."""
+class OrderedStage:
+    """Calls a function on each sum in the order of ``add``, once it and all earlier are ready."""
 
     def __init__(self, step: Callable[[SumInFlight], None]) -> None:
         self._step = step
-        self._line: deque[SumInFlight] = deque()
-        self._due: set[SumInFlight] = set()
+        self._queue: deque[SumInFlight] = deque()
+        self._ready: set[SumInFlight] = set()
         self._lock = threading.RLock()
 
     def add(self, each: SumInFlight) -> None:
-        """The next place in the order."""
+        """Append a sum to the processing order."""
         with self._lock:
-            self._line.append(each)
+            self._queue.append(each)
             self._advance()
 
-    def due(self, each: SumInFlight) -> None:
-        """The sum is ready for its step; it may have no place yet."""
+    def mark_ready(self, each: SumInFlight) -> None:
+        """Mark a sum as ready to be processed. This may precede ``add``."""
         with self._lock:
-            self._due.add(each)
+            self._ready.add(each)
             self._advance()
 
     def _advance(self) -> None:
-        while self._line and self._line[0] in self._due:
-            each = self._line.popleft()
-            self._due.remove(each)
+        while self._queue and self._queue[0] in self._ready:
+            each = self._queue.popleft()
+            self._ready.remove(each)
             self._step(each)

@@ -26,7 +26,7 @@ from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked
 
 
 class GradientBuffer:
-    """The parameters of one packed unit, and the gradients that it has in the open window."""
+    """Parameters whose gradients share a buffer, and the gradients recorded in this step."""
 
     def __init__(
         self,
@@ -40,21 +40,23 @@ class GradientBuffer:
         self.tracked = tracked
         self.flat = PackedTensors([t.parameter for t in tracked], tracked[0].spec.wire, average)
         self.lanes = devices.lanes_of(self.flat.device)
-        self.submitted = 0  # the last window
+        self.submitted = 0  # the version of the last submitted window
         self.clear()
 
     def clear(self) -> None:
         """Forget the recorded gradients."""
-        self.grads: dict[int, torch.Tensor] = {}  # by place
+        self.grads: dict[int, torch.Tensor] = {}  # by position
         self.versions: dict[int, int] = {}
         self.computed: list[Ready] = []
 
 
 class PackedGradients:
-    """The buffers of one optimizer.
+    """Packs an optimizer's small gradients into buffers and submits each as one operation.
 
-    tracked, urgency: by index in registration order. rounds: the list to which the rounds of
-    submitted gradients are appended.
+    Args:
+        tracked: The parameters, in registration order.
+        priority: The priority of each parameter, by index.
+        rounds: The list to which the rounds of submitted gradients are appended.
     """
 
     def __init__(
@@ -67,18 +69,18 @@ class PackedGradients:
     ) -> None:
         self._session = session
         self._tracked = tracked
-        self._urgency = priority
+        self._priorities = priority
         self._rounds = rounds
         self._average = average
         self._layout: Layout | None = None
         self._buffers: list[GradientBuffer] = []
         self.version = 0
-        """The open window."""
+        """The version of the current gradient accumulation window."""
         self.positions: dict[int, tuple[GradientBuffer, int]] = {}
-        """The buffer of each gradient that has one, and its place there."""
+        """The buffer and position of each packed gradient, by parameter index."""
 
     def open_window(self, version: int, layout: Layout | None) -> None:
-        """Start a window with the packed units of a layout; without any if it is None."""
+        """Start an accumulation window with the buffers of ``layout``; None disables packing."""
         self.version = version
         if layout is not None and layout is self._layout:
             return
@@ -98,28 +100,33 @@ class PackedGradients:
                 self.positions.update((index, (buffer, at)) for at, index in enumerate(indices))
 
     def add_gradient(self, index: int, grad: torch.Tensor) -> bool:
-        """Record a gradient of ``places``, and submit its buffer if that is complete. Return False
-        if the gradient must be submitted alone, because its parameter was converted or moved."""
-        buffer, place = self.positions[index]
+        """Record a packed gradient, and submit its buffer if that is now complete.
+
+        Return False if it must be submitted separately because its parameter was cast or moved.
+        """
+        buffer, position = self.positions[index]
         flat = buffer.flat
-        if (grad.dtype, grad.shape, grad.device) != (flat.dtype, flat.shapes[place], flat.device):
+        if (grad.dtype, grad.shape, grad.device) != (
+            flat.dtype,
+            flat.shapes[position],
+            flat.device,
+        ):
             self.dissolve_buffers()
             return False
         if buffer.lanes is not None:
             buffer.computed.append(buffer.lanes.record_event())
-        buffer.versions[place] = grad._version
-        buffer.grads[place] = grad
+        buffer.versions[position] = grad._version
+        buffer.grads[position] = grad
         if len(buffer.grads) == len(buffer.members):
             try:
                 self._submit(buffer, range(len(buffer.members)))
             except BaseException:
-                del buffer.grads[place]  # for the caller it is not sent; the others count as sent
+                del buffer.grads[position]  # the caller treats only this one as unsent
                 raise
         return True
 
     def submit_rest(self, *, wanted: bool) -> None:
-        """Submit the incomplete buffers. If their sums are not wanted, push none of their
-        gradients."""
+        """Submit all incomplete buffers. Unless ``wanted``, declare all their gradients absent."""
         for buffer in self._buffers:
             if buffer.submitted != self.version:
                 if not wanted:
@@ -127,7 +134,7 @@ class PackedGradients:
                 self._submit(buffer, range(len(buffer.members)), wanted)
 
     def dissolve_buffers(self) -> None:
-        """Submit the recorded gradients, and leave the rest of the window to the caller."""
+        """Submit the recorded gradients, and disable packing for the rest of this step."""
         self._layout = None
         while self._buffers:
             buffer = self._buffers[-1]
@@ -147,22 +154,22 @@ class PackedGradients:
             else DeviceTransfer(buffer.flat, grads, buffer.lanes, buffer.computed)
         )
         if len(positions) < len(members):
-            members = tuple(members[place] for place in positions)
+            members = tuple(members[position] for position in positions)
         pushed = (1 << len(positions)) - 1
         if len(grads) < len(positions):
-            pushed = sum(1 << place for place in grads)
-        urgencies = list(map(self._urgency.get, buffer.indices, buffer.indices))
+            pushed = sum(1 << position for position in grads)
+        priorities = list(map(self._priorities.get, buffer.indices, buffer.indices))
         handle = self._session.submit_packed(
             members,
             pushed,
             self.version,
             transfer.source,
             transfer.sink if wanted else Discard(),
-            min(urgencies),
+            min(priorities),
             transfer.ready,
         )
         round_ = BufferRound(buffer, handle, transfer, pushed)
-        self._rounds += [PackedRound(round_, buffer, at, urgencies[at]) for at in positions]
+        self._rounds += [PackedRound(round_, buffer, at, priorities[at]) for at in positions]
         buffer.submitted = self.version
         buffer.clear()
 
@@ -179,10 +186,11 @@ def _can_share_buffer(tracked: list[Tracked]) -> bool:
 
 
 class BufferRound:
-    """One buffer's part in a window.
+    """The pending sum of one buffer of packed gradients.
 
-    foreign: after ``wait``, a bit for each gradient that only other ranks have pushed. means: after
-    ``unpack``, new tensors with the means of these, by place.
+    Attributes:
+        foreign: After ``wait``, a bit mask of the gradients that only other ranks pushed.
+        means: After ``unpack``, new tensors with the means of those gradients, by position.
     """
 
     __slots__ = ("_pushed", "_tracked", "foreign", "handle", "means", "transfer")
@@ -203,20 +211,24 @@ class BufferRound:
 
     @profiled("gradsum::wait")
     def wait(self) -> int:
-        """Wait for the sums, and return ``foreign``."""
+        """Wait for the sums, and return a bit mask of the gradients that only other ranks
+        pushed.
+        """
         self.handle.wait()
         self.foreign = self.handle.summed & ~self._pushed
         return self.foreign
 
     def unpack(self) -> dict[int, torch.Tensor]:
-        """Write the means to the pushed gradients, and return ``means``."""
+        """Write the means to this rank's gradients; return new tensors for those it did not
+        have.
+        """
         means = {}
         if foreign := self.foreign:
-            with torch.inference_mode(False):  # a delayed step may be made inside it
+            with torch.inference_mode(False):  # a delayed step may run in inference mode
                 means = {
-                    place: tracked.empty_grad()
-                    for place, tracked in enumerate(self._tracked)
-                    if foreign >> place & 1
+                    position: tracked.empty_grad()
+                    for position, tracked in enumerate(self._tracked)
+                    if foreign >> position & 1
                 }
         self.transfer.unpack(means)
         self.means = means
@@ -224,19 +236,19 @@ class BufferRound:
 
 
 class PackedRound:
-    """The GradientRound of a gradient in a buffer."""
+    """The pending sum of one gradient in a packed buffer; implements GradientRound."""
 
-    __slots__ = ("_place", "_round", "_version", "grad", "tracked", "urgency")
+    __slots__ = ("_position", "_round", "_version", "grad", "tracked", "urgency")
 
     def __init__(
-        self, round_: BufferRound, buffer: GradientBuffer, place: int, priority: int
+        self, round_: BufferRound, buffer: GradientBuffer, position: int, priority: int
     ) -> None:
-        self.tracked = buffer.tracked[place]
-        self.grad = buffer.grads.get(place)
+        self.tracked = buffer.tracked[position]
+        self.grad = buffer.grads.get(position)
         self.urgency = priority
         self._round = round_
-        self._place = place
-        self._version = buffer.versions.get(place)
+        self._position = position
+        self._version = buffer.versions.get(position)
 
     @property
     def done(self) -> bool:
@@ -246,7 +258,7 @@ class PackedRound:
         foreign = self._round.foreign
         if foreign is None:
             foreign = self._round.wait()
-        return self.grad is not None or bool(foreign >> self._place & 1)
+        return self.grad is not None or bool(foreign >> self._position & 1)
 
     def finish(self) -> None:
         mean = self.mean()
@@ -261,7 +273,7 @@ class PackedRound:
             raise changed_error(self.tracked.spec.name)
         means = round_.unpack() if round_.means is None else round_.means
         if mean is None:
-            mean = means[self._place]
+            mean = means[self._position]
         round_.transfer.await_copy(mean)
         return mean
 

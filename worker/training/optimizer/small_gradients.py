@@ -1,8 +1,8 @@
 """Small gradients of a device are collected in buckets, which are copied to the host as one.
 
-Buckets are formed in the order in which gradients first became ready, up to the size of the
-buffers in which small tensors are sent. A bucket leaves when all of its gradients are ready, or at
-the end of the backward pass with those that are. Autograd computes a gradient on the stream of its
+Buckets are formed in the order in which gradients first became ready, up to the size of the buffers
+in which small tensors are sent. A bucket is pushed when all of its gradients are ready, or at the
+end of the backward pass with those that are. Autograd computes a gradient on the stream of its
 parameter's forward pass, so a bucket waits for all of these streams.
 """
 
@@ -25,7 +25,7 @@ from gradsum.worker.tensors.staging import PushSource
 
 
 class SmallGradient(NamedTuple):
-    """A gradient that is ready: its number in the optimizer, and that of the window."""
+    """A computed gradient, with its parameter's index in the optimizer and its step's version."""
 
     number: int
     version: int
@@ -33,28 +33,26 @@ class SmallGradient(NamedTuple):
 
 
 Submit: TypeAlias = Callable[[int, int, PushSource, TensorSink, torch.Tensor], None]
-"""Called for each gradient when its bucket leaves."""
+"""Called for each gradient when its bucket is pushed."""
 
 
 class Bucket:
-    """Gradients that leave together. Its pinned memory is kept between steps."""
-
-    __slots__ = ("complete", "computed", "lanes", "members", "nbytes", "ready", "staging")
+    """Gradients that are copied to the host together. The pinned memory is reused across steps."""
 
     def __init__(self, lanes: Lanes) -> None:
         self.lanes = lanes
         self.members: set[int] = set()
         self.nbytes = 0
         self.complete = False
-        """Whether it takes no further members."""
+        """Whether the bucket is closed to new members."""
         self.ready: list[SmallGradient] = []
         self.computed: list[Ready] = []
-        """When the device has computed each of them."""
+        """The event after which each ready gradient is valid on the device."""
         self.staging = Staging()
 
 
 class SmallGradients:
-    """The buckets of one optimizer."""
+    """Groups an optimizer's small device gradients into buckets for the copy to the host."""
 
     def __init__(self, average: bool) -> None:
         self._average = average
@@ -63,7 +61,10 @@ class SmallGradients:
         self._task = -1
 
     def add_gradient(self, small: SmallGradient, limit: int, submit: Submit) -> bool:
-        """Take a gradient of a device, if it is smaller than ``limit``, the size of a bucket."""
+        """Add a device gradient of less than ``limit`` bytes to its bucket, and push that if full.
+
+        Return False if the gradient is not eligible and must be pushed separately.
+        """
         tensor, spec, _ = small.part
         device = tensor.device
         if not 0 < spec.nbytes < limit or tensor.is_complex():
@@ -73,21 +74,23 @@ class SmallGradients:
             return False
         bucket = self._bucket_of.get((device, small.number))
         if bucket is None:
-            bucket = self._join(lanes, small, limit, submit)
+            bucket = self._assign_bucket(lanes, small, limit, submit)
         bucket.computed.append(lanes.record_event())
         bucket.ready.append(small)
         if not bucket.complete or len(bucket.ready) < len(bucket.members):
-            self._leave_after_backward(submit)
+            self._flush_after_backward(submit)
             return True
         try:
-            self._leave(bucket, submit)
+            self._push_bucket(bucket, submit)
         except BaseException:
-            bucket.ready.pop()  # the caller sees that it has not left; the others count as sent
+            bucket.ready.pop()  # the caller treats this gradient as unsent, the others as sent
             raise
         return True
 
-    def _join(self, lanes: Lanes, small: SmallGradient, limit: int, submit: Submit) -> Bucket:
-        """The last bucket of the device, or a new one if that is full."""
+    def _assign_bucket(
+        self, lanes: Lanes, small: SmallGradient, limit: int, submit: Submit
+    ) -> Bucket:
+        """Assign a gradient to its device's last bucket, or to a new one if that is full."""
         device = small.part.tensor.device
         nbytes = small.part.spec.nbytes
         buckets = self._buckets.setdefault(device, [])
@@ -103,34 +106,34 @@ class SmallGradients:
     def _close(self, bucket: Bucket, submit: Submit) -> None:
         bucket.complete = True
         if bucket.ready:
-            self._leave(bucket, submit)
+            self._push_bucket(bucket, submit)
 
-    def _leave_after_backward(self, submit: Submit) -> None:
-        """Have ``flush`` called when the running backward pass has ended."""
+    def _flush_after_backward(self, submit: Submit) -> None:
+        """Schedule ``flush`` for the end of the current backward pass."""
         task = torch._C._current_graph_task_id()
         if task not in (-1, self._task):
             self._task = task
             torch.autograd.Variable._execution_engine.queue_callback(partial(self.flush, submit))
 
     def flush(self, submit: Submit) -> None:
-        """Push what is ready, also from buckets that lack some gradients."""
+        """Push all ready gradients, including those in incomplete buckets."""
         for buckets in self._buckets.values():
             for bucket in buckets:
                 if bucket.ready:
                     self._close(bucket, submit)
 
     def cancel_pending(self) -> list[int]:
-        """The numbers of gradients that have not left, and will not."""
+        """Drop the gradients that have not been pushed yet, and return their parameter indices."""
         found = []
         for bucket in itertools.chain.from_iterable(self._buckets.values()):
             found += [small.number for small in bucket.ready]
             bucket.ready, bucket.computed = [], []
         return found
 
-    def _leave(self, bucket: Bucket, submit: Submit) -> None:
+    def _push_bucket(self, bucket: Bucket, submit: Submit) -> None:
         ready = bucket.ready
         parts = [small.part for small in ready]
         rounds = stage_packed(bucket.lanes, parts, self._average, bucket.staging, bucket.computed)
-        bucket.ready, bucket.computed = [], []  # not before: the device may lack memory
+        bucket.ready, bucket.computed = [], []  # only now: packing may run out of device memory
         for small, (sink, source) in zip(ready, rounds, strict=True):
             submit(small.number, small.version, source, sink, small.part.tensor)
