@@ -33,8 +33,8 @@ class Client:
     def __init__(self, session: Session) -> None:
         self.session = session
         self._optimizers: list[weakref.ref[Any]] = []
-        self.gradient_keys: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The GradientKeys of all wrapped optimizers; several may hold the same parameter."""
+        self.gradient_owners: weakref.WeakSet[Any] = weakref.WeakSet()
+        """The Gradients of all wrapped optimizers; several may hold the same parameter."""
         self.parallel_models: weakref.WeakSet[Any] = weakref.WeakSet()
         """The models whose gradients the service sums unless they are inside ``no_sync()``."""
         self.compression_states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -107,7 +107,7 @@ class Client:
         """Stop the wrapped optimizers of these parameters from pushing until their next step."""
         self.apply_delayed_steps()
         keys = {id(parameter) for parameter in parameters}
-        for owner in list(self.gradient_keys):
+        for owner in list(self.gradient_owners):
             if owner.holds(keys):
                 owner.give_way(frozenset())
 
@@ -115,7 +115,7 @@ class Client:
         """Advance all tensor versions to those of the other ranks, after joining a running job."""
         for entry in self._entries.values():
             entry.catch_up(self.session.begun(entry.key))
-        for gradients in list(self.gradient_keys):
+        for gradients in list(self.gradient_owners):
             gradients.catch_up()
 
     def optimizers(self) -> list[Any]:

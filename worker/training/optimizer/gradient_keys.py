@@ -52,13 +52,13 @@ class GradientKeys:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._index: dict[str, int] = {}
-        self._holders = client.gradient_keys
+        self._holders = client.gradient_owners
         self._rivals: weakref.WeakSet[Self] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
         self._compression = compression
         self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average, compression)
-        client.gradient_keys.add(self)
+        client.gradient_owners.add(self)
 
     def adopt(self, groups: list[dict[str, Any]]) -> None:
         """Register parameters that are new in ``groups``; hook those that require a gradient."""
