@@ -1,6 +1,7 @@
 """Optimizers that hold other optimizers, with GradScaler and in checkpoints."""
 
 import copy
+import inspect
 
 import pytest
 import torch
@@ -114,3 +115,22 @@ def test_every_rank_must_load_its_shard(zero):
             state.sync()
 
     NaiveCluster(2).run(resume)
+
+
+@pytest.mark.parametrize("kind", [Nesting, Delegating])
+@pytest.mark.parametrize("wrap_inner", [False, True])
+@pytest.mark.parametrize("new_process", [False, True])
+def test_residuals_survive_a_load_before_wrapping(kind, wrap_inner, new_process):
+    def define_class():  # one whose methods gradsum has not patched yet
+        names = "state_dict", "load_state_dict"
+        return type("Wrapper", (Chain,), {n: inspect.unwrap(getattr(kind, n)) for n in names})
+
+    def track(wrapper, state=None):
+        return Listener(wrapper.parts[0] if wrap_inner else wrapper, state)
+
+    _, saving = fresh(define_class())
+    saved = track(saving, SavedState({"steps": 3}, {"residual": 0.5}))
+    _, loading = fresh(define_class() if new_process else type(saving))
+    loading.load_state_dict(saving.state_dict())
+    assert track(fresh(kind)[1]).state is None
+    assert track(loading).state == saved.state

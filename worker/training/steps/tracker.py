@@ -146,14 +146,15 @@ class StepTracker:
             _report_skipped(self.optimizer)
 
     def restore(self) -> None:
-        """Give the listener the state that was loaded before this tracker existed, if any."""
+        """Pass the listener any state that was loaded before this tracker was created."""
         distributed_checkpoint.install()
-        for optimizer, record in list(_records.items()):
-            if record.loaded and self.follows(optimizer):
-                name = next(name for name, each in _name_followers(optimizer) if each is self)
+        for source, record in list(_records.items()):
+            target = self.optimizer or source
+            if record.loaded and self.follows(target) and _share_state_dict(source, target):
+                name = next(name for name, each in _name_followers(target) if each is self)
                 state = record.take_state(name, self.session.rank)
                 if state is not None:
-                    self.listener.load_state(optimizer, state)
+                    self.listener.load_state(target, state)
 
     def read_loss_scale(self) -> torch.Tensor | None:
         """Return the loss scale of the running backward pass, without a device synchronization."""
@@ -415,6 +416,38 @@ def _name_followers(optimizer: Optimizer) -> Iterator[tuple[str, StepTracker]]:
         seen[name] += 1
 
 
+def _share_state_dict(first: Optimizer, second: Optimizer) -> bool:
+    """Return whether two optimizers are the same, or one is a wrapper around the other."""
+    return (
+        first is second
+        or first in find_inner_optimizers(second)
+        or second in find_inner_optimizers(first)
+    )
+
+
+def _find_wrapper_entry(optimizer: Optimizer) -> SavedEntry:
+    """Return gradsum's entry in the state dict that a wrapper around ``optimizer`` is loading.
+
+    A wrapper's own ``load_state_dict`` is only patched once the wrapper is tracked. Until then it
+    may drop the entry, so the entry is read from the arguments in its stack frame.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        code = frame.f_code
+        if code.co_name == "load_state_dict" and code.co_argcount >= 2:
+            wrapper, state_dict = map(frame.f_locals.get, code.co_varnames[:2])
+            if (
+                isinstance(wrapper, Optimizer)
+                and isinstance(state_dict, dict)
+                and not _record_of(wrapper).loading
+                and _share_state_dict(wrapper, optimizer)
+                and (entry := in_transit.get(id(wrapper)) or state_dict.get(KEY))
+            ):
+                return dict(entry)
+        frame = frame.f_back
+    return {}
+
+
 @untraced
 def _state_dict(original: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
     if distributed_checkpoint.is_imported():
@@ -441,6 +474,7 @@ def _load_state_dict(
     if record.loading or not isinstance(state_dict, dict):
         return original(optimizer, state_dict, *args, **kwargs)
     entry = in_transit.get(id(optimizer)) or state_dict.get(KEY, record.inherited)
+    entry = entry or _find_wrapper_entry(optimizer)
     # A wrapper that returns the state dict of its inner optimizer has saved that one's entry.
     inner = [_record_of(each) for each in find_inner_optimizers(optimizer) if _followers(each)]
     record.loading = True
