@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout
-from gradsum.worker.training.optimizer.discard_check import DiscardCheck
+from gradsum.worker.training.optimizer.divergence_checks import DiscardCheck
 
 SLOW = StallTimeout("gather: not done", peer="gather waits for rank 0")
 AWAY = StallTimeout("gather: not done")

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from gradsum.errors import PeerLost, StallTimeout
-from gradsum.worker.training.optimizer.learning_rates import LearningRates
+from gradsum.worker.training.optimizer.divergence_checks import LearningRates
 
 
 class Pair:

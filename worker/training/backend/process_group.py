@@ -18,7 +18,7 @@ Notes on torch:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
@@ -35,8 +35,7 @@ from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.backend import devices
 from gradsum.worker.training.backend.callers import find_argument, is_called_by_powersgd
 from gradsum.worker.training.backend.devices import BACKENDS, NAME
-from gradsum.worker.training.backend.gloo_calls import exchange_uneven, flatten_pair
-from gradsum.worker.training.backend.work import PendingSums, adapt_work
+from gradsum.worker.training.backend.work import ChainedWork, PendingSums, adapt_work
 from gradsum.worker.training.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.training.hierarchical.ranks import MachineRanks, find
 
@@ -340,3 +339,33 @@ def _sums(client: Client, place: int, ranks: tuple[int, ...], store: Store) -> A
     if isinstance(found, MachineAllReduce) and machines is not None:
         found.connect(machines, store)
     return found
+
+
+def flatten_pair(output: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Flatten the tensors of an all-gather or reduce-scatter. Gloo splits the larger one along
+    dimension 0, while NCCL only compares the numbers of elements."""
+    if output.dim() == source.dim() == 1 or not output.is_contiguous():
+        return output, source
+    return output.detach().view(-1), source.detach().reshape(-1)
+
+
+def exchange_uneven(
+    group: Any, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor], opts: Any
+) -> Any:
+    """Start an all-to-all of tensors of any sizes."""
+    sizes = [each.numel() for each in outputs]
+    sent = torch.cat([each.detach().reshape(-1) for each in inputs])
+    received = sent.new_empty(sum(sizes))
+    options = dist.AllToAllOptions()
+    if opts is not None:
+        options.timeout = opts.timeout
+
+    def unpack() -> list[torch.Tensor]:
+        with torch.inference_mode():  # in this mode every tensor can be written
+            for output, part in zip(outputs, received.split(sizes), strict=True):
+                output.copy_(part.view(output.shape))
+        return list(outputs)
+
+    start = getattr(group, "all_to_all_single", None) or group.alltoall_base
+    work = start(received, sent, sizes, [each.numel() for each in inputs], options)
+    return adapt_work(ChainedWork(work, unpack))

@@ -19,7 +19,6 @@ from gradsum.worker.calls.same_names import entries, require_same, require_same_
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames, plain_name
 from gradsum.worker.tensors.wire_bytes import require_dense
-from gradsum.worker.training.added_class import add_class, reduced
 from gradsum.worker.training.local_sgd.clock import Clock
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
 from gradsum.worker.training.local_sgd.rounds import RoundSynchronizer
@@ -28,7 +27,7 @@ from gradsum.worker.training.local_sgd.synchronizer import Synchronizer, reshard
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
 from gradsum.worker.training.steps.weights import to_local
-from gradsum.worker.training.wrappable import require_alone
+from gradsum.worker.training.wrapping import add_class, reduced, require_alone
 
 _LOG = logging.getLogger("gradsum.worker")
 

@@ -28,7 +28,6 @@ from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced, untraced_frame
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.profiler import profiled
-from gradsum.worker.training.added_class import add_class, own_class, reduced
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group, steps_per_parameter
 from gradsum.worker.training.optimizer.gradients import Gradients
@@ -36,7 +35,14 @@ from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder, Read
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import observe_scalers, run_step
-from gradsum.worker.training.wrappable import require_model, require_passes, require_wrappable
+from gradsum.worker.training.wrapping import (
+    add_class,
+    own_class,
+    reduced,
+    require_model,
+    require_passes,
+    require_wrappable,
+)
 
 _SCALERS = ("torch.amp.grad_scaler", "torch.distributed.fsdp.sharded_grad_scaler")
 _FORWARDING = ("param_groups", "__getattr__")

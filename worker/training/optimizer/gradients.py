@@ -12,25 +12,29 @@ from __future__ import annotations
 
 import contextlib
 import time
+import weakref
 from collections.abc import Iterator, Set
+from functools import partial
 from typing import Any
 
 import torch
 
 from gradsum.errors import StallTimeout, UsageError
+from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.parameter_names import ParameterNames
+from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.compression_state import CompressionState
-from gradsum.worker.training.optimizer.discard_check import DiscardCheck
-from gradsum.worker.training.optimizer.gradient_keys import GradientKeys
-from gradsum.worker.training.optimizer.learning_rates import LearningRates
+from gradsum.worker.training.hierarchical.bucket_pushes import pushes_for
+from gradsum.worker.training.optimizer.divergence_checks import DiscardCheck, LearningRates
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
-from gradsum.worker.training.optimizer.parameters import GradientRound, will_accumulate
-from gradsum.worker.training.optimizer.window import FirstWindow
+from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked, will_accumulate
+from gradsum.worker.training.optimizer.window import FirstWindow, Window
 
 
-class Gradients(GradientKeys):
+class Gradients:
     """All gradients of one optimizer. Methods that wait raise the error that ended a round, or
     StallTimeout after the setting ``stall_timeout``."""
 
@@ -46,7 +50,21 @@ class Gradients(GradientKeys):
         *,
         average: bool = True,
     ) -> None:
-        super().__init__(client, naming, compressor, passes, groups, average, compression)
+        """groups: what ``adopt`` will register. average: False for sums instead of means."""
+        self._client = client
+        self._session = client.session
+        self._naming = naming
+        self._compressor = compressor
+        self._window = Window(passes)
+        self._tracked: list[Tracked] = []
+        self._index: dict[str, int] = {}
+        self._holders = client.gradient_keys
+        self._rivals: weakref.WeakSet[Gradients] = weakref.WeakSet()
+        self.group = client.session.next_group()
+        self._average = average
+        self._compression = compression
+        self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average, compression)
+        client.gradient_keys.add(self)
         self._order = order
         self._discards = DiscardCheck(self._session, self.group)
         self.rates = LearningRates(self._session, self.group)
@@ -75,6 +93,58 @@ class Gradients(GradientKeys):
         )
         found.adopt(groups)
         return found
+
+    # -- registration ------------------------------------------------------------------------
+
+    def adopt(self, groups: list[dict[str, Any]]) -> None:
+        """Register parameters that are new in ``groups``; hook those that require a gradient."""
+        fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMABLE]
+        if fresh:
+            self._register(fresh)
+        myself = weakref.ref(self)
+        for index, tracked in enumerate(self._tracked):
+            if not tracked.hooks and tracked.parameter.requires_grad:
+                tracked.hook(partial(_guarded, myself, index), partial(_fired, myself, index))
+
+    def _register(self, fresh: list[tuple[str, torch.Tensor]]) -> None:
+        first = self._window.version
+        specs = [
+            spec_of(f"{self.group}/{name}", p, Policy(pack=self.group), first, self._wire(p))
+            for name, p in fresh
+        ]
+        new = [
+            self._pushes.registered(p, spec)
+            for spec, (_, p) in zip(specs, fresh, strict=True)
+            if spec.name not in self._index
+        ]
+        part = self.group if not self._tracked else f"{self.group}+{len(self._tracked)}"
+        keys = dict(
+            zip((s.name for s in new), self._session.register(new, part), strict=True)
+            if new
+            else ()
+        )
+        for spec, (_, parameter) in zip(specs, fresh, strict=True):
+            if spec.name in keys:
+                self._index[spec.name] = len(self._tracked)
+                self._tracked.append(Tracked(parameter, spec, keys[spec.name]))
+            else:
+                self._replace(self._tracked[self._index[spec.name]], parameter, spec.shape)
+        self._window.grow(len(new))
+        self._pushes.grow(len(new), self.group)
+        self._meet({id(parameter) for _, parameter in fresh})
+
+    def _replace(self, tracked: Tracked, parameter: torch.Tensor, shape: tuple[int, ...]) -> None:
+        if shape != tracked.spec.shape or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype:
+            raise UsageError(
+                f"parameter {tracked.spec.name!r} was replaced by one of another shape or dtype",
+                tensor=tracked.spec.name,
+                hint="make a new optimizer and wrap it",
+            )
+        tracked.unhook()
+        tracked.parameter = parameter
+
+    def _wire(self, parameter: torch.Tensor) -> str | None:
+        return self._compressor.form_for(parameter, alone=self._session.alone)
 
     # -- backward ----------------------------------------------------------------------------
 
@@ -229,6 +299,21 @@ class Gradients(GradientKeys):
         self._compression.mark_summed()
         return self._end()
 
+    def _unsent(self) -> list[int]:
+        """All are checked before the first is pushed, so an error leaves none of them half sent."""
+        sent = self._window.pushed
+        if len(sent) == len(self._tracked):
+            return []
+        by_hand = [i for i, each in enumerate(self._tracked) if i not in sent and each.by_hand()]
+        push = [i for i in self._window.unsent(by_hand) if self._tracked[i].has_grad()]
+        for index in push:
+            self._check(index)
+        return push
+
+    def _check(self, index: int) -> None:
+        if self._session.settings.nan_guard:
+            self._tracked[index].require_finite(self._session.rank)
+
     def _end(self) -> list[GradientRound]:
         push = self._unsent()
         first = self._window.first_window()
@@ -280,6 +365,19 @@ class Gradients(GradientKeys):
         self._window.change_passes(passes)
 
     # -- several optimizers over one parameter -------------------------------------------------
+
+    def _meet(self, fresh: set[int]) -> None:
+        """Other optimizers of the same parameters give way: the newest counts until another one
+        steps."""
+        for other in list(self._holders):
+            if other is not self and other.holds(fresh):
+                self._rivals.add(other)
+                other._rivals.add(self)
+                other.give_way(frozenset())
+
+    def holds(self, parameters: set[int]) -> bool:
+        """Whether any of these parameters, given by id, belongs to this optimizer."""
+        return any(id(tracked.parameter) in parameters for tracked in self._tracked)
 
     def _take_over(self) -> None:
         """This optimizer makes the steps from now on; others of the same parameters give way."""
@@ -333,3 +431,17 @@ class Gradients(GradientKeys):
                     hint="gradsum status shows what they wait for",
                 )
             time.sleep(0.0005)
+
+
+@untraced
+def _guarded(owner: weakref.ref[Gradients], index: int, _grad: torch.Tensor) -> None:
+    alive = owner()
+    if alive is not None:
+        alive.guard(index)
+
+
+@untraced
+def _fired(owner: weakref.ref[Gradients], index: int, _parameter: torch.Tensor) -> None:
+    alive = owner()
+    if alive is not None:
+        alive.fired(index)

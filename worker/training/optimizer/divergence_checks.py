@@ -11,14 +11,25 @@ from then on, and nothing else would detect it. Rules:
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final
 
+import torch
+
 from gradsum.errors import GradsumError, MismatchError, StallTimeout
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.interfaces import Session
 
+OFTEN: Final = 1024
+"""Most steps between two comparisons."""
+
+SHOWN: Final = 64
+"""Parameter groups to compare. Schedulers change all groups, so the first ones are enough."""
+
+_LOG: Final = logging.getLogger("gradsum.worker")
 MOMENT: Final = 5.0
 """Seconds to wait for the other ranks' answers before looking again at this rank's progress."""
 
@@ -67,3 +78,44 @@ def _differ(rank: int, group: str, window: int) -> MismatchError:
         peer=f"rank {rank}",
         hint="skip a batch on all ranks or on none: push_pull() a flag to agree on it",
     )
+
+
+class LearningRates:
+    """The comparison for one optimizer."""
+
+    def __init__(self, session: Session, group: str) -> None:
+        self._session = session
+        self._group = group
+        self._steps = 0
+        self._answer: Callable[[float], dict[int, Any]] | None = None
+
+    def compare(self, groups: list[dict[str, Any]]) -> None:
+        """Call it after each step, with the optimizer's parameter groups."""
+        self._steps += 1
+        if self._answer is not None:
+            self._compare(self._answer)
+        due = self._steps % OFTEN == 0 or self._steps & (self._steps - 1) == 0
+        if due and not self._session.elastic:  # workers that joined later have made fewer steps
+            mine = [_text(group.get("lr")) for group in groups[:SHOWN]]
+            self._answer = self._session.ask_all(f"learning rates of {self._group}", mine)
+
+    def _compare(self, answer: Callable[[float], dict[int, Any]]) -> None:
+        try:
+            seen = answer(0.0)
+        except StallTimeout:
+            return  # some ranks have not finished that step yet
+        except GradsumError:
+            seen = {}  # a rank has left or failed, which the sums report
+        self._answer = None
+        rates = {rank: ", ".join(dict.fromkeys(texts)) for rank, texts in seen.items()}
+        if len(set(rates.values())) > 1 and self._session.rank == min(rates):
+            _LOG.warning(
+                "learning rates of %s differ, so weights drift apart: %s; give schedulers values "
+                "that are equal on all ranks, such as push_pull(loss, name='loss')",
+                self._group,
+                format_by_rank(rates),
+            )
+
+
+def _text(rate: Any) -> str:
+    return f"{float(rate):g}" if isinstance(rate, int | float | torch.Tensor) else str(rate)
