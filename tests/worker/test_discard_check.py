@@ -15,7 +15,7 @@ SLOW = StallTimeout("gather: not done", peer="gather waits for rank 0")
 AWAY = StallTimeout("gather: not done")
 
 
-def look(answers: list[Any], met: list[int]) -> list[GradsumError]:
+def verify(answers: list[Any], met: list[int]) -> list[GradsumError]:
     """What rank 1 ends the job by, which has thrown window 3 away; ``met`` at each look."""
     failures: list[GradsumError] = []
     settings = SimpleNamespace(stall_timeout=60.0)
@@ -23,13 +23,13 @@ def look(answers: list[Any], met: list[int]) -> list[GradsumError]:
     discards = DiscardCheck(session, "opt0")
 
     def answer(_: float) -> dict[int, Any]:
-        discards.met = met.pop(0)
+        discards.last_completed = met.pop(0)
         found = answers.pop(0)
         if isinstance(found, Exception):
             raise found
         return dict(enumerate(found))
 
-    discards.look(3, answer)
+    discards.verify(3, answer)
     assert not answers, "it looked no further"
     return failures
 
@@ -45,7 +45,7 @@ def look(answers: list[Any], met: list[int]) -> list[GradsumError]:
     ids=["all at once", "others are slower", "the coordinator is away", "the job ends"],
 )
 def test_ranks_that_leave_out_the_same_batch_go_on(answers: list[Any], met: list[int]) -> None:
-    assert look(answers, met) == []
+    assert verify(answers, met) == []
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_ranks_that_leave_out_the_same_batch_go_on(answers: list[Any], met: list
 def test_a_batch_left_out_on_one_rank_ends_the_job_by_name(
     answers: list[Any], met: list[int]
 ) -> None:
-    (error,) = look(answers, met)
+    (error,) = verify(answers, met)
     assert isinstance(error, MismatchError)
     assert "zero_grad() on rank 1 discarded gradients of 'opt0' (window 3)" in str(error)
     assert "skip a batch on all ranks or on none" in str(error)

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from gradsum.errors import PeerLost, StallTimeout
-from gradsum.worker.training.optimizer.divergence_checks import LearningRates
+from gradsum.worker.training.optimizer.divergence_checks import LearningRateCheck
 
 
 class Pair:
@@ -21,9 +21,9 @@ class Pair:
         self.there = True
         self.other = other
 
-    def rates(self) -> LearningRates:
+    def rates(self) -> LearningRateCheck:
         session: Any = SimpleNamespace(rank=0, elastic=False, gather_async=self.gather_async)
-        return LearningRates(session, "opt0")
+        return LearningRateCheck(session, "opt0")
 
     def gather_async(self, _: str, mine: list[str]) -> Callable[[float], dict[int, list[str]]]:
         self.asked += 1

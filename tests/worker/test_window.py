@@ -33,8 +33,8 @@ def test_window_one_pushes_only_at_its_end_and_teaches() -> None:
 def test_v4_a_push_leaves_at_the_last_learnt_firing() -> None:
     window = opened(2, {0: 2, 1: 1})
     assert window.fire(1) and not window.fire(0) and window.fire(0)
-    window.sent(0)
-    window.sent(1)
+    window.mark_pushed(0)
+    window.mark_pushed(1)
     assert window.is_complete(0) and window.is_complete(1)
     assert window.close(window.unsent()) == (2, [], [])
     assert not window.is_complete(0)
@@ -55,10 +55,10 @@ def test_nothing_is_early_until_all_ranks_are_heard() -> None:
     window = opened(1)
     window.fire(0)
     window.close(window.unsent())
-    assert window.lacks_counts
+    assert window.needs_counts
     assert not window.fire(0)
     window.set_counts({0: 1})
-    assert not window.lacks_counts
+    assert not window.needs_counts
 
 
 def test_what_never_fired_in_window_one_waits_for_the_end() -> None:
@@ -69,7 +69,7 @@ def test_what_never_fired_in_window_one_waits_for_the_end() -> None:
 
 def test_held_firings_mark_the_window_but_do_not_count() -> None:
     window = opened(1, {0: 1})
-    assert not window.fire(0, held=True) and not window.fire(0, held=True)
+    assert not window.fire(0, no_sync=True) and not window.fire(0, no_sync=True)
     assert window.touched and window.fire(0)
 
 
@@ -85,7 +85,7 @@ def test_v1_a_fired_hook_ends_the_pause_after_synchronize() -> None:
 def test_a_discarded_window_declares_absent_what_did_not_leave() -> None:
     window = opened(3, {0: 1, 1: 2})
     assert window.fire(0)
-    window.sent(0)
+    window.mark_pushed(0)
     window.fire(1)
     assert window.close([]) == (2, [], [1, 2])
 
@@ -118,7 +118,7 @@ def test_each_tensor_is_pushed_or_absent_once_per_window(
             if window.is_complete(index):
                 continue  # the window ends
             if window.fire(index):
-                window.sent(index)
+                window.mark_pushed(index)
                 early.append(index)
         end = window.close(window.unsent())
         assert end.version == number

@@ -30,7 +30,7 @@ def require_wrappable(optimizer: object) -> None:
         )
 
 
-def require_alone(optimizer: object) -> None:
+def require_unwrapped(optimizer: object) -> None:
     """TypeError or UsageError unless it is an optimizer that steps on one rank alone."""
     _require_optimizer(optimizer)
     if hasattr(optimizer, "windows"):
@@ -53,18 +53,18 @@ def require_passes(passes: object) -> int:
     return found
 
 
-def add_class(optimizer: torch.optim.Optimizer, added: type[torch.optim.Optimizer]) -> None:
+def add_mixin(optimizer: torch.optim.Optimizer, mixin: type[torch.optim.Optimizer]) -> None:
     """Replace its class by one of the same name, with the methods of ``added`` first."""
     base = type(optimizer)
     body = {name: getattr(base, name) for name in ("__module__", "__qualname__", "__doc__")}
-    optimizer.__class__ = type(base.__name__, (added, base), body)
+    optimizer.__class__ = type(base.__name__, (mixin, base), body)
 
 
-def own_class(optimizer: torch.optim.Optimizer) -> Any:
+def original_class(optimizer: torch.optim.Optimizer) -> Any:
     """The class that the optimizer had before ``add_class``."""
     return type(optimizer).__mro__[2]
 
 
-def reduced(optimizer: torch.optim.Optimizer) -> tuple[Any, ...]:
+def reduce_unwrapped(optimizer: torch.optim.Optimizer) -> tuple[Any, ...]:
     """For ``__reduce_ex__``: copies and pickles are plain optimizers, outside of the job."""
-    return object.__new__, (own_class(optimizer),), optimizer.__getstate__()
+    return object.__new__, (original_class(optimizer),), optimizer.__getstate__()

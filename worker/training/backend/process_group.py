@@ -56,22 +56,22 @@ the method of GradsumGroup that forwards them."""
 
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
-_EARLY: Final = not hasattr(ProcessGroup, "_set_default_backend")
+_BEFORE_TORCH_2_6: Final = not hasattr(ProcessGroup, "_set_default_backend")
 """Before torch 2.6 the default backend is an argument of the constructor, not set afterwards."""
 
-_NUMBERED: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
+_NEEDS_SEQUENCE_NUMBER: Final = hasattr(ProcessGroup, "_set_sequence_number_for_group")
 """Before torch 2.14 the sequence numbers of a group must be initialized; since then that warns."""
 
 
 def _group_arguments(store: Store, rank: int, size: int) -> tuple[Any, ...]:
-    if _EARLY:
+    if _BEFORE_TORCH_2_6:
         return store, rank, size, ProcessGroup.Options("gloo")  # type: ignore[attr-defined]
     return store, rank, size
 
 
 def _register_backends(group: Any, gloo: Any, nccl: Any) -> None:
     kinds = ProcessGroup.BackendType
-    if not _EARLY:
+    if not _BEFORE_TORCH_2_6:
         group._set_default_backend(kinds.GLOO)
     group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
     cuda = (kinds.GLOO, gloo) if nccl is None else (kinds.NCCL, nccl)
@@ -113,7 +113,9 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     ) -> None:
         """sums: the service's all-reduce, if any, for tensors on ``summed_devices``. leave: called
         by ``shutdown``. nccl: the backend for CUDA tensors; None for Gloo."""
-        super().__init__(*(_group_arguments(store, rank, size) if _EARLY else (rank, size)))
+        super().__init__(
+            *(_group_arguments(store, rank, size) if _BEFORE_TORCH_2_6 else (rank, size))
+        )
         self.has_nccl = nccl is not None
         self._leave = leave
         self._store = store
@@ -127,7 +129,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._gloo: Any = ProcessGroup(*_group_arguments(store, rank, size))
         gloo = ProcessGroupGloo(store, rank, size, timeout)
         for backend in (gloo, nccl):
-            if _NUMBERED and backend is not None:
+            if _NEEDS_SEQUENCE_NUMBER and backend is not None:
                 backend._set_sequence_number_for_group()
         _register_backends(self, gloo, nccl)
         _register_backends(self._plain, gloo, nccl)
@@ -194,8 +196,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
         """NCCL has no sparse or bitwise all-reduce; Gloo has both, also for CUDA tensors."""
-        lacking = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
-        return self._gloo if lacking else self._plain
+        unsupported = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
+        return self._gloo if unsupported else self._plain
 
     def _start_coalescing(self, device: torch.device) -> None:
         """Begin a group of NCCL calls. Torch waits only for the Work that ``_end_coalescing``

@@ -34,16 +34,16 @@ from gradsum.worker.training.optimizer.gradients import Gradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 
 
-class _Gradients(Gradients):
+class _ModuleGradients(Gradients):
     """Gradients that notify the wrapped module when one of them has been accumulated."""
 
     module: Callable[[], Parallel | None]
 
-    def fired(self, index: int) -> None:
+    def after_accumulation(self, index: int) -> None:
         module = self.module()
         if module is not None:
-            module.reached()
-        super().fired(index)
+            module.on_gradient()
+        super().after_accumulation(index)
 
 
 class Parallel(torch.nn.Module):
@@ -68,7 +68,7 @@ class Parallel(torch.nn.Module):
         self._buffered = broadcast_buffers
         naming = ParameterNames(self._groups(), None, module)
         state = CompressionState.for_module(client, module, compressor)
-        self._gradients = _Gradients(
+        self._gradients = _ModuleGradients(
             client, naming, compressor, 1, ForwardOrder(module), self._groups(), state
         )
         self._gradients.module = weakref.ref(self)
@@ -78,11 +78,13 @@ class Parallel(torch.nn.Module):
         self._holding = 0
         held = [*module.named_parameters(), *module.named_buffers()]
         broadcast.parameters(client, held, 0, self._prefix)
-        self._gradients.adopt(self._groups())
+        self._gradients.track_parameters(self._groups())
         client.parallel_models.add(self)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        state = {name: value for name, value in self.__dict__.items() if name not in _OURS}
+        state = {
+            name: value for name, value in self.__dict__.items() if name not in _WRAPPER_ATTRIBUTES
+        }
         alone = {"device_ids": [], "no_sync": contextlib.nullcontext}
         return object.__new__, (torch.nn.DataParallel,), state | alone
 
@@ -115,24 +117,24 @@ class Parallel(torch.nn.Module):
     def _watch_outputs(self, out: Any) -> Any:
         for tensor in _tensors(out):
             if tensor.requires_grad:
-                tensor.register_hook(self._begun)
+                tensor.register_hook(self._queue_synchronize)
         return out
 
-    def reached(self) -> None:
+    def on_gradient(self) -> None:
         """A backward pass has reached a parameter. It may belong to the last forward pass, or to
         code that uses the parameters directly."""
         if self._expecting:
-            self._begun()
+            self._queue_synchronize()
 
     @untraced
-    def _begun(self, _: torch.Tensor | None = None) -> None:
+    def _queue_synchronize(self, _: torch.Tensor | None = None) -> None:
         """A backward pass has reached an output, or a parameter without passing an output."""
         if not self._holding and not self._closing:
             self._closing = True
-            Variable._execution_engine.queue_callback(self._end)
+            Variable._execution_engine.queue_callback(self._end_backward)
 
     @untraced
-    def _end(self) -> None:
+    def _end_backward(self) -> None:
         self._closing = False
         self._expecting = not self._gradients.touched  # torch.autograd.grad() touches none
         self.synchronize()
@@ -140,7 +142,7 @@ class Parallel(torch.nn.Module):
     def synchronize(self) -> None:
         """End the window: every gradient is the mean over the ranks afterwards."""
         self._gradients.close(self._groups())
-        self._gradients.stepped()
+        self._gradients.mark_step()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -153,7 +155,7 @@ class Parallel(torch.nn.Module):
             self._holding -= 1
 
 
-_OURS: Final = frozenset(
+_WRAPPER_ATTRIBUTES: Final = frozenset(
     ("_client", "_buffered", "_gradients", "_prefix", "_closing", "_expecting", "_holding")
 )
 """Attributes that a Parallel adds to those of a module; copies and pickles leave them out."""

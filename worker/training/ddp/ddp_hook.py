@@ -37,7 +37,7 @@ from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.ddp.coded_buckets import CodedBuckets
 from gradsum.worker.training.hierarchical.two_level_sums import begin_sum, sums_by_machine
 
-_SHOWN = 48
+_MAX_NAME_CHARS = 48
 """Characters of a parameter's name to include in a bucket's name, which has limited length."""
 
 
@@ -101,7 +101,7 @@ class BucketSums:
     ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
         """Start the sums of a bucket. Returns them, and the function that completes ``buffer``."""
         parameters, index = bucket.parameters(), bucket.index()
-        name = f"{self._group}/{_label([self._name(parameter) for parameter in parameters])}"
+        name = f"{self._group}/{_name_bucket([self._name(parameter) for parameter in parameters])}"
         if self._coded is not None and self._coded.encodes(parameters):
             return self._coded.begin_sums(name, parameters, buffer, -index)
         cast = None if self._coded else self._compressor.form_for(buffer, alone=False)
@@ -137,10 +137,10 @@ class BucketSums:
             )
 
 
-def _label(names: Sequence[str]) -> str:
+def _name_bucket(names: Sequence[str]) -> str:
     """A bucket's name: short enough for the tensor table, and unique for a set of parameters."""
     whole = hashlib.blake2b("\n".join(names).encode(), digest_size=8).hexdigest()
-    first, last = names[0][-_SHOWN:], names[-1][-_SHOWN:]
+    first, last = names[0][-_MAX_NAME_CHARS:], names[-1][-_MAX_NAME_CHARS:]
     return f"{first}..{last} ({len(names)}) {whole}"
 
 

@@ -67,11 +67,11 @@ def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | Non
         mine = (list(mesh.get_coordinate() or []), list(mesh.shape))
         seen = session.gather("fsdp mesh", mine)
         first = min(seen)
-        odd = next((rank for rank in seen if seen[rank][1] != seen[first][1]), None)
-        if odd is not None:
+        other = next((rank for rank in seen if seen[rank][1] != seen[first][1]), None)
+        if other is not None:
             raise MismatchError(
-                f"rank {first} shards the model over a mesh of {seen[first][1]}, rank {odd} over "
-                f"{seen[odd][1]}",
+                f"rank {first} shards the model over a mesh of {seen[first][1]}, rank {other} over "
+                f"{seen[other][1]}",
                 hint="sums between nodes need the same number of ranks in each node",
             )
         ranks = [rank for rank in sorted(seen) if seen[rank] == seen[session.rank]]
@@ -83,7 +83,7 @@ def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | Non
     return found
 
 
-class _Call(NamedTuple):
+class _HookCall(NamedTuple):
     """One call of a hook. version: of the memory when the hook returned."""
 
     module: Any
@@ -92,12 +92,12 @@ class _Call(NamedTuple):
     waits: bool
 
 
-class _Pass:
+class _BackwardPass:
     """The calls in one backward pass, or in one that a checkpoint starts inside another. Only
     autograd keeps it, so it goes if the pass fails."""
 
     def __init__(self) -> None:
-        self.calls: list[_Call] = []
+        self.calls: list[_HookCall] = []
 
 
 class ShardSums:
@@ -106,7 +106,9 @@ class ShardSums:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._first: Any = None
-        self._passes: weakref.WeakValueDictionary[int, _Pass] = weakref.WeakValueDictionary()
+        self._passes: weakref.WeakValueDictionary[int, _BackwardPass] = (
+            weakref.WeakValueDictionary()
+        )
         self._direct: set[Any] = set()  # modules whose gradients are views of the summed memory
 
     def attach(self, module: FSDPModule, sums: AllReduce) -> None:
@@ -130,21 +132,21 @@ class ShardSums:
         task = torch._C._current_graph_task_id()
         running = self._passes.get(task)
         if running is None and task != -1:
-            running = self._passes[task] = _Pass()
+            running = self._passes[task] = _BackwardPass()
             finish = partial(self._finish, running)
             torch.autograd.Variable._execution_engine.queue_callback(finish)
-        waits = running is None or module not in self._direct or not _untouched(module)
+        waits = running is None or module not in self._direct or not _only_stores_gradients(module)
         if waits:
             self._await(started)
             started.finish()
         if running is not None:
-            running.calls.append(_Call(module, started, started.tensor._version, waits))
+            running.calls.append(_HookCall(module, started, started.tensor._version, waits))
 
     def _await(self, started: Sum) -> None:
         started.handle.wait(self._client.session.settings.stall_timeout)
 
     @untraced
-    def _finish(self, ended: _Pass) -> None:
+    def _finish(self, ended: _BackwardPass) -> None:
         """The end of a backward pass: from here on the user reads gradients."""
         late = [call for call in ended.calls if not call.waits]
         for call in late:
@@ -152,7 +154,7 @@ class ShardSums:
         for call in late:
             call.sum.finish()
         for module, started, version, waits in ended.calls:
-            if started.tensor._version == version and _views(module, started.tensor):
+            if started.tensor._version == version and _are_views_of(module, started.tensor):
                 self._direct.add(module)
             elif not waits:
                 raise UsageError(
@@ -172,7 +174,7 @@ def _parameters(module: Any) -> list[Any]:
     return [each.sharded_param for each in managed if hasattr(each, "sharded_param")]
 
 
-def _untouched(module: Any) -> bool:
+def _only_stores_gradients(module: Any) -> bool:
     """Whether FSDP will only store the next gradients of a module."""
     return all(
         parameter.grad is None and not getattr(parameter, "_post_accumulate_grad_hooks", None)
@@ -180,11 +182,11 @@ def _untouched(module: Any) -> bool:
     )
 
 
-def _views(module: Any, memory: torch.Tensor) -> bool:
+def _are_views_of(module: Any, memory: torch.Tensor) -> bool:
     """Whether the gradients of a module are views of this memory."""
     gradients = [p.grad for p in _parameters(module) if p.grad is not None]
-    place = memory.untyped_storage().data_ptr()
+    address = memory.untyped_storage().data_ptr()
     return bool(gradients) and all(
-        getattr(each, "_local_tensor", each).untyped_storage().data_ptr() == place
+        getattr(each, "_local_tensor", each).untyped_storage().data_ptr() == address
         for each in gradients
     )

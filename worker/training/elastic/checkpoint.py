@@ -176,8 +176,8 @@ def _create_missing_state(optimizer: Optimizer) -> dict[int, Any]:
     from torch.distributed.checkpoint.state_dict import _init_optim_state
 
     parameters = list(parameters_of(optimizer))
-    lacking = [p for p in parameters if p.requires_grad and not optimizer.state.get(p)]
-    zeros = {p: torch.nn.Parameter(torch.zeros_like(p)) for p in lacking}
+    missing = [p for p in parameters if p.requires_grad and not optimizer.state.get(p)]
+    zeros = {p: torch.nn.Parameter(torch.zeros_like(p)) for p in missing}
     if not zeros:
         return {}
     probe = copy.copy(unwrap_optimizer(optimizer))

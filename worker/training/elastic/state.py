@@ -36,12 +36,12 @@ from gradsum.worker.training.elastic.checkpoint import (
 from gradsum.worker.training.elastic.sampler import ElasticSampler, sampler_of
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
 
-_OWN = {"step": 0, "epoch": 0}
+_COUNTERS = {"step": 0, "epoch": 0}
 _METHODS = {"steps", "epochs", "batches", "sync"}
 
 
 @runtime_checkable
-class Divided(Protocol):
+class Partitioned(Protocol):
     """A part that is divided between the ranks, such as a sampler."""
 
     def divide(self, place: int, ranks: int) -> None:
@@ -101,9 +101,9 @@ class State:
         if wrong := sorted(parts.keys() & _METHODS | {n for n in parts if n[0] == "_"}):
             raise UsageError(f"State cannot have a part named {wrong[0]!r}", hint="rename it")
         self._client = client
-        self._names = tuple(sorted(_OWN | parts))
+        self._names = tuple(sorted(_COUNTERS | parts))
         self._fence = -1
-        for name, part in (_OWN | parts).items():
+        for name, part in (_COUNTERS | parts).items():
             setattr(self, name, part)
         self._step, self._epoch = (_Iteration(client, self._parts()) for _ in range(2))
         self._batch: tuple[ElasticSampler, int] | None = None  # with the batch size
@@ -224,7 +224,7 @@ class State:
             if begins and not joins:
                 self._start(era.fence, seen)
             elif era.joined:
-                self._hand_over(era.fence, ranks, era.joined)
+                self._send_to_new_ranks(era.fence, ranks, era.joined)
             self._divide(ranks)
         self._fence = era.fence
 
@@ -254,31 +254,33 @@ class State:
                 hint=SHARD_HINT,
             )
 
-    def _hand_over(self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]) -> None:
+    def _send_to_new_ranks(
+        self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]
+    ) -> None:
         """Send the state from the lowest rank that was there before to those that have joined."""
         before = [rank for rank in ranks if rank not in joined]
-        came = [rank for rank in ranks if rank in joined]
-        if not before or not came:
+        new = [rank for rank in ranks if rank in joined]
+        if not before or not new:
             return
         if self._client.session.rank in before:
             for steps in self._client.outer.values():
-                steps.settle()
-        self._share(fence, before, came)
+                steps.apply_pending()
+        self._share(fence, before, new)
         for _, part in self._parts():
             if isinstance(part, torch.nn.Module):
                 join_call.require_in_sync(self._client, dict(part.named_parameters()))
 
-    def _share(self, fence: int, givers: Sequence[int], takers: Sequence[int]) -> None:
+    def _share(self, fence: int, senders: Sequence[int], receivers: Sequence[int]) -> None:
         """Send the first giver's state to all takers; if that rank is lost meanwhile, the next."""
         session = self._client.session
-        for root in givers:
-            ranks = (root, *(rank for rank in takers if rank != root))
-            whole = session.rank not in ranks or self._give(root, ranks)
-            if all(session.gather(f"state {fence}.{root}", whole).values()):
+        for root in senders:
+            ranks = (root, *(rank for rank in receivers if rank != root))
+            succeeded = session.rank not in ranks or self._transfer(root, ranks)
+            if all(session.gather(f"state {fence}.{root}", succeeded).values()):
                 return
         raise PeerLost("all ranks that held the job's state were lost", hint="start the job again")
 
-    def _give(self, root: int, ranks: tuple[int, ...]) -> bool:
+    def _transfer(self, root: int, ranks: tuple[int, ...]) -> bool:
         """Send or receive the state; False if the sender was lost."""
         session = self._client.session
         if root not in session.ranks:
@@ -332,5 +334,5 @@ class State:
     def _divide(self, ranks: tuple[int, ...]) -> None:
         place = ranks.index(self._client.session.rank)
         for _, part in self._parts():
-            if isinstance(part, Divided):
+            if isinstance(part, Partitioned):
                 part.divide(place, len(ranks))

@@ -21,7 +21,6 @@ from gradsum.proto.codings.names import parse
 from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.tensors.coder import CoderState, make_seed
 from gradsum.worker.tensors.compression import Compressor
-from gradsum.worker.training.local_sgd.clock import Clock
 from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
 from gradsum.worker.training.local_sgd.replicas import (
     ReplicaGroup,
@@ -31,13 +30,14 @@ from gradsum.worker.training.local_sgd.replicas import (
     split_like,
     widen,
 )
+from gradsum.worker.training.local_sgd.schedule import SyncSchedule
 from gradsum.worker.training.steps.weights import to_local
 
 Views = dict[int, torch.Tensor]
 
 
 @dataclass
-class Round:
+class DeltaRound:
     """One round of a fragment: views of flat buffers, by parameter index.
 
     deltas: what this rank has sent. Empty in a blocking round, whose means overwrite them.
@@ -68,17 +68,17 @@ class Fragment:
         self,
         group: ReplicaGroup,
         number: int,
-        clock: Clock,
+        schedule: SyncSchedule,
         compressor: Compressor,
         outer: OuterOptimizer | None,
         offload: bool,
     ) -> None:
-        self.clock = clock
+        self.schedule = schedule
         self.parameters: Views = {}
         self.common: Views = {}
         self.trained: set[int] = set()
         """The parameters that were trainable in some step since the last round was sent."""
-        self.rounds: deque[Round] = deque()
+        self.rounds: deque[DeltaRound] = deque()
         self._group = group
         self._number = number
         self._outer = outer
@@ -133,13 +133,13 @@ class Fragment:
         like = values[0].new_empty(1).expand(sum(value.numel() for value in values))
         alone = self._group.session.alone
         wire = self._compressor.form_for(like, alone=alone) if compress else None
-        slot = self._sent % self.clock.open  # a name has one open round at a time
+        slot = self._sent % self.schedule.open  # a name has one open round at a time
         name = f"{self._number}.{digest(repr((indices, wire)).encode()):x}.{slot}"
         return self._group.register([name], like, wire)[0]
 
     def prepare_sync(self, *, blocking: bool, compress: bool = True) -> None:
         """Start to average the deltas of ``trained``. blocking: ``perform_sync`` follows now."""
-        round_ = Round()
+        round_ = DeltaRound()
         trained = {index: p for index, p in self.parameters.items() if index in self.trained}
         for indices in group_by_type(trained):
             values = [to_local(self.common[index]) for index in indices]
@@ -236,7 +236,7 @@ class Fragment:
 
         for position, means in enumerate(common["means"]):
             deltas, residuals = (means, {}) if own is None else own[position]
-            self.rounds.append(Round(place(means), place(deltas), place(residuals)))
+            self.rounds.append(DeltaRound(place(means), place(deltas), place(residuals)))
         self._velocities = place(common["velocities"])
         self.trained, self._sent = set(common["trained"]), common["sent"]
         if self._outer is not None:

@@ -19,15 +19,15 @@ from gradsum.worker.calls.same_names import entries, require_same, require_same_
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames, plain_name
 from gradsum.worker.tensors.wire_bytes import require_dense
-from gradsum.worker.training.local_sgd.clock import Clock
+from gradsum.worker.training.local_sgd.asynchronous import RunningSynchronizer
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
 from gradsum.worker.training.local_sgd.rounds import RoundSynchronizer
-from gradsum.worker.training.local_sgd.running import RunningSynchronizer
+from gradsum.worker.training.local_sgd.schedule import SyncSchedule
 from gradsum.worker.training.local_sgd.synchronizer import Synchronizer, reshard
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
 from gradsum.worker.training.steps.weights import to_local
-from gradsum.worker.training.wrapping import add_class, reduced, require_alone
+from gradsum.worker.training.wrapping import add_mixin, reduce_unwrapped, require_unwrapped
 
 _LOG = logging.getLogger("gradsum.worker")
 
@@ -61,16 +61,18 @@ class LocalSteps:
                 f"fragments={parts}, but sync_every={every}",
                 hint="use fewer fragments: each is sent after another step",
             )
-        _require_unwrapped(client, optimizer)
+        _require_unmanaged(client, optimizer)
         named = _name_parameters(model, optimizer)
         if outer is not None:
-            _require_unwrapped(client, outer)
+            _require_unmanaged(client, outer)
             _require_outer(outer, optimizer, named)
         self._client = client
         self._model = model
         self._optimizer = optimizer
         self._outer = outer
-        self._clocks = [Clock(every, delay, every * (part + 1) // parts) for part in range(parts)]
+        self._schedules = [
+            SyncSchedule(every, delay, every * (part + 1) // parts) for part in range(parts)
+        ]
         self._compression = compression
         self._offload = offload
         self._synchronizer: Synchronizer | None = None
@@ -90,7 +92,7 @@ class LocalSteps:
             _create_group(client, "LocalSGD() or DiLoCo()", settings, named, tensors),
             self._optimizer,
             model,
-            self._clocks,
+            self._schedules,
             compressor,
             outer=self._outer,
             offload=self._offload,
@@ -101,12 +103,12 @@ class LocalSteps:
 
     def _describe(self, compression: str) -> str:
         """Return the settings that must be equal on all ranks."""
-        clock = self._clocks[0]
+        schedule = self._schedules[0]
         if self._outer is None:
-            return f"LocalSGD(sync_every={clock.every}, compression={compression})"
+            return f"LocalSGD(sync_every={schedule.every}, compression={compression})"
         return (
-            f"DiLoCo(sync_every={clock.every}, fragments={len(self._clocks)}, "
-            f"overlap={clock.delay}, compression={compression}, offload={self._offload})"
+            f"DiLoCo(sync_every={schedule.every}, fragments={len(self._schedules)}, "
+            f"overlap={schedule.delay}, compression={compression}, offload={self._offload})"
         )
 
     def _require_entered(self, call: str) -> Synchronizer:
@@ -174,7 +176,7 @@ class Stale(torch.optim.Optimizer):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Copies and pickles are plain optimizers: they do not take part in the job."""
-        return reduced(self)
+        return reduce_unwrapped(self)
 
 
 def wrap_stale(
@@ -189,7 +191,7 @@ def wrap_stale(
 ) -> Stale:
     """Make ``optimizer`` a Stale one, in place. Collective. slack: None for no bound."""
     client.session.check()
-    _require_unwrapped(client, optimizer)
+    _require_unmanaged(client, optimizer)
     compressor = resolve_compression(client, compression, client.session.settings.compression)
     if slack is None and compression is not None and compressor.name != "none":
         raise UsageError(
@@ -205,12 +207,12 @@ def wrap_stale(
     group = _create_group(client, "DistributedOptimizer()", settings, named, tensors)
     synchronizer: Synchronizer
     if slack is not None:
-        clocks = [Clock.stale(window, slack)]
-        synchronizer = RoundSynchronizer(group, optimizer, model, clocks, compressor, eager=True)
+        schedules = [SyncSchedule.stale(window, slack)]
+        synchronizer = RoundSynchronizer(group, optimizer, model, schedules, compressor, eager=True)
     else:
         synchronizer = RunningSynchronizer(group, optimizer, model, window)
     synchronizer.open(tensors)
-    add_class(optimizer, Stale)
+    add_mixin(optimizer, Stale)
     wrapped = cast(Stale, optimizer)
     wrapped._steps = synchronizer
     return wrapped
@@ -262,10 +264,10 @@ def _name_parameters(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -
     return named
 
 
-def _require_unwrapped(client: Client, optimizer: torch.optim.Optimizer) -> None:
-    require_alone(optimizer)
+def _require_unmanaged(client: Client, optimizer: torch.optim.Optimizer) -> None:
+    require_unwrapped(optimizer)
     inner = unwrap_optimizer(optimizer)
-    require_alone(inner)
+    require_unwrapped(inner)
     if any(each.optimizer is inner for each in client.outer.values()):
         raise UsageError(
             "the optimizer is inside a LocalSGD or DiLoCo block already",
@@ -280,10 +282,10 @@ def _require_outer(
     if unwrap_optimizer(outer) is unwrap_optimizer(inner):
         raise UsageError("inner and outer are the same optimizer", hint="create two optimizers")
     held = set(parameters_of(outer))
-    lacking = [name for name, p in named if p.requires_grad and p not in held]
-    if lacking:
+    missing = [name for name, p in named if p.requires_grad and p not in held]
+    if missing:
         raise UsageError(
-            f"the outer optimizer lacks {len(lacking)} parameters, such as {lacking[0]!r}",
-            tensor=lacking[0],
+            f"the outer optimizer lacks {len(missing)} parameters, such as {missing[0]!r}",
+            tensor=missing[0],
             hint="give it all that the inner one has: model.parameters()",
         )

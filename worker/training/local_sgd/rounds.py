@@ -13,10 +13,10 @@ from gradsum.errors import UsageError
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.saved_state import SavedState
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
-from gradsum.worker.training.local_sgd.clock import Clock
 from gradsum.worker.training.local_sgd.fragment import Fragment
 from gradsum.worker.training.local_sgd.outer_optimizer import OuterOptimizer
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup, digest
+from gradsum.worker.training.local_sgd.schedule import SyncSchedule
 from gradsum.worker.training.local_sgd.synchronizer import Synchronizer
 from gradsum.worker.training.local_sgd.votes import Votes
 from gradsum.worker.training.steps.distributed_checkpoint import in_transit
@@ -38,7 +38,7 @@ class RoundSynchronizer(Synchronizer):
         group: ReplicaGroup,
         optimizer: torch.optim.Optimizer,
         model: torch.nn.Module | None,
-        clocks: Sequence[Clock],
+        schedules: Sequence[SyncSchedule],
         compressor: Compressor,
         *,
         outer: torch.optim.Optimizer | None = None,
@@ -50,11 +50,13 @@ class RoundSynchronizer(Synchronizer):
         for hook in self._outer.hooks if self._outer else ():
             self.cleanup.callback(hook.remove)
         self._fragments = [
-            Fragment(group, number, clock, compressor, self._outer, offload)
-            for number, clock in enumerate(clocks)
+            Fragment(group, number, schedule, compressor, self._outer, offload)
+            for number, schedule in enumerate(schedules)
         ]
-        self._votes = Votes(group, 2 * len(clocks) * (clocks[0].open + 1))
-        self._layout = repr(([tuple(clock) for clock in clocks], outer is None, group.shard))
+        self._votes = Votes(group, 2 * len(schedules) * (schedules[0].open + 1))
+        self._layout = repr(
+            ([tuple(schedule) for schedule in schedules], outer is None, group.shard)
+        )
         self._eager = eager
         self._step = 0  # of the clocks, which restart at each flush
         self._total = 0  # the same without restarts
@@ -129,11 +131,11 @@ class RoundSynchronizer(Synchronizer):
             self._vote([])
             self._set_common({index: self.parameters[index] for index in indices})
 
-    def count_missing(self) -> int:
-        return self._step - min(f.clock.covered(self._count_applied(f)) for f in self._fragments)
+    def get_staleness(self) -> int:
+        return self._step - min(f.schedule.covered(self._count_applied(f)) for f in self._fragments)
 
     def _count_applied(self, fragment: Fragment) -> int:
-        return fragment.clock.sent(self._step) - len(fragment.rounds)
+        return fragment.schedule.sent(self._step) - len(fragment.rounds)
 
     def advance(self) -> None:
         step, trainable = self._step + 1, self.find_trainable()
@@ -141,11 +143,11 @@ class RoundSynchronizer(Synchronizer):
             self._outer.restored = {}
         for fragment in self._fragments:
             fragment.trained |= fragment.parameters.keys() & trainable.keys()
-        sending = [f for f in self._fragments if f.clock.sends_at(step)]
-        due = [f for f in self._fragments if self._count_applied(f) < f.clock.due(step)]
-        delay = self._fragments[0].clock.delay
+        sending = [f for f in self._fragments if f.schedule.sends_at(step)]
+        due = [f for f in self._fragments if self._count_applied(f) < f.schedule.due(step)]
+        delay = self._fragments[0].schedule.delay
         self._step, self._total = step, self._total + 1
-        if sending or any(f.clock.sends_at(step - delay) for f in self._fragments):
+        if sending or any(f.schedule.sends_at(step - delay) for f in self._fragments):
             self._vote(sending)
         if not delay:
             self._sync_now(sending)
@@ -205,7 +207,7 @@ class RoundSynchronizer(Synchronizer):
 
     # -- ranks that join and leave -----------------------------------------------------------------
 
-    def settle(self) -> None:
+    def apply_pending(self) -> None:
         self.inspect_parameters()
         self._drain()
         self.watch.mark()

@@ -18,8 +18,8 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.tracing.trace import Span, StepArgs
 from gradsum.worker.training.ddp.fsdp_hook import is_fsdp_module
-from gradsum.worker.training.local_sgd.clock import Staleness
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup
+from gradsum.worker.training.local_sgd.schedule import StalenessHistogram
 from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker, parameters_of
 from gradsum.worker.training.steps.weights import WeightWatch, to_local
@@ -54,7 +54,7 @@ class Synchronizer(StepListener, ABC):
         self.watch = WeightWatch(self.parameters)
         self.windows = 0
         """Steps of this rank, including skipped ones."""
-        self.staleness = Staleness()
+        self.staleness = StalenessHistogram()
         self.left = False
         """Whether this rank has called ``join()``."""
         self.tracker = StepTracker(self, group.session, optimizer=optimizer)
@@ -101,7 +101,7 @@ class Synchronizer(StepListener, ABC):
 
     def begin_step(self, step: Step) -> None:
         self.inspect_parameters()
-        self._missing = self.count_missing()
+        self._missing = self.get_staleness()
         self.staleness.add(self._missing)
         self._began = time.monotonic()
 
@@ -148,7 +148,7 @@ class Synchronizer(StepListener, ABC):
         """Make the current values of parameters, which are equal on all ranks, the common ones."""
 
     @abstractmethod
-    def count_missing(self) -> int:
+    def get_staleness(self) -> int:
         """Return how many steps of each other rank the parameters lack."""
 
     @abstractmethod
@@ -160,7 +160,7 @@ class Synchronizer(StepListener, ABC):
         """Exchange all deltas, for ``finish``."""
 
     @abstractmethod
-    def settle(self) -> None:
+    def apply_pending(self) -> None:
         """Apply everything that is in flight."""
 
     @abstractmethod

@@ -19,7 +19,7 @@ from gradsum.worker.calls.entry import Entry, Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 from gradsum.worker.training.local_sgd.replicas import ReplicaGroup, copy_to_host, digest, widen
-from gradsum.worker.training.steps.weights import Load
+from gradsum.worker.training.steps.weights import WeightLoad
 
 _HEADER: Final = 5
 """A ballot holds 1, the checksum and three flags; then two hashes for each parameter."""
@@ -44,7 +44,7 @@ class Votes:
         self._added: list[int] = []
         self._flags = [False, False, False]
 
-    def propose_load(self, load: Load, parameters: dict[int, torch.Tensor]) -> None:
+    def propose_load(self, load: WeightLoad, parameters: dict[int, torch.Tensor]) -> None:
         """Propose the current values of loaded parameters."""
         if not load.changed and self._flags[0]:
             return

@@ -23,7 +23,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.training.optimizer.parameters import GradientRound
 
 Group = dict[str, Any]
-Make = Callable[[list[Group]], None]
+StepFunction = Callable[[list[Group]], None]
 
 
 def steps_per_parameter(kind: type[torch.optim.Optimizer]) -> bool:
@@ -35,47 +35,43 @@ def steps_per_parameter(kind: type[torch.optim.Optimizer]) -> bool:
     return bool(getattr(kind, "steps_per_parameter", module.startswith("torch.optim.")))
 
 
-class After(enum.Enum):
+class GradAction(enum.Enum):
     """What happens to ``.grad`` after the delayed step."""
 
-    KEPT = "kept"
+    KEEP = "kept"
     NONE = "none"
     ZERO = "zero"
 
 
-class Options:
+class GroupSnapshot:
     """A parameter group (``live``) and a copy of its options as they were at ``step()``."""
-
-    __slots__ = ("_then", "live")
 
     def __init__(self, live: Group) -> None:
         self.live = live
-        self._then = {
+        self._options = {
             key: value.clone() if isinstance(value, torch.Tensor) else value
             for key, value in live.items()
             if key != "params"
         }
 
-    def group(self, parameters: list[torch.Tensor]) -> Group:
+    def build_group(self, parameters: list[torch.Tensor]) -> Group:
         """A parameter group with these options, for the inner optimizer's step."""
-        return {"params": parameters, **self._then}
+        return {"params": parameters, **self._options}
 
-    def keep(self, used: Group) -> None:
+    def write_back(self, used: Group) -> None:
         """Copy what the inner step changed in ``used``, such as a step count, to the real group."""
         for key, value in used.items():
-            if key != "params" and self._then.get(key) is not value:
+            if key != "params" and self._options.get(key) is not value:
                 self.live[key] = value
 
 
 class DelayedStep:
     """The step of one parameter, which waits for its sum."""
 
-    __slots__ = ("after", "options", "round", "version")
-
-    def __init__(self, round_: GradientRound, options: Options) -> None:
+    def __init__(self, round_: GradientRound, options: GroupSnapshot) -> None:
         self.round = round_
         self.options = options
-        self.after = After.KEPT
+        self.after = GradAction.KEEP
         self.version = round_.tracked.parameter._version
 
     def require_unchanged(self) -> None:
@@ -98,46 +94,48 @@ class DelayedSteps:
     ended the round, or StallTimeout.
     """
 
-    def __init__(self, make: Make) -> None:
-        self._make = make
-        self._due: dict[int, DelayedStep] = {}
+    def __init__(self, step_groups: StepFunction) -> None:
+        self._step_groups = step_groups
+        self._pending: dict[int, DelayedStep] = {}
 
-    def begin(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
+    def defer(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
         """Delay the steps for these rounds, the most urgent first."""
-        options = {id(p): kept for kept in map(Options, groups) for p in kept.live["params"]}
+        options = {id(p): kept for kept in map(GroupSnapshot, groups) for p in kept.live["params"]}
         for round_ in sorted(rounds, key=lambda r: r.urgency):
             key = id(round_.tracked.parameter)
             if key in options:  # else the user has removed it from its group: no step
-                round_.tracked.awaited = True
-                self._due[key] = DelayedStep(round_, options[key])
+                round_.tracked.step_pending = True
+                self._pending[key] = DelayedStep(round_, options[key])
 
-    def need(self, parameters: Iterable[torch.Tensor]) -> None:
+    def apply_for(self, parameters: Iterable[torch.Tensor]) -> None:
         """Update these parameters now where a step is due, waiting for their sums."""
-        if not self._due:
+        if not self._pending:
             return
-        wanted = [id(p) for p in parameters if id(p) in self._due]
+        wanted = [id(p) for p in parameters if id(p) in self._pending]
         for key in wanted:
-            if key in self._due:
+            if key in self._pending:
                 self._await(key)
-                self._finish([k for k in wanted if k in self._due and self._due[k].round.done])
+                self._finish(
+                    [k for k in wanted if k in self._pending and self._pending[k].round.done]
+                )
 
-    def settle(self) -> None:
+    def apply_all(self) -> None:
         """Make all delayed steps."""
-        while self._due:
-            self._await(next(iter(self._due)))
-            self._finish([key for key, due in self._due.items() if due.round.done])
+        while self._pending:
+            self._await(next(iter(self._pending)))
+            self._finish([key for key, due in self._pending.items() if due.round.done])
 
-    def cleared(self, set_to_none: bool) -> None:
+    def defer_zero_grad(self, set_to_none: bool) -> None:
         """``zero_grad`` was called: clear gradients whose sums are in flight after their steps."""
-        for due in self._due.values():
-            due.after = After.NONE if set_to_none else After.ZERO
+        for due in self._pending.values():
+            due.after = GradAction.NONE if set_to_none else GradAction.ZERO
             due.round.tracked.parameter.grad = None
 
     def _await(self, key: int) -> None:
         """Wait for one sum; meanwhile make steps whose sums have arrived."""
-        round_ = self._due[key].round
+        round_ = self._pending[key].round
         while not round_.done:
-            ready = next((k for k, due in self._due.items() if due.round.done), None)
+            ready = next((k for k, due in self._pending.items() if due.round.done), None)
             if ready is None:
                 round_.wait()
                 return
@@ -145,39 +143,42 @@ class DelayedSteps:
 
     def _finish(self, keys: list[int]) -> None:
         """Make the steps of parameters whose sums have arrived. Failed steps are not repeated."""
-        given = []
+        updates = []
         for key in keys:
-            due = self._due.pop(key)
-            due.round.tracked.awaited = False
+            due = self._pending.pop(key)
+            due.round.tracked.step_pending = False
             if due.round.wait():
                 due.require_unchanged()
-                given.append((due, due.round.mean(), due.round.tracked.parameter.grad))
-        for due, mean, _ in given:
+                updates.append((due, due.round.mean(), due.round.tracked.parameter.grad))
+        for due, mean, _ in updates:
             due.round.tracked.parameter.grad = mean
         try:
-            self._step([due for due, _, _ in given])
+            self._step([due for due, _, _ in updates])
         finally:
-            for due, mean, found in given:
-                _leave(due, mean, found)
+            for due, mean, current in updates:
+                _restore_grad(due, mean, current)
 
     def _step(self, due: list[DelayedStep]) -> None:
         by_options: dict[int, list[DelayedStep]] = {}
         for each in due:
             by_options.setdefault(id(each.options), []).append(each)
         groups = [
-            (same[0].options, same[0].options.group([d.round.tracked.parameter for d in same]))
+            (
+                same[0].options,
+                same[0].options.build_group([d.round.tracked.parameter for d in same]),
+            )
             for same in by_options.values()
         ]
         if groups:
-            self._make([group for _, group in groups])
+            self._step_groups([group for _, group in groups])
         for options, used in groups:
-            options.keep(used)
+            options.write_back(used)
 
 
-def _leave(due: DelayedStep, mean: torch.Tensor, found: torch.Tensor | None) -> None:
+def _restore_grad(due: DelayedStep, mean: torch.Tensor, current: torch.Tensor | None) -> None:
     """Set ``.grad`` after the step to what ``zero_grad`` or the user has made of it meanwhile."""
-    if due.after is After.ZERO and found is None:
+    if due.after is GradAction.ZERO and current is None:
         mean.zero_()
-    elif due.after is not After.KEPT or found is None or found is not due.round.grad:
-        due.round.tracked.parameter.grad = found
-    due.round.tracked.remember()
+    elif due.after is not GradAction.KEEP or current is None or current is not due.round.grad:
+        due.round.tracked.parameter.grad = current
+    due.round.tracked.mark_consumed()

@@ -36,9 +36,9 @@ from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import observe_scalers, run_step
 from gradsum.worker.training.wrapping import (
-    add_class,
-    own_class,
-    reduced,
+    add_mixin,
+    original_class,
+    reduce_unwrapped,
     require_model,
     require_passes,
     require_wrappable,
@@ -56,7 +56,7 @@ class Distributed(torch.optim.Optimizer):
     _inner_step: Callable[..., Any] | None
     _skipping: bool
     _delayed: DelayedSteps | None
-    _told: bool
+    _warned: bool
     _opt_called: bool
 
     @property
@@ -91,13 +91,13 @@ class Distributed(torch.optim.Optimizer):
             return inner()
         if self._delay_or_wait(closure):
             return None
-        result = inner(*([] if closure is None else [self._summing(closure)]), *args, **kwargs)
+        result = inner(*([] if closure is None else [self._wrap_closure(closure)]), *args, **kwargs)
         self._end_step()
         return result
 
     @untraced
     def _is_probe(self) -> bool:
-        self.settle()
+        self._apply_delayed_steps()
         return is_probe_step(self)
 
     @untraced
@@ -105,7 +105,7 @@ class Distributed(torch.optim.Optimizer):
         """Delay the step and return True, or wait for the means that it needs."""
         groups = self.__dict__["param_groups"]
         if self._delayed is not None and self._may_delay(closure):
-            self._delayed.begin(self._gradients.leave(groups), groups)
+            self._delayed.defer(self._gradients.close_async(groups), groups)
             self._end_step()
             return True
         if closure is None and self._skipping and self._gradients.touched:
@@ -120,19 +120,19 @@ class Distributed(torch.optim.Optimizer):
     @untraced
     def _end_step(self) -> None:
         self._gradients.rates.compare(self.__dict__["param_groups"])
-        self._gradients.stepped()
+        self._gradients.mark_step()
 
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients. Those of a backward pass without a step() are discarded on all
         ranks."""
         if self._gradients.touched:
-            self.settle()
+            self._apply_delayed_steps()
         self._gradients.discard(self.__dict__["param_groups"])
         if self._delayed is not None:
-            self._delayed.cleared(set_to_none)
+            self._delayed.defer_zero_grad(set_to_none)
         super().zero_grad(set_to_none)
-        self._gradients.remember()
+        self._gradients.mark_consumed()
 
     @untraced
     def synchronize(self) -> None:
@@ -141,7 +141,7 @@ class Distributed(torch.optim.Optimizer):
 
     @profiled("gradsum::synchronize")
     def _synchronize(self, *, stepping: bool) -> None:
-        self.settle()
+        self._apply_delayed_steps()
         self._gradients.close(self.__dict__["param_groups"], stepping=stepping)
 
     @property
@@ -155,11 +155,11 @@ class Distributed(torch.optim.Optimizer):
         then have the values that they would have without ``cross_barrier``."""
         if self._gradients.touched:
             self.synchronize()
-        self.settle()
+        self._apply_delayed_steps()
 
     def move(self, client: Client) -> None:
         """Continue in another job (``gradsum.resume``)."""
-        self._gradients = self._gradients.moved(client, self.__dict__["param_groups"])
+        self._gradients = self._gradients.move_to(client, self.__dict__["param_groups"])
         client.register_optimizer(self)
 
     def catch_up(self) -> None:
@@ -167,18 +167,22 @@ class Distributed(torch.optim.Optimizer):
         self._gradients.catch_up()
 
     def settle(self) -> None:
+        """x"""
+        self._apply_delayed_steps()
+
+    def _apply_delayed_steps(self) -> None:
         """Make all steps that ``cross_barrier`` has delayed."""
         if self._delayed is not None:
-            self._delayed.settle()
+            self._delayed.apply_all()
 
     def state_dict(self) -> dict[str, Any]:
         """The inner optimizer's state_dict, after all delayed steps."""
-        self.settle()
+        self._apply_delayed_steps()
         return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the inner optimizer's state, after all delayed steps."""
-        self.settle()
+        self._apply_delayed_steps()
         super().load_state_dict(state_dict)
 
     @contextlib.contextmanager
@@ -214,23 +218,23 @@ class Distributed(torch.optim.Optimizer):
             "clipping or scaling of the whole gradient": self._gradients.synchronized,
             "skip_synchronize()": self._skipping,
             "a step of its own on the optimizer": self._inner_step is not None,
-            "another optimizer of the same parameters": self._gradients.contested,
+            "another optimizer of the same parameters": self._gradients.shares_parameters,
             "an optimizer class without steps_per_parameter = True": not steps_per_parameter(
-                own_class(self)
+                original_class(self)
             ),
             "GRADSUM_LOCAL=group on GPUs, or with +ef or +nesterov": self._gradients.waits,
             "hooks on the optimizer's step": any(self.__dict__.get(name) for name in hooks),
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
-        if reason is not None and not self._told:
-            self._told = True
+        if reason is not None and not self._warned:
+            self._warned = True
             _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)
         return reason is None
 
-    def _make(self, groups: list[Group]) -> None:
+    def _step_groups(self, groups: list[Group]) -> None:
         """Run the inner optimizer's step over these groups, independent of the caller's modes (no
         gradients, inference, autocast)."""
-        inner: Any = own_class(self).step
+        inner: Any = original_class(self).step
         if getattr(inner, "hooked", False):  # torch's wrapper, which runs hooks and marks profiles
             inner = inner.__wrapped__
         kept = self.__dict__["param_groups"]
@@ -247,7 +251,7 @@ class Distributed(torch.optim.Optimizer):
             finally:
                 self.__dict__["param_groups"] = kept
 
-    def _summing(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+    def _wrap_closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         def call() -> Any:
             loss = closure()
             self.synchronize()
@@ -257,8 +261,8 @@ class Distributed(torch.optim.Optimizer):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Copies and pickles are plain optimizers: they do not take part in the job."""
-        self.settle()
-        return reduced(self)
+        self._apply_delayed_steps()
+        return reduce_unwrapped(self)
 
 
 def _is_read_by_scaler() -> bool:
@@ -303,27 +307,27 @@ def wrap(
     delayed: DelayedSteps | None = None
     order: ForwardOrder | None = None
     if cross_barrier:
-        delayed = DelayedSteps(_maker(optimizer))
-        order = Readers(require_model(model), delayed.need, delayed.settle)
+        delayed = DelayedSteps(_weak_step_function(optimizer))
+        order = Readers(require_model(model), delayed.apply_for, delayed.apply_all)
     elif model is not None:
         order = ForwardOrder(model)
     groups = optimizer.param_groups
     state = CompressionState(client.session, compressor, optimizer=optimizer)
     gradients = Gradients(client, naming, compressor, passes, order, groups, state, average=average)
-    gradients.adopt(groups)
+    gradients.track_parameters(groups)
     observe_scalers("unscale_", "step")
     patched = optimizer.__dict__.pop("step", None)
     if hasattr(patched, "_wrapped_by_lr_sched"):
         patched = None
-    add_class(optimizer, Distributed)
+    add_mixin(optimizer, Distributed)
     wrapped = cast(Distributed, optimizer)
     wrapped._gradients = gradients
     wrapped._inner_step = patched
     wrapped._skipping = False
     wrapped._delayed = delayed
-    wrapped._told = False
+    wrapped._warned = False
     if isinstance(optimizer, torch.optim.SparseAdam):
-        optimizer.register_step_pre_hook(_sparse_again)
+        optimizer.register_step_pre_hook(_restore_sparse_gradients)
     client.register_optimizer(wrapped)
     if given is not optimizer:
         _extend_proxy(given, wrapped)
@@ -338,7 +342,7 @@ def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
         proxy.__setstate__(proxy.__getstate__())
 
 
-def _sparse_again(optimizer: torch.optim.Optimizer, *_given: object) -> None:
+def _restore_sparse_gradients(optimizer: torch.optim.Optimizer, *_given: object) -> None:
     """Means are dense, but SparseAdam accepts sparse gradients only. Rows that no rank has used are
     zero, and are left out again."""
     for group in optimizer.param_groups:
@@ -347,12 +351,12 @@ def _sparse_again(optimizer: torch.optim.Optimizer, *_given: object) -> None:
                 parameter.grad = parameter.grad.to_sparse(1)
 
 
-def _maker(optimizer: torch.optim.Optimizer) -> Callable[[list[Group]], None]:
+def _weak_step_function(optimizer: torch.optim.Optimizer) -> Callable[[list[Group]], None]:
     """A function that runs the optimizer's own step over some groups. It holds a weak reference."""
     alive = weakref.ref(cast(Distributed, optimizer))
 
-    def make(groups: list[Group]) -> None:
+    def step_groups(groups: list[Group]) -> None:
         if (wrapped := alive()) is not None:
-            wrapped._make(groups)
+            wrapped._step_groups(groups)
 
-    return make
+    return step_groups

@@ -23,14 +23,14 @@ from gradsum.errors import GradsumError, MismatchError, StallTimeout
 from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.interfaces import Session
 
-OFTEN: Final = 1024
+MAX_CHECK_INTERVAL: Final = 1024
 """Most steps between two comparisons."""
 
-SHOWN: Final = 64
+MAX_GROUPS: Final = 64
 """Parameter groups to compare. Schedulers change all groups, so the first ones are enough."""
 
 _LOG: Final = logging.getLogger("gradsum.worker")
-MOMENT: Final = 5.0
+POLL_INTERVAL: Final = 5.0
 """Seconds to wait for the other ranks' answers before looking again at this rank's progress."""
 
 
@@ -38,7 +38,7 @@ class DiscardCheck:
     """The check for one optimizer."""
 
     def __init__(self, session: Session, group: str) -> None:
-        self.met = 0
+        self.last_completed = 0
         """The last window whose sums this rank has. All ranks have closed the windows before it."""
         self._session = session
         self._group = group
@@ -51,27 +51,27 @@ class DiscardCheck:
             return  # workers that joined later have discarded fewer windows
         answer = self._session.gather_async(f"gradients of {self._group} thrown away", window)
         threading.Thread(
-            target=self.look, args=(window, answer), name="gradsum-discards", daemon=True
+            target=self.verify, args=(window, answer), name="gradsum-discards", daemon=True
         ).start()
 
-    def look(self, window: int, answer: Callable[[float], dict[int, Any]]) -> None:
+    def verify(self, window: int, answer: Callable[[float], dict[int, Any]]) -> None:
         """Wait until all ranks have discarded this window, or one has used or left it."""
         deadline = time.monotonic() + self._session.settings.stall_timeout
         while time.monotonic() < deadline:
             try:
-                alike = len(set(answer(MOMENT).values())) == 1
+                equal = len(set(answer(POLL_INTERVAL).values())) == 1
             except StallTimeout as error:
-                if error.peer is None or self.met <= window:
+                if error.peer is None or self.last_completed <= window:
                     continue  # the coordinator is away, or other ranks are still in that window
-                alike = False
+                equal = False
             except GradsumError:
                 return  # the job is over
-            if not alike:
-                self._session.fail(_differ(self._session.rank, self._group, window))
+            if not equal:
+                self._session.fail(_discard_mismatch(self._session.rank, self._group, window))
             return
 
 
-def _differ(rank: int, group: str, window: int) -> MismatchError:
+def _discard_mismatch(rank: int, group: str, window: int) -> MismatchError:
     return MismatchError(
         f"weights differ between ranks: zero_grad() on rank {rank} discarded gradients of "
         f"{group!r} (window {window}) that other ranks have used in their step()",
@@ -80,7 +80,7 @@ def _differ(rank: int, group: str, window: int) -> MismatchError:
     )
 
 
-class LearningRates:
+class LearningRateCheck:
     """The comparison for one optimizer."""
 
     def __init__(self, session: Session, group: str) -> None:
@@ -94,10 +94,10 @@ class LearningRates:
         self._steps += 1
         if self._answer is not None:
             self._compare(self._answer)
-        due = self._steps % OFTEN == 0 or self._steps & (self._steps - 1) == 0
+        due = self._steps % MAX_CHECK_INTERVAL == 0 or self._steps & (self._steps - 1) == 0
         if due and not self._session.elastic:  # workers that joined later have made fewer steps
-            mine = [_text(group.get("lr")) for group in groups[:SHOWN]]
-            self._answer = self._session.ask_all(f"learning rates of {self._group}", mine)
+            mine = [_format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
+            self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)
 
     def _compare(self, answer: Callable[[float], dict[int, Any]]) -> None:
         try:
@@ -117,5 +117,5 @@ class LearningRates:
             )
 
 
-def _text(rate: Any) -> str:
+def _format_rate(rate: Any) -> str:
     return f"{float(rate):g}" if isinstance(rate, int | float | torch.Tensor) else str(rate)

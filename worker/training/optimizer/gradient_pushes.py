@@ -66,7 +66,7 @@ class Pushes:
     def grow(self, count: int, group: str) -> None:
         """The last ``count`` parameters are new. group: the name of the optimizer."""
 
-    def learn(self, ready: list[int], order: ForwardOrder | None) -> None:
+    def set_priorities(self, ready: list[int], order: ForwardOrder | None) -> None:
         """Set the urgencies: the forward order if the model is known, else the reverse order in
         which gradients got ready."""
         if order is None:
@@ -186,10 +186,10 @@ class Pushes:
         grad: torch.Tensor | None,
     ) -> None:
         tracked = self._tracked[index]
-        taker: Sink = sink or Discard()
+        receiver: Sink = sink or Discard()
         urgency = self._urgency.get(index, index)
         handle = self._session.submit(
-            tracked.key, version, source.memory, taker, urgency, source.ready
+            tracked.key, version, source.memory, receiver, urgency, source.ready
         )
         self._open_rounds.append(Round(tracked, handle, sink, grad, urgency))
 

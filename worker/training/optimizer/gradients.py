@@ -28,7 +28,7 @@ from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.hierarchical.bucket_pushes import pushes_for
-from gradsum.worker.training.optimizer.divergence_checks import DiscardCheck, LearningRates
+from gradsum.worker.training.optimizer.divergence_checks import DiscardCheck, LearningRateCheck
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked, will_accumulate
 from gradsum.worker.training.optimizer.window import FirstWindow, Window
@@ -58,22 +58,24 @@ class Gradients:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._index: dict[str, int] = {}
-        self._holders = client.gradient_keys
-        self._rivals: weakref.WeakSet[Gradients] = weakref.WeakSet()
+        self._all_gradients = client.gradient_keys
+        self._overlapping: weakref.WeakSet[Gradients] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
         self._compression = compression
-        self._pushes = pushes_for(client, groups, self._tracked, self._rivals, average, compression)
+        self._pushes = pushes_for(
+            client, groups, self._tracked, self._overlapping, average, compression
+        )
         client.gradient_keys.add(self)
         self._order = order
         self._discards = DiscardCheck(self._session, self.group)
-        self.rates = LearningRates(self._session, self.group)
-        self._held = 0
-        self._often: set[int] = set()  # fired more often in window 1 than ``passes`` promises
+        self.rates = LearningRateCheck(self._session, self.group)
+        self._no_sync_depth = 0
+        self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` promises
         self._passive = False  # another optimizer of the same parameters makes the steps
         self._stale = False  # pushes of the open window were for another optimizer's step
 
-    def moved(self, client: Client, groups: list[dict[str, Any]]) -> Gradients:
+    def move_to(self, client: Client, groups: list[dict[str, Any]]) -> Gradients:
         """The same gradients in another job, starting with its first window."""
         for tracked in self._tracked:
             tracked.unhook()
@@ -91,20 +93,23 @@ class Gradients:
             self._compression,
             average=self._average,
         )
-        found.adopt(groups)
+        found.track_parameters(groups)
         return found
 
     # -- registration ------------------------------------------------------------------------
 
-    def adopt(self, groups: list[dict[str, Any]]) -> None:
+    def track_parameters(self, groups: list[dict[str, Any]]) -> None:
         """Register parameters that are new in ``groups``; hook those that require a gradient."""
         fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMABLE]
         if fresh:
             self._register(fresh)
-        myself = weakref.ref(self)
+        reference = weakref.ref(self)
         for index, tracked in enumerate(self._tracked):
             if not tracked.hooks and tracked.parameter.requires_grad:
-                tracked.hook(partial(_guarded, myself, index), partial(_fired, myself, index))
+                tracked.hook(
+                    partial(_pre_accumulate_hook, reference, index),
+                    partial(_post_accumulate_hook, reference, index),
+                )
 
     def _register(self, fresh: list[tuple[str, torch.Tensor]]) -> None:
         first = self._window.version
@@ -131,7 +136,7 @@ class Gradients:
                 self._replace(self._tracked[self._index[spec.name]], parameter, spec.shape)
         self._window.grow(len(new))
         self._pushes.grow(len(new), self.group)
-        self._meet({id(parameter) for _, parameter in fresh})
+        self._link_overlapping({id(parameter) for _, parameter in fresh})
 
     def _replace(self, tracked: Tracked, parameter: torch.Tensor, shape: tuple[int, ...]) -> None:
         if shape != tracked.spec.shape or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype:
@@ -148,10 +153,10 @@ class Gradients:
 
     # -- backward ----------------------------------------------------------------------------
 
-    def guard(self, index: int) -> None:
+    def before_accumulation(self, index: int) -> None:
         """Before accumulation: finish the sum of a gradient that may be in flight (V4)."""
         tracked = self._tracked[index]
-        if tracked.awaited:
+        if tracked.step_pending:
             raise UsageError(
                 f"{tracked.spec.name!r} was used before its delayed step() was made "
                 "(cross_barrier=True)",
@@ -163,34 +168,34 @@ class Gradients:
             self._compression.detect_manual_step()
             if self._compression.means and will_accumulate(tracked.parameter):
                 self._withdraw_means()
-        if self._passive or not self._window.has_its_passes(index):
+        if self._passive or not self._window.has_all_passes(index):
             return
-        if self._window.lacks_counts and index not in self._often:
+        if self._window.needs_counts and index not in self._irregular:
             self._await_counts()
         if self._window.is_complete(index) and will_accumulate(tracked.parameter):
             self._end_early(index)
 
-    def fired(self, index: int) -> None:
+    def after_accumulation(self, index: int) -> None:
         """After accumulation: push the gradient if it is complete."""
         if self._stale:
             return
-        if self._window.lacks_counts:
+        if self._window.needs_counts:
             if self._pushes.waits:  # all ranks must begin with early pushes at the same hook
                 self._await_counts()
-            self._take_counts()
-        if self._window.fire(index, held=self._held > 0) and not self._passive:
-            self._check(index)
+            self._poll_counts()
+        if self._window.fire(index, no_sync=self._no_sync_depth > 0) and not self._passive:
+            self._check_finite(index)
             self._pushes.push(index, self._window.version)
-            self._window.sent(index)
+            self._window.mark_pushed(index)
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Gradients of backward passes inside accumulate on this rank and are not pushed yet."""
-        self._held += 1
+        self._no_sync_depth += 1
         try:
             yield
         finally:
-            self._held -= 1
+            self._no_sync_depth -= 1
 
     def _end_early(self, index: int) -> None:
         """There is one more backward pass than expected before the step: end the window early.
@@ -205,8 +210,8 @@ class Gradients:
         for round_ in self._end():
             if round_.wait() and len(cleared) < len(fired) and round_.tracked not in cleared:
                 round_.finish()
-                self._count_once(round_.tracked.parameter)
-                round_.tracked.renew()
+                self._divide_sum(round_.tracked.parameter)
+                round_.tracked.mark_modified()
                 self._record_mean(round_)
         self._withdraw_means()
         pushed = [round_.wait() for round_ in self._pushes.drop(self._window.close([]))]
@@ -222,7 +227,7 @@ class Gradients:
             )
         self._window.continue_step()
 
-    def _count_once(self, parameter: torch.Tensor) -> None:
+    def _divide_sum(self, parameter: torch.Tensor) -> None:
         """For sums instead of means: keep 1/size of the sum, since all ranks push it again."""
         if not self._average and parameter.grad is not None:
             with torch.no_grad():
@@ -239,7 +244,7 @@ class Gradients:
             own = self._compression.withdraw_mean(tracked.parameter)
             if own is not None:
                 tracked.take(own)
-                tracked.renew()
+                tracked.mark_modified()
 
     # -- the end of a window -----------------------------------------------------------------
 
@@ -264,16 +269,16 @@ class Gradients:
         return self._pushes.waits
 
     @property
-    def contested(self) -> bool:
+    def shares_parameters(self) -> bool:
         """Whether another optimizer holds some of the parameters."""
-        return bool(self._rivals)
+        return bool(self._overlapping)
 
     def close(self, groups: list[dict[str, Any]], *, stepping: bool = False) -> None:
         """End the window and wait until all gradients are means over the ranks.
 
         stepping: the optimizer applies the means at once, so no backward pass can come first.
         """
-        rounds = self.leave(groups)
+        rounds = self.close_async(groups)
         present = [round_ for round_ in rounds if round_.wait()]
         for round_ in present:  # after all waits, so that a device's sums are copied together
             round_.finish()
@@ -281,17 +286,17 @@ class Gradients:
             self._compression.discard(r.tracked.parameter for r in rounds if not r.wait())
             for round_ in () if stepping else present:
                 self._record_mean(round_)
-        self._discards.met = self.windows
-        self.remember()
-        self._take_over()
+        self._discards.last_completed = self.windows
+        self.mark_consumed()
+        self._suspend_overlapping()
 
-    def leave(self, groups: list[dict[str, Any]]) -> list[GradientRound]:
+    def close_async(self, groups: list[dict[str, Any]]) -> list[GradientRound]:
         """End the window and return its rounds, which are still in flight."""
         self._session.check()
-        self.adopt(groups)
+        self.track_parameters(groups)
         self._naming.require_current()
         if self._stale:
-            self._throw_away()
+            self._drop_window()
         self._passive = self._stale = False
         self._compression.detect_manual_step()
         if self._compression.means:
@@ -299,23 +304,23 @@ class Gradients:
         self._compression.mark_summed()
         return self._end()
 
-    def _unsent(self) -> list[int]:
+    def _find_unsent(self) -> list[int]:
         """All are checked before the first is pushed, so an error leaves none of them half sent."""
         sent = self._window.pushed
         if len(sent) == len(self._tracked):
             return []
-        by_hand = [i for i, each in enumerate(self._tracked) if i not in sent and each.by_hand()]
-        push = [i for i in self._window.unsent(by_hand) if self._tracked[i].has_grad()]
+        modified = [i for i, each in enumerate(self._tracked) if i not in sent and each.modified()]
+        push = [i for i in self._window.unsent(modified) if self._tracked[i].has_grad()]
         for index in push:
-            self._check(index)
+            self._check_finite(index)
         return push
 
-    def _check(self, index: int) -> None:
+    def _check_finite(self, index: int) -> None:
         if self._session.settings.nan_guard:
             self._tracked[index].require_finite(self._session.rank)
 
     def _end(self) -> list[GradientRound]:
-        push = self._unsent()
+        push = self._find_unsent()
         first = self._window.first_window()
         end = self._window.close(push)
         self._report_first_window(first)
@@ -326,29 +331,29 @@ class Gradients:
         (V1)."""
         if self.touched:
             self._session.check()
-            self.adopt(groups)
-            self._throw_away()
+            self.track_parameters(groups)
+            self._drop_window()
             self._discards.add(self.windows)
-            self._take_over()
+            self._suspend_overlapping()
         self._compression.discard(tracked.parameter for tracked in self._tracked)
         self._window.synchronized = False
 
-    def _throw_away(self) -> None:
+    def _drop_window(self) -> None:
         first = self._window.first_window()
         end = self._window.close([])
         self._report_first_window(first)
         self._pushes.drop(end)
 
-    def stepped(self) -> None:
+    def mark_step(self) -> None:
         """``step`` has returned: the next one closes its own window."""
         self._window.synchronized = False
-        self.remember()
+        self.mark_consumed()
         self._session.mark_step()
 
-    def remember(self) -> None:
+    def mark_consumed(self) -> None:
         """Mark all gradients as used: only later changes count as set by hand."""
         for tracked in self._tracked:
-            tracked.remember()
+            tracked.mark_consumed()
 
     def catch_up(self) -> None:
         """This rank has joined a running job: continue with the window number of the others."""
@@ -366,25 +371,25 @@ class Gradients:
 
     # -- several optimizers over one parameter -------------------------------------------------
 
-    def _meet(self, fresh: set[int]) -> None:
+    def _link_overlapping(self, fresh: set[int]) -> None:
         """Other optimizers of the same parameters give way: the newest counts until another one
         steps."""
-        for other in list(self._holders):
+        for other in list(self._all_gradients):
             if other is not self and other.holds(fresh):
-                self._rivals.add(other)
-                other._rivals.add(self)
+                self._overlapping.add(other)
+                other._overlapping.add(self)
                 other.give_way(frozenset())
 
     def holds(self, parameters: set[int]) -> bool:
         """Whether any of these parameters, given by id, belongs to this optimizer."""
         return any(id(tracked.parameter) in parameters for tracked in self._tracked)
 
-    def _take_over(self) -> None:
+    def _suspend_overlapping(self) -> None:
         """This optimizer makes the steps from now on; others of the same parameters give way."""
-        if self._rivals:
+        if self._overlapping:
             summed = {id(tracked.parameter) for tracked in self._tracked}
-            for rival in list(self._rivals):
-                rival.give_way(summed)
+            for other in list(self._overlapping):
+                other.give_way(summed)
 
     def give_way(self, summed: Set[int]) -> None:
         """Another optimizer makes the steps: push nothing early, and treat the means that it has
@@ -397,7 +402,7 @@ class Gradients:
             self._window.forget()
         for tracked in self._tracked:
             if id(tracked.parameter) in summed:
-                tracked.remember()
+                tracked.mark_consumed()
 
     # -- the hook counts of window 1 ---------------------------------------------------------
 
@@ -408,23 +413,23 @@ class Gradients:
         keys = [tracked.key for tracked in self._tracked]
         counts = {keys[i]: count for i, count in first.counts.items()}
         self._session.report_window(self.group, counts, [keys[i] for i in first.order])
-        self._pushes.learn(first.order, self._order)
-        self._often = first.counts.keys() - self._window.promised(first.counts)
+        self._pushes.set_priorities(first.order, self._order)
+        self._irregular = first.counts.keys() - self._window.filter_counts(first.counts)
 
-    def _take_counts(self) -> None:
+    def _poll_counts(self) -> None:
         """Allow early pushes once all ranks have reported window 1."""
         merged = self._session.firings(self.group)
         if merged is not None:
             here = {tracked.key: i for i, tracked in enumerate(self._tracked)}
             found = {here[key]: n for key, n in merged.items() if key in here}
-            self._window.set_counts(self._window.promised(found))
+            self._window.set_counts(self._window.filter_counts(found))
 
     def _await_counts(self) -> None:
         """Wait until all ranks have reported window 1."""
         deadline = time.monotonic() + self._session.settings.stall_timeout
-        while self._window.lacks_counts:
+        while self._window.needs_counts:
             self._session.check()
-            self._take_counts()
+            self._poll_counts()
             if time.monotonic() > deadline:
                 raise StallTimeout(
                     f"{self.group}: not all ranks have made their first step()",
@@ -434,14 +439,16 @@ class Gradients:
 
 
 @untraced
-def _guarded(owner: weakref.ref[Gradients], index: int, _grad: torch.Tensor) -> None:
+def _pre_accumulate_hook(owner: weakref.ref[Gradients], index: int, _grad: torch.Tensor) -> None:
     alive = owner()
     if alive is not None:
-        alive.guard(index)
+        alive.before_accumulation(index)
 
 
 @untraced
-def _fired(owner: weakref.ref[Gradients], index: int, _parameter: torch.Tensor) -> None:
+def _post_accumulate_hook(
+    owner: weakref.ref[Gradients], index: int, _parameter: torch.Tensor
+) -> None:
     alive = owner()
     if alive is not None:
-        alive.fired(index)
+        alive.after_accumulation(index)

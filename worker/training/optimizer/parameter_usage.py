@@ -21,10 +21,10 @@ from typing import Any, Final, Generic, TypeVar
 import torch
 from torch.overrides import TorchFunctionMode
 
-Seen = Callable[[torch.nn.Module], None]
-Need = Callable[[Iterable[torch.Tensor]], None]
+ModuleCallback = Callable[[torch.nn.Module], None]
+ApplySteps = Callable[[Iterable[torch.Tensor]], None]
 
-_LOOKS: Final = frozenset(
+_METADATA_ONLY: Final = frozenset(
     "dim size stride numel ndim shape dtype device layout is_cuda is_leaf is_sparse requires_grad "
     "is_floating_point is_complex grad grad_fn data_ptr storage_offset nbytes itemsize name "
     "element_size is_contiguous names output_nr".split()
@@ -44,11 +44,11 @@ class ForwardOrder:
                 first = First(weakref.ref(self))
                 self._hooks[id(module)] = module.register_forward_pre_hook(first)
 
-    def called(self, module: torch.nn.Module) -> None:
+    def on_first_call(self, module: torch.nn.Module) -> None:
         """A module is called for the first time."""
         self._called(module, ())
 
-    def settle(self) -> None:
+    def apply_all(self) -> None:
         """All parameters are about to be read."""
 
     def _called(self, module: torch.nn.Module, _inputs: object) -> None:  # files of models name it
@@ -75,77 +75,79 @@ class Readers(ForwardOrder):
     need: makes the delayed updates of some parameters; settle: makes all of them.
     """
 
-    def __init__(self, model: torch.nn.Module, need: Need, settle: Callable[[], None]) -> None:
+    def __init__(
+        self, model: torch.nn.Module, apply_for: ApplySteps, apply_all: Callable[[], None]
+    ) -> None:
         super().__init__(model)
-        self._need = need
-        self._settle = settle
+        self._apply_for = apply_for
+        self._apply_all = apply_all
         self._modules = list(_readers(model))
         self._own = {id(module): own for module, own in self._modules}
         self._foreign: dict[int, dict[int, torch.Tensor]] = {}
         self._used: set[int] = set()
         self._entries: set[int] = {id(model)}
         self._unread: list[torch.Tensor] = []
-        self._inside: list[torch.nn.Module] = []
-        self._uses: _Uses | None = None
+        self._call_stack: list[torch.nn.Module] = []
+        self._observer: _ReadObserver | None = None
         self._compiled = any(_is_compiled(module) for module in model.modules())
-        self._learning: list[Any] = []
-        self.entered: Seen = torch.compiler.disable(self._entered)
-        self.left: Seen = torch.compiler.disable(self._left)
+        self._exit_hooks: list[Any] = []
+        self.on_enter: ModuleCallback = torch.compiler.disable(self._on_enter)
+        self.on_exit: ModuleCallback = torch.compiler.disable(self._on_exit)
         self._watch(model)
 
     def _watch(self, model: torch.nn.Module) -> None:
-        myself = weakref.ref(self)
+        reference = weakref.ref(self)
         for module, _ in self._modules:
-            module.register_forward_pre_hook(Entrance(myself), prepend=True)
-            left = Exit(myself)
-            self._learning.append(module.register_forward_hook(left, always_call=True))
+            module.register_forward_pre_hook(Entrance(reference), prepend=True)
+            on_exit = Exit(reference)
+            self._exit_hooks.append(module.register_forward_hook(on_exit, always_call=True))
         for module in model.modules():
-            module.register_state_dict_pre_hook(Settled(myself))
-            module._register_load_state_dict_pre_hook(Settled(myself))
+            module.register_state_dict_pre_hook(Settled(reference))
+            module._register_load_state_dict_pre_hook(Settled(reference))
             kept = module.__dict__
             if "_parameters" in kept:  # last: copy and pickle reach the hooks first, which settle
                 kept["_parameters"] = kept.pop("_parameters")
 
     # -- a forward pass ----------------------------------------------------------------------
 
-    def _entered(self, module: torch.nn.Module) -> None:
+    def _on_enter(self, module: torch.nn.Module) -> None:
         """``module`` is called: it needs the parameters that it reads."""
-        if self._learning:
-            self._learn(module)
+        if self._exit_hooks:
+            self._record_call(module)
         if id(module) in self._entries:
             if not module.training:
-                self._settle()
-            self._need(self._unread)
-        self._need(self._own[id(module)]())
+                self._apply_all()
+            self._apply_for(self._unread)
+        self._apply_for(self._own[id(module)]())
         foreign = self._foreign.get(id(module))
         if foreign:
-            self._need(foreign.values())
+            self._apply_for(foreign.values())
 
-    def settle(self) -> None:
-        self._settle()
+    def apply_all(self) -> None:
+        self._apply_all()
 
     # -- learning ----------------------------------------------------------------------------
 
-    def _learn(self, module: torch.nn.Module) -> None:
+    def _record_call(self, module: torch.nn.Module) -> None:
         self._used.update(id(parameter) for parameter in self._own[id(module)]())
-        if not self._inside:
+        if not self._call_stack:
             self._entries.add(id(module))
             if not self._compiled:
-                self._uses = _Uses(self._noticed)
-                self._uses.__enter__()  # type: ignore[no-untyped-call]
-        self._inside.append(module)
+                self._observer = _ReadObserver(self._on_read)
+                self._observer.__enter__()  # type: ignore[no-untyped-call]
+        self._call_stack.append(module)
 
-    def _left(self, module: torch.nn.Module) -> None:
+    def _on_exit(self, module: torch.nn.Module) -> None:
         """A module's forward pass has returned or raised."""
-        while self._inside and self._inside.pop() is not module:
+        while self._call_stack and self._call_stack.pop() is not module:
             pass  # modules whose end was not observed
-        if not self._inside and self._uses is not None:
-            self._uses.__exit__(None, None, None)  # type: ignore[no-untyped-call]
-            self._uses = None
+        if not self._call_stack and self._observer is not None:
+            self._observer.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+            self._observer = None
 
-    def _noticed(self, parameter: torch.Tensor) -> None:
+    def _on_read(self, parameter: torch.Tensor) -> None:
         """A parameter is read inside the module that was called last."""
-        reader = self._inside[-1]
+        reader = self._call_stack[-1]
         self._used.add(id(parameter))
         if all(parameter is not own for own in self._own[id(reader)]()):
             self._foreign.setdefault(id(reader), {})[id(parameter)] = parameter
@@ -154,10 +156,10 @@ class Readers(ForwardOrder):
         """The first window has ended: parameters not observed so far are awaited at the model's
         entry."""
         super().end()
-        for hook in self._learning:
+        for hook in self._exit_hooks:
             hook.remove()
-        self._learning.clear()
-        self._inside.clear()
+        self._exit_hooks.clear()
+        self._call_stack.clear()
         every = (parameter for _, own in self._modules for parameter in own())
         self._unread = [parameter for parameter in every if id(parameter) not in self._used]
 
@@ -180,7 +182,7 @@ class _Hook(Generic[R]):
     def __reduce__(self) -> tuple[Any, ...]:
         readers = self.alive()
         if readers is not None:
-            readers.settle()
+            readers.apply_all()
         return getattr, (contextlib.nullcontext(), "__exit__")
 
     def alive(self) -> R | None:
@@ -196,7 +198,7 @@ class First(_Hook[ForwardOrder]):
     def __call__(self, module: torch.nn.Module, _inputs: object) -> None:
         order = self.alive()
         if order is not None:
-            order.called(module)
+            order.on_first_call(module)
 
 
 class Entrance(_Hook[Readers]):
@@ -207,7 +209,7 @@ class Entrance(_Hook[Readers]):
     def __call__(self, module: torch.nn.Module, _inputs: object) -> None:
         readers = self.alive()
         if readers is not None:
-            readers.entered(module)
+            readers.on_enter(module)
 
 
 class Exit(_Hook[Readers]):
@@ -218,7 +220,7 @@ class Exit(_Hook[Readers]):
     def __call__(self, module: torch.nn.Module, _inputs: object, _outputs: object) -> None:
         readers = self.alive()
         if readers is not None:
-            readers.left(module)
+            readers.on_exit(module)
 
 
 class Settled(_Hook[Readers]):
@@ -226,27 +228,27 @@ class Settled(_Hook[Readers]):
 
     __slots__ = ()
 
-    def __call__(self, *_about: object) -> None:
+    def __call__(self, *_args: object) -> None:
         readers = self.alive()
         if readers is not None:
-            readers.settle()
+            readers.apply_all()
 
 
-class _Uses(TorchFunctionMode):
+class _ReadObserver(TorchFunctionMode):
     """Calls ``noticed`` for every parameter whose values a torch function reads."""
 
-    def __init__(self, noticed: Callable[[torch.Tensor], None]) -> None:
+    def __init__(self, on_read: Callable[[torch.Tensor], None]) -> None:
         super().__init__()
-        self._noticed = noticed
+        self._on_read = on_read
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         given = kwargs or {}
         name = getattr(func, "__name__", "")
         if name == "__get__":
             name = getattr(getattr(func, "__self__", None), "__name__", "")
-        if name not in _LOOKS:
+        if name not in _METADATA_ONLY:
             for parameter in _parameters((args, given)):
-                self._noticed(parameter)
+                self._on_read(parameter)
         return func(*args, **given)
 
 

@@ -40,7 +40,7 @@ class Tracked:
         self.parameter = parameter
         self.spec = spec
         self.key = key
-        self.awaited = False
+        self.step_pending = False
         """Whether ``cross_barrier`` has delayed its step of the last window."""
         self.staging = Staging()
         self.coder = coder_of(spec)
@@ -54,12 +54,12 @@ class Tracked:
         """The parameter under its name in checkpoints, which lacks the optimizer's."""
         return Segment(self.spec.name.partition("/")[2], self.parameter)
 
-    def hook(self, guard: Callable[[Any], None], fired: Callable[[Any], None]) -> None:
+    def hook(self, before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
         """From now on call ``guard`` before a gradient is accumulated, and ``fired`` after."""
         parameter: Any = self.parameter  # torch leaves these two methods untyped
         self.hooks = [
-            parameter.register_hook(guard),
-            parameter.register_post_accumulate_grad_hook(fired),
+            parameter.register_hook(before),
+            parameter.register_post_accumulate_grad_hook(after),
         ]
 
     def unhook(self) -> None:
@@ -67,17 +67,17 @@ class Tracked:
             hook.remove()
         self.hooks = []
 
-    def remember(self) -> None:
+    def mark_consumed(self) -> None:
         """Mark the gradient as used: it counts as set by hand only if it changes later."""
         grad = self.parameter.grad
         self._seen = None if grad is None else weakref.ref(grad)
         self._version = -1 if grad is None else grad._version
 
-    def renew(self) -> None:
+    def mark_modified(self) -> None:
         """Mark the gradient as new: it counts as set by hand."""
         self._seen = None
 
-    def by_hand(self) -> bool:
+    def modified(self) -> bool:
         """Whether the gradient was set or changed after ``remember``."""
         grad = self.parameter.grad
         if grad is None:

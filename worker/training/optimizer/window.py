@@ -41,7 +41,7 @@ class Window:
         self.passes = passes
         self.synchronized = False
         self._size = 0
-        self._need: dict[int, int] | None = None
+        self._expected: dict[int, int] | None = None
         self._recounting = False
         self._continued = False
         self._count: dict[int, int] = {}
@@ -63,15 +63,15 @@ class Window:
         return list(self._ready)
 
     @property
-    def lacks_counts(self) -> bool:
+    def needs_counts(self) -> bool:
         """Whether window 1 has ended, but ``set_counts`` was not called yet."""
-        return self._need is None and not self._recounting and self.version > 1
+        return self._expected is None and not self._recounting and self.version > 1
 
     def set_counts(self, needs: Mapping[int, int]) -> None:
         """Set the firings per window, merged over all ranks. From now on pushes may start early."""
-        self._need = dict(needs)
+        self._expected = dict(needs)
 
-    def promised(self, needs: Mapping[int, int]) -> dict[int, int]:
+    def filter_counts(self, needs: Mapping[int, int]) -> dict[int, int]:
         """``needs`` without tensors that fire more often than ``passes`` promises. Their last
         firing cannot be recognised, so they are pushed at the end of the window."""
         return {index: count for index, count in needs.items() if count <= self.passes}
@@ -84,13 +84,13 @@ class Window:
         """
         self.passes = passes
         if self.version > 1:
-            self._need = None
+            self._expected = None
             self._recounting = True
 
     def continue_step(self) -> None:
         """The window was closed before its step. The open one continues it and pushes at its end;
         the one after it is counted."""
-        self._need = None
+        self._expected = None
         self._recounting = self._continued = True
 
     def forget(self) -> None:
@@ -102,35 +102,35 @@ class Window:
         """Call it before ``close``: what window 1 has shown; None in every other window."""
         return FirstWindow(dict(self._count), list(self._ready)) if self.version == 1 else None
 
-    def has_its_passes(self, index: int) -> bool:
+    def has_all_passes(self, index: int) -> bool:
         """Whether the tensor's hook has fired ``passes`` times."""
         return self._count.get(index, 0) >= self.passes
 
     def is_complete(self, index: int) -> bool:
         """Whether all expected firings have happened. Another one would change bytes in flight
         (V4), on this rank or on ranks that have learnt the counts earlier."""
-        need = 0 if self._need is None else self._need.get(index, 0)
+        need = 0 if self._expected is None else self._expected.get(index, 0)
         return need > 0 and self._count.get(index, 0) >= max(need, self.passes)
 
-    def fire(self, index: int, held: bool = False) -> bool:
+    def fire(self, index: int, no_sync: bool = False) -> bool:
         """A gradient was accumulated. True if it is complete and must be pushed now. held: the pass
         is inside ``no_sync``."""
         self.synchronized = False
         self._ready.pop(index, None)
         self._ready[index] = None
-        if held:
+        if no_sync:
             return False
         count = self._count[index] = self._count.get(index, 0) + 1
-        need = self._need  # is_complete, without a call: this runs in every hook
+        need = self._expected  # is_complete, without a call: this runs in every hook
         return need is not None and count >= self.passes and 0 < need.get(index, 0) <= count
 
-    def sent(self, index: int) -> None:
+    def mark_pushed(self, index: int) -> None:
         """The tensor was pushed before the end of this window."""
         self.pushed.add(index)
 
-    def unsent(self, by_hand: Collection[int] = ()) -> list[int]:
+    def unsent(self, modified: Collection[int] = ()) -> list[int]:
         """Tensors with a gradient that was not pushed yet, ordered by their last firing."""
-        given = [*self._ready, *(i for i in sorted(by_hand) if i not in self._ready)]
+        given = [*self._ready, *(i for i in sorted(modified) if i not in self._ready)]
         return [i for i in given if i not in self.pushed]
 
     def close(self, push: list[int]) -> WindowEnd:
@@ -140,7 +140,7 @@ class Window:
         absent = [i for i in range(self._size) if i not in present]
         end = WindowEnd(self.version, push, absent)
         if self._recounting and self._count and not self._continued:
-            self._need = self.promised(self._count)
+            self._expected = self.filter_counts(self._count)
             self._recounting = False
         self._continued = False
         self.version += 1

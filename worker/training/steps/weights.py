@@ -17,7 +17,7 @@ SAMPLES: Final = 32
 _PRIME: Final = 2_654_435_761
 
 
-class Load(NamedTuple):
+class WeightLoad(NamedTuple):
     """A write that looks like a load. indices: the parameters concerned. changed: some value is
     new. replaced: most values are. announced: ``load_state_dict`` was called."""
 
@@ -56,7 +56,7 @@ class WeightWatch:
         versions = [p._version for p in self._parameters.values()]
         return versions != self._versions or bool(self._count_changes(self._samples))
 
-    def detect_load(self) -> Load | None:
+    def detect_load(self) -> WeightLoad | None:
         """Return the load since ``mark``, if any. Synchronizes the device."""
         counts, previous = self._count_changes(self._samples), self._previous
         announced, self._announced, self._previous = self._announced, False, counts
@@ -66,8 +66,8 @@ class WeightWatch:
         replaced = [index for index, count in counts.items() if count > SAMPLES / 2]
         unusual = [index for index in replaced if previous.get(index, 0) <= SAMPLES / 2]
         if announced or max(len(unusual), len(counts.keys() - previous.keys())) > half:
-            return Load(list(self._parameters), bool(counts), len(replaced) > half, announced)
-        return Load(unusual, True, False, False) if unusual else None
+            return WeightLoad(list(self._parameters), bool(counts), len(replaced) > half, announced)
+        return WeightLoad(unusual, True, False, False) if unusual else None
 
     def _count_changes(self, old: torch.Tensor) -> dict[int, int]:
         new = self.sample()

@@ -29,7 +29,7 @@ from gradsum.worker.training.local_sgd.synchronizer import Synchronizer
 from gradsum.worker.training.steps.weights import to_local
 
 
-class RunningValue:
+class RunningParameters:
     """Parameters of one type as a running value, which starts from the root's weights."""
 
     def __init__(self, group: ReplicaGroup, name: str, parameters: Sequence[torch.Tensor]) -> None:
@@ -100,7 +100,7 @@ class RunningSynchronizer(Synchronizer):
     ) -> None:
         super().__init__(group, optimizer, model)
         self._window = window
-        self._values: list[RunningValue] = []
+        self._values: list[RunningParameters] = []
         self._generation = 0
         self._pushed = 0  # steps done at the last push
         self._applied = 0  # the same, of the last reply applied
@@ -125,13 +125,15 @@ class RunningSynchronizer(Synchronizer):
             self.parameters.update(added)
             self._add_values(added)
             if first:
-                self.settle()
+                self.apply_pending()
             self.watch.mark()
 
     def _add_values(self, parameters: dict[int, torch.Tensor]) -> None:
         for indices in group_by_type(parameters):
             name = f"{self._generation}.{digest(repr(indices).encode()):x}"
-            self._values.append(RunningValue(self.group, name, [parameters[i] for i in indices]))
+            self._values.append(
+                RunningParameters(self.group, name, [parameters[i] for i in indices])
+            )
 
     def _start_generation(self) -> None:
         while self._values:
@@ -143,7 +145,7 @@ class RunningSynchronizer(Synchronizer):
         self._generation = max(self.group.gather("generation", self._generation))
         self._start_generation()
 
-    def count_missing(self) -> int:
+    def get_staleness(self) -> int:
         return self.windows - self._applied
 
     def advance(self) -> None:
@@ -151,24 +153,24 @@ class RunningSynchronizer(Synchronizer):
         for value in self._values:
             value.trained |= not trainable.isdisjoint(value.parameters)
         if all(value.is_ready() for value in self._values):
-            self.settle()
+            self.apply_pending()
             if self.windows - self._pushed >= self._window:
                 self._push([value for value in self._values if value.trained])
 
-    def _push(self, values: list[RunningValue]) -> None:
+    def _push(self, values: list[RunningParameters]) -> None:
         for value in values:
             value.push_delta()
         self._pushed = self.windows
 
-    def settle(self) -> None:
+    def apply_pending(self) -> None:
         for value in self._values:
             value.apply_reply()
         self._applied = self._pushed
 
     def _exchange(self) -> None:
-        self.settle()
+        self.apply_pending()
         self._push(self._values)
-        self.settle()
+        self.apply_pending()
 
     def flush(self) -> None:
         session, indices = self.group.session, digest(repr(list(self.parameters)).encode())

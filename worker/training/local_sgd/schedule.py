@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 _BUCKETS: Final = 16
 
 
-class Clock(NamedTuple):
+class SyncSchedule(NamedTuple):
     """every: steps in a round. delay: steps that a rank may begin after a round was sent, and
     before its mean is applied. first: the step that ends the first round, by default ``every``."""
 
@@ -21,7 +21,7 @@ class Clock(NamedTuple):
     first: int = 0
 
     @classmethod
-    def stale(cls, window: int, slack: int) -> Clock:
+    def stale(cls, window: int, slack: int) -> SyncSchedule:
         """Bounded staleness: ``slack + 1`` rounds of ``window`` steps may be open."""
         return cls(window, (slack + 1) * window - 1)
 
@@ -48,15 +48,15 @@ class Clock(NamedTuple):
         return self.sent(step) > self.sent(step - 1)
 
 
-class Staleness:
+class StalenessHistogram:
     """A histogram of how many steps of other ranks each step lacks: 0, 1, up to 2, 4, 8, ..."""
 
     def __init__(self) -> None:
         self.counts = [0] * _BUCKETS  # read by another thread, so it keeps its length
-        self.most = 0
+        self.maximum = 0
 
     def add(self, missing: int) -> None:
         """Count a step that begins without the last ``missing`` steps of each other rank."""
-        self.most = max(self.most, missing)
+        self.maximum = max(self.maximum, missing)
         bucket = (missing - 1).bit_length() + 1 if missing else 0
         self.counts[min(bucket, _BUCKETS - 1)] += 1
