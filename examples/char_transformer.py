@@ -27,7 +27,7 @@ TEXT_BYTES = 1_500_000
 
 
 def read_text() -> Tensor:
-    """Modules of the standard library in alphabetical order, as indices into ALPHABET."""
+    """Return the standard library's source code as indices into ALPHABET."""
     codes = torch.full((256,), -1, dtype=torch.int64)
     for number, letter in enumerate(ALPHABET):
         codes[ord(letter)] = number
@@ -68,7 +68,7 @@ class Block(nn.Module):
 
 
 class CharTransformer(nn.Module):
-    """int64 [batch, length] -> the scores of the next character, float32 [batch, length, 96]."""
+    """Maps int64 tokens [batch, length] to next-character logits [batch, length, 96]."""
 
     def __init__(self, context: int, width: int = 96, layers: int = 2, heads: int = 4) -> None:
         super().__init__()
@@ -78,38 +78,38 @@ class CharTransformer(nn.Module):
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, len(ALPHABET), bias=False)
-        self.apply(self._start_small)
+        self.apply(self._init_weights)
         self.head.weight = self.letters.weight  # tied: one gradient, pushed once
 
     @staticmethod
-    def _start_small(module: nn.Module) -> None:
+    def _init_weights(module: nn.Module) -> None:
         if isinstance(module, nn.Linear | nn.Embedding):
             nn.init.normal_(module.weight, std=0.02)
 
     def forward(self, x: Tensor) -> Tensor:
         places = self.places(torch.arange(x.shape[1], device=x.device))
-        scores: Tensor = self.head(self.norm(self.blocks(self.letters(x) + places)))
-        return scores
+        logits: Tensor = self.head(self.norm(self.blocks(self.letters(x) + places)))
+        return logits
 
     @torch.no_grad()
     def write(self, prompt: str, letters: int, temperature: float = 0.8) -> str:
         text = torch.tensor([[ALPHABET.index(letter) for letter in prompt]])
-        dice = torch.Generator().manual_seed(0)
+        generator = torch.Generator().manual_seed(0)
         for _ in range(letters):
-            scores = self(text[:, -self.context :])[0, -1] / temperature
-            drawn = torch.multinomial(scores.softmax(dim=0), 1, generator=dice)
+            logits = self(text[:, -self.context :])[0, -1] / temperature
+            drawn = torch.multinomial(logits.softmax(dim=0), 1, generator=generator)
             text = torch.cat([text, drawn[None]], dim=1)
         return "".join(ALPHABET[number] for number in text[0].tolist())
 
 
 def draw_batch(text: Tensor, batch: int, context: int, random: torch.Generator) -> Tensor:
-    """int64 [batch, context + 1]: windows at random offsets. The last column is only a target."""
+    """Sample text windows of shape [batch, context + 1]. The last column is only a target."""
     first = torch.randint(len(text) - context, (batch, 1), generator=random)
     return text[first + torch.arange(context + 1)]
 
 
 def train(args: argparse.Namespace, model: CharTransformer, text: Tensor) -> list[float]:
-    """Returns the loss of every step, averaged over the ranks."""
+    """Train the model, and return the loss of every step, averaged across ranks."""
     gradsum.broadcast_parameters(model.state_dict(), root_rank=0)
     optimizer = gradsum.DistributedOptimizer(
         torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.01),
@@ -118,13 +118,13 @@ def train(args: argparse.Namespace, model: CharTransformer, text: Tensor) -> lis
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min(1.0, (step + 1) / args.warmup)
     )
-    random = torch.Generator().manual_seed(1000 + gradsum.rank())  # different ones on each rank
+    random = torch.Generator().manual_seed(1000 + gradsum.rank())  # different data on each rank
     losses: list[float] = []
     start = time.perf_counter()
     for step in range(1, args.steps + 1):
         window = draw_batch(text, args.batch, args.context, random)
-        scores = model(window[:, :-1])
-        loss = F.cross_entropy(scores.flatten(0, 1), window[:, 1:].flatten())
+        logits = model(window[:, :-1])
+        loss = F.cross_entropy(logits.flatten(0, 1), window[:, 1:].flatten())
         optimizer.zero_grad()
         loss.backward()
         optimizer.synchronize()  # .grad now holds the averages, equal on all ranks ...
@@ -147,7 +147,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--batch", type=int, default=16, help="windows per rank and step")
     parser.add_argument("--context", type=int, default=64, help="characters in a window")
     parser.add_argument("--lr", type=float, default=3e-3)
-    parser.add_argument("--warmup", type=int, default=20, help="steps until the full rate")
+    parser.add_argument("--warmup", type=int, default=20, help="learning rate warm-up steps")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true", help="print the result as one line of JSON")
     return parser.parse_args()

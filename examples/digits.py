@@ -53,7 +53,7 @@ def steps_per_epoch(size: int) -> int:
 
 
 def batches(epochs: int, seed: int, size: int) -> Iterator[list[Tensor]]:
-    """For each step a list with the image numbers of each rank."""
+    """Yield, for each step, a list with the sample indices of each rank."""
     shuffle = torch.Generator().manual_seed(seed)
     for _ in range(epochs):
         order = torch.randperm(TRAIN_IMAGES, generator=shuffle)
@@ -63,7 +63,7 @@ def batches(epochs: int, seed: int, size: int) -> Iterator[list[Tensor]]:
 
 
 def build_model(seed: int) -> nn.Module:
-    """The model is smooth (no ReLU, no max pooling), so that rounding differences stay small."""
+    """Build a CNN without ReLU or max pooling, so that rounding differences stay small."""
     torch.manual_seed(seed)
     return nn.Sequential(
         nn.Conv2d(1, 16, kernel_size=3, padding=1),
@@ -93,7 +93,7 @@ def accuracy_of(model: nn.Module, data: Data) -> float:
 
 
 def train(args: argparse.Namespace, data: Data) -> nn.Module:
-    """The training loop of every worker. Returns the model, which is the same on all of them."""
+    """Run distributed training, and return the model, which is identical on all workers."""
     rank, size = gradsum.rank(), gradsum.size()
     model = build_model(args.seed + rank)  # differs between ranks until the broadcast from rank 0
     gradsum.broadcast_parameters(model.state_dict(), root_rank=0)
@@ -114,7 +114,7 @@ def train(args: argparse.Namespace, data: Data) -> nn.Module:
 
 
 def train_alone(args: argparse.Namespace, data: Data, size: int) -> nn.Module:
-    """The same training in one process, without gradsum: the reference for `--compare`.
+    """Train in a single process without gradsum, as the reference for `--compare`.
 
     It computes the gradients of each worker with the same batches, adds them in rank order in
     float32, and divides once by the number of workers, as the service does.
@@ -138,7 +138,7 @@ def train_alone(args: argparse.Namespace, data: Data, size: int) -> nn.Module:
 
 
 def compare(model: nn.Module, reference: nn.Module, exact: bool) -> tuple[bool, str]:
-    """Whether the weights agree: bit for bit if `exact`, else within 1e-5."""
+    """Return whether the weights match (bitwise if `exact`, else within 1e-5), and a message."""
     mine = nn.utils.parameters_to_vector(model.parameters()).detach()
     its = nn.utils.parameters_to_vector(reference.parameters()).detach()
     if torch.equal(mine.view(torch.int32), its.view(torch.int32)):

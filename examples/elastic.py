@@ -20,7 +20,7 @@ ACCIDENT = "--accident" in sys.argv and "GRADSUM_RESTART_COUNT" not in os.enviro
 
 
 def train() -> None:
-    """The whole training. `gradsum.run` calls it again if this worker was evicted and rejoins."""
+    """Train the model. `gradsum.run` calls this again if the worker is evicted and rejoins."""
     points = torch.randn(3000, 2, generator=torch.Generator().manual_seed(1))
     data = TensorDataset(points, (points.norm(dim=1) < 1.2).long())  # inside a circle or not
     model = torch.nn.Sequential(torch.nn.Linear(2, 32), torch.nn.Tanh(), torch.nn.Linear(32, 2))
@@ -29,7 +29,7 @@ def train() -> None:
     )
     sampler = gradsum.ElasticSampler(data)  # each sample once per epoch, for any number of workers
     loader = DataLoader(data, batch_size=20, sampler=sampler)
-    state = gradsum.State(model=model, optimizer=optimizer, sampler=sampler, right=0.0)
+    state = gradsum.State(model=model, optimizer=optimizer, sampler=sampler, accuracy=0.0)
 
     for epoch in state.epochs(12):
         for inputs, targets in state.batches(loader):  # workers join and leave between two batches
@@ -39,12 +39,12 @@ def train() -> None:
             torch.nn.functional.cross_entropy(model(inputs), targets).backward()
             optimizer.step()
         with torch.no_grad():
-            found = model(points).argmax(dim=1)
-        state.right = (found == data.tensors[1]).float().mean().item()
+            predictions = model(points).argmax(dim=1)
+        state.accuracy = (predictions == data.tensors[1]).float().mean().item()
         if gradsum.rank() == 0 and epoch % 4 == 3:
-            print(f"epoch {epoch + 1}, {gradsum.size()} workers: {state.right:.1%} correct")
+            print(f"epoch {epoch + 1}, {gradsum.size()} workers: {state.accuracy:.1%} correct")
     gradsum.assert_in_sync(model)
-    print(f"rank {gradsum.rank()} has finished {state.step} steps: {state.right:.1%} correct")
+    print(f"rank {gradsum.rank()} has finished {state.step} steps: {state.accuracy:.1%} correct")
 
 
 torch.set_num_threads(1)  # more threads would slow down such a small model

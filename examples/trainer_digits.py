@@ -19,7 +19,7 @@ from gradsum.examples.digits import Data, accuracy_of, build_model
 
 
 class Model(nn.Module):
-    """Trainer expects the loss among the model's outputs."""
+    """Wraps the CNN to return its loss, as Trainer expects."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,8 +30,7 @@ class Model(nn.Module):
 
 
 class Attach(TrainerCallback):
-    """Attaches gradsum when training begins: by then Trainer has wrapped the model in
-    DistributedDataParallel."""
+    """Attaches gradsum once Trainer has wrapped the model in DistributedDataParallel."""
 
     def __init__(self) -> None:
         self.trainer: Trainer | None = None
@@ -47,9 +46,9 @@ def main() -> None:
         {"images": image, "labels": label}
         for image, label in zip(data.images, data.labels, strict=True)
     ]
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         arguments = TrainingArguments(
-            output_dir=folder,
+            output_dir=directory,
             use_cpu=True,
             per_device_train_batch_size=16,
             num_train_epochs=4,

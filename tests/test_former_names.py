@@ -21,6 +21,9 @@ from gradsum.former_names import MOVED
         ("gradsum.worker.readers", "ForwardOrder"),
         ("gradsum.worker.sampler", "ElasticSampler"),
         ("gradsum.worker.state", "State"),
+        ("gradsum.worker.training.byteps_ddp", "Parallel"),
+        ("gradsum.worker.training.elastic_state", "State"),
+        ("gradsum.worker.training.parameter_usage", "ForwardOrder"),
     ],
 )
 def test_a_former_name_leads_to_the_present_class(module: str, name: str) -> None:
@@ -36,6 +39,26 @@ def test_a_saved_reference_to_a_wrapper_leads_to_it(name: str) -> None:
     """As release 0.1.0 pickled the function itself, for example in a configuration."""
     saved = f"cgradsum.worker.api\n{name}\n.".encode()
     assert pickle.loads(saved) is getattr(gradsum, name)
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("gradsum.horovod", "ReduceOp"),
+        ("gradsum.scheduler.plan.policy", "Policy"),
+        ("gradsum.settings_table", "Settings"),
+        ("gradsum.worker.lifecycle", "resume run suspend"),
+        ("gradsum.worker.optimizer", "_bare"),
+        ("gradsum.worker.readers", "Entrance Exit Settled"),
+        ("gradsum.worker.tensors.compression", "Compression Compressor"),
+        ("gradsum.worker.training.elastic_sampler", "ElasticSampler"),
+        ("gradsum.worker.training.optimizer", "Distributed _bare"),
+        ("gradsum.worker.wrappers", "DiLoCo DistributedOptimizer LocalSGD State"),
+    ],
+)
+def test_names_in_saved_files_still_unpickle(module: str, names: str) -> None:
+    for name in names.split():
+        assert pickle.loads(f"c{module}\n{name}\n.".encode()).__name__ == name
 
 
 def test_other_names_are_not_found() -> None:

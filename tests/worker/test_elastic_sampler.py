@@ -158,7 +158,7 @@ def test_numbers_may_be_numpys_and_the_state_holds_plain_ones() -> None:
 
 def test_another_dataset_is_refused() -> None:
     state = ElasticSampler(range(10)).state_dict()
-    with pytest.raises(UsageError, match="11 samples here, 10 elsewhere"):
+    with pytest.raises(UsageError, match="11 samples here, 10 in the checkpoint"):
         ElasticSampler(range(11)).load_state_dict(state)
     with pytest.raises(ValueError, match="empty"):
         ElasticSampler([])

@@ -259,7 +259,7 @@ def test_a_flush_warns_of_outer_optimizers_that_differ(difference, caplog):
             run.train(2)
 
     NaiveCluster(2).run(work)
-    assert ("common parameters differ" in caplog.text) == bool(difference)
+    assert ("global parameters differ" in caplog.text) == bool(difference)
 
 
 def test_skipped_steps_count():

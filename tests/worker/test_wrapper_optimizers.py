@@ -102,7 +102,7 @@ def test_zero_is_saved_without_consolidation(zero):
         parts["zero"].step()
         assert before - weight.item() == update
     saved[1]["zero"]["state"].clear()
-    with pytest.raises(UsageError, match="lacks this rank's shard"):
+    with pytest.raises(UsageError, match="is missing this rank's shard"):
         load_parts(parts, saved[1], 0)
 
 

@@ -1,12 +1,13 @@
-"""CompressionState: commits the residuals and momentum of compressed gradients with each step.
+"""Keeps error-feedback residuals and compression momentum consistent with optimizer steps.
 
-- A push is committed when an optimizer applies its mean. If the step is skipped, the gradient is
-  cleared, or no rank has used the parameter, the push leaves no trace.
-- If another backward pass follows before the step, the mean in ``.grad`` is replaced by this rank's
-  own gradient again. Accumulation therefore gives the same result with and without ``no_sync()``.
-- Random codings are seeded by the number of committed steps, which a checkpoint restores.
-- Parameters that no optimizer holds are updated by hand or through master weights. A change of
-  their values counts as the step.
+- Compressing a gradient updates its residual only tentatively. The update is committed when an
+  optimizer applies the averaged gradient. It is rolled back if the step is skipped, the gradient is
+  cleared, or no rank used the parameter.
+- If another backward pass runs before the step, the average in ``.grad`` is replaced by the local
+  gradient. Accumulation therefore gives the same result with and without ``no_sync()``.
+- Stochastic compression is seeded by the number of committed steps, which checkpoints restore.
+- Parameters without an optimizer are updated manually or through master weights. A change in their
+  values counts as the step.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _log = logging.getLogger("gradsum.worker")
 
 
 class Segment(NamedTuple):
-    """The elements of a coded tensor that belong to one parameter."""
+    """The range of elements of a compressed tensor that belongs to one parameter."""
 
     name: str
     parameter: torch.Tensor
@@ -41,7 +42,7 @@ class Segment(NamedTuple):
 
 @dataclass
 class _CodedTensor:
-    """A coder and its uncommitted push. The sets hold ids of parameters."""
+    """A compressed tensor's coder and uncommitted residual update. The sets hold parameter ids."""
 
     coder: Coder
     segments: list[Segment]
@@ -50,7 +51,7 @@ class _CodedTensor:
     applied: set[int] = field(default_factory=set)
 
     def decide(self, key: int, applied: bool) -> None:
-        """Record whether a parameter's mean was applied. The last decision ends the push."""
+        """Record whether a parameter's gradient was applied; call ``end_push`` after the last."""
         if key not in self.undecided:
             return
         self.undecided.remove(key)
@@ -60,7 +61,7 @@ class _CodedTensor:
             self.end_push()
 
     def end_push(self) -> None:
-        """Commit the segments that were applied, and roll back the others."""
+        """Commit the residuals of parameters that were updated, and roll back the others."""
         if self.applied:
             unused = [s.elements for s in self.segments if id(s.parameter) not in self.applied]
             self.coder.commit(unused)
@@ -70,7 +71,10 @@ class _CodedTensor:
 
 
 class _Mean(NamedTuple):
-    """A mean in ``.grad`` that awaits its step. used: whether any rank has the gradient."""
+    """A fingerprint of an averaged gradient that the optimizer has not applied yet.
+
+    ``used`` is whether any rank produced a gradient for the parameter.
+    """
 
     name: str
     summary: torch.Tensor
@@ -78,7 +82,7 @@ class _Mean(NamedTuple):
 
 
 class CompressionState(StepListener):
-    """The coders of one optimizer or model on this rank."""
+    """This rank's compression residuals and momentum for one optimizer or model."""
 
     state_name = COMPRESSION
 
@@ -90,13 +94,13 @@ class CompressionState(StepListener):
         optimizer: torch.optim.Optimizer | None = None,
         parameters: Iterable[torch.Tensor] = (),
     ) -> None:
-        """Follow ``optimizer``, or whichever optimizers hold ``parameters``."""
+        """Track the steps of ``optimizer``, or of all optimizers that contain ``parameters``."""
         form = parse(compressor.coding) if compressor.coding else None
         self._compressor = compressor
         self._momentum = bool(form and form.momentum)
         self.stateful = self._momentum or bool(form and form.feedback)
         self.means: dict[int, _Mean] = {}
-        """By the id of the parameter, like the other tables. Empty unless ``stateful``."""
+        """Averaged gradients awaiting a step, by parameter id. Empty unless ``stateful``."""
         self._local: dict[int, Coder | torch.Tensor] = {}
         self._by_parameter: dict[int, _CodedTensor] = {}
         self._by_name: dict[str, _CodedTensor] = {}
@@ -117,8 +121,11 @@ class CompressionState(StepListener):
     def for_module(
         cls, client: Client, module: torch.nn.Module, compressor: Compressor
     ) -> CompressionState:
-        """Return the state of a module. It continues if the module is wrapped again, as DDP
-        requires after parameters are unfrozen."""
+        """Return the module's compression state, creating it if necessary.
+
+        The state is reused if the module is wrapped again, as DDP requires after parameters are
+        unfrozen.
+        """
         state: CompressionState | None = client.compression_states.get(module)
         if state is None or state._compressor != compressor:
             state = cls(client.session, compressor, parameters=module.parameters())
@@ -132,7 +139,10 @@ class CompressionState(StepListener):
     # -- pushes --------------------------------------------------------------------------------
 
     def prepare_push(self, name: str, coder: Coder, segments: list[Segment]) -> None:
-        """Set up ``coder`` to encode a gradient. name: the same in a resumed run."""
+        """Set the residual, loss scale and seed of ``coder`` before it compresses a gradient.
+
+        ``name`` identifies the residual in checkpoints, so it must be stable across runs.
+        """
         if self.tracker is None:
             return
         coded = self._by_name.setdefault(name, _CodedTensor(coder, segments))
@@ -150,7 +160,10 @@ class CompressionState(StepListener):
                 coder.state = _load_coder_state(name, loaded.pop(name), coded)
 
     def keep_local(self, parameter: torch.Tensor, gradient: Coder | torch.Tensor) -> None:
-        """Keep this rank's gradient until the step: a copy, or the coder that holds one."""
+        """Save the local gradient until the step, in case another backward pass adds to it.
+
+        ``gradient`` is a tensor to copy, or a coder that already has a copy.
+        """
         if self.stateful:
             own = gradient if isinstance(gradient, Coder) else gradient.detach().clone()
             self._local[id(parameter)] = own
@@ -165,12 +178,12 @@ class CompressionState(StepListener):
     def record_mean(
         self, segment: Segment, mean: torch.Tensor, used: torch.Tensor | bool = True
     ) -> None:
-        """Record the mean that is written to a parameter's ``.grad``."""
+        """Fingerprint the averaged gradient in ``.grad``, to detect later clipping or edits."""
         if self.stateful:
             self.means[id(segment.parameter)] = _Mean(segment.name, _summarize(mean), used)
 
     def discard(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Roll back the pushes of parameters whose means will not be applied."""
+        """Roll back the residual updates of parameters whose gradients will not be applied."""
         if self.tracker is not None:
             for parameter in parameters:
                 self._decide(id(parameter), applied=False)
@@ -184,7 +197,7 @@ class CompressionState(StepListener):
     # -- another backward pass -----------------------------------------------------------------
 
     def detect_manual_step(self) -> None:
-        """Commit the pushes of parameters without an optimizer, if their values have changed."""
+        """Commit the residuals of parameters that were updated without an optimizer."""
         task = torch._C._current_graph_task_id()
         if task == self._checked_task != -1:  # once for each backward pass
             return
@@ -195,9 +208,11 @@ class CompressionState(StepListener):
             self.commit(self._unoptimized.values())
 
     def withdraw_mean(self, parameter: torch.Tensor) -> torch.Tensor | None:
-        """Roll back a push whose step has not come, and return the gradient to accumulate into.
+        """Undo the averaging of a gradient, so that another backward pass can add to it.
 
-        Returns None if ``.grad`` is right as it is. Clipping of the mean carries over.
+        Returns:
+            The local gradient, scaled by any clipping applied to the average, or None if ``.grad``
+                can stay as it is.
         """
         key = id(parameter)
         mean, local = self.means.get(key), self._local.get(key)
@@ -237,7 +252,7 @@ class CompressionState(StepListener):
         self._had_gradient.clear()
 
     def commit(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Commit the pushes of parameters whose means were applied."""
+        """Commit the residual updates of parameters whose gradients were applied."""
         for parameter in parameters:
             self._decide(id(parameter), applied=True)
         self._steps += self._summed
@@ -278,7 +293,9 @@ def _save_coder_state(coded: _CodedTensor) -> dict[str, Any]:
 def _load_coder_state(name: str, saved: dict[str, Any], coded: _CodedTensor) -> CoderState:
     names = [segment.name for segment in coded.segments]
     if saved.get("parameters", names) != names:
-        _log.warning("%r had other parameters in the checkpoint: its residual starts at zero", name)
+        _log.warning(
+            "%r had different parameters in the checkpoint: its residual starts at zero", name
+        )
         return CoderState()
     scale = coded.coder.scale
     divisor = float(scale) if scale is not None and saved.get("scaled") else 1.0
@@ -287,14 +304,14 @@ def _load_coder_state(name: str, saved: dict[str, Any], coded: _CodedTensor) -> 
 
 
 def _summarize(gradient: torch.Tensor) -> torch.Tensor:
-    """Return norm, minimum and maximum, without a device synchronization."""
+    """Return a gradient's norm, minimum and maximum, without synchronizing the device."""
     dense = gradient.detach().to_dense()
     wide = torch.promote_types(dense.dtype, torch.float32)
     return torch.stack([torch.linalg.vector_norm(dense, dtype=wide), *dense.aminmax()])
 
 
 def _find_factor(before: torch.Tensor, gradient: torch.Tensor | None) -> float | None:
-    """Return the factor by which a gradient was multiplied; None if it was edited otherwise."""
+    """Return the factor that scaled a gradient since ``before``, or None for any other edit."""
     if gradient is None:
         return 0.0
     then, now = before.cpu().double(), _summarize(gradient).cpu().double()
@@ -310,5 +327,5 @@ def _find_factor(before: torch.Tensor, gradient: torch.Tensor | None) -> float |
 
 
 def _checksum(parameter: torch.Tensor) -> torch.Tensor:
-    """Return a sum over all bits: a sparse update may change very few elements."""
+    """Return a checksum of all elements, since a sparse update may change only a few."""
     return parameter.detach().reshape(-1).view(torch.int16).sum(dtype=torch.int16)

@@ -1,4 +1,4 @@
-"""Checks the arguments of DistributedOptimizer; errors name the remedy."""
+"""Validates an optimizer and wraps it in place, by adding a mixin to its class."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gradsum.integers import index
 
 
 def require_model(model: torch.nn.Module | None) -> torch.nn.Module:
-    """The model; UsageError for None."""
+    """Return the model that ``cross_barrier`` needs, or raise UsageError if it is None."""
     if model is None:
         raise UsageError(
             "cross_barrier=True needs the model: its forward pass waits for delayed updates",
@@ -21,22 +21,22 @@ def require_model(model: torch.nn.Module | None) -> torch.nn.Module:
 
 
 def require_wrappable(optimizer: object) -> None:
-    """TypeError unless it is an optimizer that can be distributed."""
+    """Raise TypeError if ``DistributedOptimizer`` does not support ``optimizer``."""
     _require_optimizer(optimizer)
     if isinstance(optimizer, torch.optim.LBFGS):
         raise TypeError(
-            "LBFGS cannot be distributed: its line search decides by each rank's own loss, so "
-            "ranks would make different numbers of steps; use SGD or Adam"
+            "LBFGS cannot be distributed: its line search depends on each rank's own loss, so "
+            "ranks would take different numbers of steps; use SGD or Adam"
         )
 
 
 def require_unwrapped(optimizer: object) -> None:
-    """TypeError or UsageError unless it is an optimizer that steps on one rank alone."""
+    """Raise TypeError if this is not an optimizer, or UsageError if it is already wrapped."""
     _require_optimizer(optimizer)
     if hasattr(optimizer, "windows"):
         raise UsageError(
             "the optimizer is wrapped by DistributedOptimizer already",
-            hint="pass the optimizer as it was before",
+            hint="pass a plain torch optimizer instead",
         )
 
 
@@ -46,25 +46,25 @@ def _require_optimizer(optimizer: object) -> None:
 
 
 def require_passes(passes: object) -> int:
-    """The number as an int; ValueError unless it is a whole number from 1 on."""
+    """Return ``backward_passes_per_step``, or raise ValueError if it is not a positive integer."""
     found = index(passes)
     if found is None or found < 1:
-        raise ValueError(f"backward_passes_per_step={passes!r}: it must be a whole number above 0")
+        raise ValueError(f"backward_passes_per_step={passes!r}: it must be a positive integer")
     return found
 
 
 def add_mixin(optimizer: torch.optim.Optimizer, mixin: type[torch.optim.Optimizer]) -> None:
-    """Replace its class by one of the same name, with the methods of ``added`` first."""
+    """Change the optimizer's class to a subclass of the same name that includes ``mixin``."""
     base = type(optimizer)
     body = {name: getattr(base, name) for name in ("__module__", "__qualname__", "__doc__")}
     optimizer.__class__ = type(base.__name__, (mixin, base), body)
 
 
 def original_class(optimizer: torch.optim.Optimizer) -> Any:
-    """The class that the optimizer had before ``add_class``."""
+    """Return the class that the optimizer had before ``add_mixin``."""
     return type(optimizer).__mro__[2]
 
 
 def reduce_unwrapped(optimizer: torch.optim.Optimizer) -> tuple[Any, ...]:
-    """For ``__reduce_ex__``: copies and pickles are plain optimizers, outside of the job."""
+    """Return a ``__reduce_ex__`` result that rebuilds the optimizer without its mixin."""
     return object.__new__, (original_class(optimizer),), optimizer.__getstate__()

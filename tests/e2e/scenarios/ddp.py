@@ -285,7 +285,7 @@ def ddp_refusals_name_the_reason(stage: Stage) -> None:
             with ddp.join(divide_by_initial_world_size=False):
                 ddp(batch(stage.rank, 0)).sum().backward()
 
-        _refused(UsageError, "divided by all ranks", part)
+        _refused(UsageError, "divides by the full world size", part)
 
 
 def _refused(kind: type[Exception], text: str, act: Any) -> None:

@@ -1,4 +1,4 @@
-"""Which library serves the tensors of each device type: Gloo on CPUs, NCCL on GPUs."""
+"""Selects the fallback backend for each device type: Gloo for CPUs, NCCL for GPUs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 NAME: Final = "gradsum"
 BACKENDS: Final = {"cpu": (NAME, "gloo"), "cuda": (NAME, "nccl", "gloo")}
-"""What a backend string may choose for each device type."""
+"""The backends that a backend string may name for each device type."""
 
 
 def parse_backends(text: str) -> dict[str, str]:
@@ -79,9 +79,11 @@ def can_use_nccl(store: Store, rank: int, size: int) -> bool:
 
 
 def create_nccl(options: Any, pg_options: Any) -> Any:
-    """Create an NCCL backend as torch does. It connects at its first call.
+    """Create an NCCL backend as torch does. It connects lazily, on first use.
 
-    options: torch's description of the group. pg_options: the argument of that name.
+    Args:
+        options: The group's store, rank, size and timeout, as passed by torch.
+        pg_options: The user's ``pg_options`` argument.
     """
     kind: Any = dist.ProcessGroupNCCL
     chosen = pg_options if isinstance(pg_options, kind.Options) else kind.Options()

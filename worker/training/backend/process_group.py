@@ -1,4 +1,4 @@
-"""The process group of the backend "gradsum": the service sums, Gloo and NCCL do the rest.
+"""The process group of the backend "gradsum": servers run all-reduce, Gloo and NCCL the rest.
 
 - Groups are identified by the order of their creation, which torch requires to be the same on all
   ranks of a group.
@@ -7,6 +7,9 @@
 - With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
   ranks on each. On GPUs a call then blocks until the sum has arrived.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
+
+- Collectives over Gloo are adapted to accept the same shapes as NCCL, because libraries work around
+  Gloo's restrictions only if the backend is named "gloo".
 
 Notes on torch:
 
@@ -98,7 +101,7 @@ _Forwarding = type(
 
 
 class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
-    """A process group of all workers, or of some of them."""
+    """A process group that runs all-reduce on gradsum's servers and forwards other collectives."""
 
     def __init__(
         self,
@@ -111,8 +114,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         nccl: Any = None,
         summed_devices: Collection[str] = tuple(BACKENDS),
     ) -> None:
-        """sums: the service's all-reduce, if any, for tensors on ``summed_devices``. leave: called
-        by ``shutdown``. nccl: the backend for CUDA tensors; None for Gloo."""
+        """Create the group and its Gloo backend.
+
+        ``sums``, if given, all-reduces tensors on ``summed_devices``. ``leave`` is called by
+        ``shutdown``. ``nccl`` is the backend for CUDA tensors, or None to use Gloo.
+        """
         super().__init__(
             *(_group_arguments(store, rank, size) if _BEFORE_TORCH_2_6 else (rank, size))
         )
@@ -156,7 +162,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     @untraced
     def allreduce(self, *args: Any, **kwargs: Any) -> Any:
-        """Sum or average in the service if possible. Takes all of torch's overloads."""
+        """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
         tensors = given.get("tensors", given.get("tensor", []))
         listed = [tensors] if isinstance(tensors, torch.Tensor) else tensors
@@ -176,14 +182,14 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
 
     @untraced
     def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Any:
-        """Like ``allreduce``, for each of several tensors."""
+        """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
         return work or self._plain.allreduce_coalesced(tensors, opts)
 
     def _start_sums(self, tensors: list[torch.Tensor], op: Any, timeout: timedelta | None) -> Any:
-        """Start a call in the service and return its Work; None if the service cannot serve it."""
+        """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
         sums, average = self._sums, op == ReduceOp.AVG
         if sums is None or self._coalescing or not tensors or not (average or op == ReduceOp.SUM):
             return None
@@ -195,13 +201,16 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return adapt_work(self._pending.create_work(started, timeout))
 
     def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
-        """NCCL has no sparse or bitwise all-reduce; Gloo has both, also for CUDA tensors."""
+        """Return the fallback group: Gloo for sparse or bitwise reductions, which NCCL rejects."""
         unsupported = any(t.is_sparse for t in tensors) or any(op == each for each in _BITWISE)
         return self._gloo if unsupported else self._plain
 
     def _start_coalescing(self, device: torch.device) -> None:
-        """Begin a group of NCCL calls. Torch waits only for the Work that ``_end_coalescing``
-        returns, so NCCL also does the sums until then."""
+        """Begin a batch of coalesced NCCL calls.
+
+        Torch waits only for the Work from ``_end_coalescing``, so NCCL also runs the batch's
+        all-reduces.
+        """
         self._plain._start_coalescing(device)
         self._coalescing = True
 
@@ -218,7 +227,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return getattr(self._plain, name)(*args, **kwargs)
 
     def _forward_barrier(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Forward a barrier. As with Gloo and NCCL, it completes the group's earlier calls."""
+        """Wait for pending all-reduces, then forward a barrier to Gloo or NCCL."""
         self._pending.wait()
         return self._forward(name, *args, **kwargs)
 
@@ -239,7 +248,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return self._forward(name, *args, **kwargs)
 
     def _forward_checked(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Forward a call in which Gloo would read a device's addresses on the host."""
+        """Forward a call that Gloo supports only on CPUs; reject CUDA tensors without NCCL."""
         if not self.has_nccl and _find_gpu([*args, *kwargs.values()]):
             raise UsageError(
                 f"{name}() of CUDA tensors needs NCCL, which this process group does not have",
@@ -249,9 +258,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return self._forward(name, *args, **kwargs)
 
     def _forward_p2p(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Forward a send or receive. NCCL deadlocks unless those of ``batch_isend_irecv`` are
-        coalesced, which torch 2.13, for one, omits for subclasses of ProcessGroup. As with
-        NCCL, a batch has one Work, which its last call returns."""
+        """Forward a send or receive to Gloo or NCCL.
+
+        NCCL deadlocks unless the calls of ``batch_isend_irecv`` are coalesced, which some versions
+        of torch, including 2.13, skip for ProcessGroup subclasses. As with NCCL, a batch has one
+        Work, returned by its last call.
+        """
         device = _find_gpu(args)
         if device is None or not self.has_nccl:
             return self._forward_checked(name, *args, **kwargs)
@@ -288,10 +300,13 @@ def create_group(
     pg_options: Any,
     join: Callable[[int, int], tuple[Client, Callable[[], None] | None]],
 ) -> GradsumGroup:
-    """Create the group that torch describes by ``options``.
+    """Create a process group for ``init_process_group`` or ``new_group``.
 
-    join: called with (rank, size); returns this process's client, and a function that leaves the
-    job if the call has joined it, else None.
+    Args:
+        options: The group's store, rank, size and timeout, as passed by torch.
+        pg_options: The user's NCCL options, if any.
+        join: Called with (rank, size). Returns the client and, if this call joined the job, a
+            function that leaves it.
     """
     store, rank, size = options.store, options.group_rank, options.group_size
     # This group replaces all backends of a string such as "cpu:gradsum,cuda:nccl".
@@ -313,20 +328,21 @@ def create_group(
     return group
 
 
-def _sums(client: Client, place: int, ranks: tuple[int, ...], store: Store) -> AllReduce | None:
-    """The service's all-reduce for a group of these ranks, in which this process is at ``place``;
-    None if Gloo or NCCL must do it."""
+def _sums(
+    client: Client, group_rank: int, ranks: tuple[int, ...], store: Store
+) -> AllReduce | None:
+    """Return the server-based all-reduce for ``ranks``, or None if Gloo or NCCL must be used."""
     session = client.session
     require_fixed(session, "torch.distributed")
     whole = ranks == tuple(range(session.size))
     known = whole or (dist.is_initialized() and dist.get_world_size() == session.size)
     if not known or len(ranks) == 1 < session.size:
         return None
-    if ranks[place] != session.rank:
+    if ranks[group_rank] != session.rank:
         raise UsageError(
-            f"the process group has this process as rank {ranks[place]}, gradsum as rank "
+            f"the process group has this process as rank {ranks[group_rank]}, gradsum as rank "
             f"{session.rank}",
-            hint="leave out rank= and world_size= in init_process_group() and gradsum.init(): both "
+            hint="omit rank= and world_size= in init_process_group() and gradsum.init(): both "
             "get them from the launcher",
         )
     if whole:
@@ -344,8 +360,10 @@ def _sums(client: Client, place: int, ranks: tuple[int, ...], store: Store) -> A
 
 
 def flatten_pair(output: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Flatten the tensors of an all-gather or reduce-scatter. Gloo splits the larger one along
-    dimension 0, while NCCL only compares the numbers of elements."""
+    """Flatten the output and input of an all-gather or reduce-scatter for Gloo.
+
+    Gloo splits the larger tensor along dimension 0, while NCCL only compares element counts.
+    """
     if output.dim() == source.dim() == 1 or not output.is_contiguous():
         return output, source
     return output.detach().view(-1), source.detach().reshape(-1)

@@ -21,7 +21,7 @@ _KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
 
 
 class _PythonWork(dist.Work):
-    """The methods that follow from ``wait`` and ``is_completed``."""
+    """A base class that implements Work in terms of ``wait`` and ``is_completed``."""
 
     def is_success(self) -> bool:
         """Return whether the call has completed without an error."""
@@ -40,12 +40,12 @@ class _PythonWork(dist.Work):
 
 
 class SumWork(_PythonWork):
-    """An all-reduce in the service."""
+    """The Work handle of an all-reduce that runs on gradsum's servers."""
 
     def __init__(
         self, sums: list[Sum], timeout: timedelta, on_finish: Callable[[], object] = lambda: None
     ) -> None:
-        """on_finish: called when the outputs have been written."""
+        """Track ``sums``, and call ``on_finish`` once their outputs have been written."""
         super().__init__()
         self._sums = sums
         self._timeout = timeout
@@ -60,7 +60,7 @@ class SumWork(_PythonWork):
         return True
 
     def is_completed(self) -> bool:
-        """Return whether the call has failed, or any stream can read its outputs."""
+        """Return whether the all-reduce has failed, or its outputs are readable on all streams."""
         if not all(each.handle.done() for each in self._sums):
             return False
         return self.exception() is not None or self._outputs.are_written()
@@ -69,7 +69,7 @@ class SumWork(_PythonWork):
         return [each.tensor for each in self._sums]
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return a future of the outputs, which carries their devices and the first error."""
+        """Return a device-aware future that resolves to the outputs or to the first error."""
         if self._future is None:  # a handle takes only one callback
             self._future = future_of_all(
                 [each.handle for each in self._sums],
@@ -80,7 +80,7 @@ class SumWork(_PythonWork):
 
 
 class PendingSums:
-    """The all-reduces of a group whose outputs are not written yet. Callers may drop their Work."""
+    """Tracks a group's unfinished all-reduces, even if callers drop their Work handles."""
 
     def __init__(self) -> None:
         self._works: dict[object, SumWork] = {}
@@ -97,7 +97,7 @@ class PendingSums:
         return work
 
     def wait(self) -> None:
-        """Wait for all calls. Errors of calls that have already ended are not raised again."""
+        """Wait for all pending all-reduces, without re-raising errors of completed ones."""
         while oldest := self._get_oldest():
             key, work = oldest
             self._remove(key)
@@ -141,7 +141,7 @@ class _Outputs:
         return self._tensors
 
     def are_written(self) -> bool:
-        """After ``finish``: return whether the devices have completed their copies."""
+        """Return whether the device copies started by ``finish`` have completed."""
         return all(end.done() for _, end, _ in self._copies)
 
 

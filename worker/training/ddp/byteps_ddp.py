@@ -1,4 +1,4 @@
-"""BytePS's DistributedDataParallel: gradients are means over the ranks when backward() returns.
+"""BytePS's DistributedDataParallel: gradients are already averaged when backward() returns.
 
 Rules:
 
@@ -9,7 +9,7 @@ Rules:
 - Parameters that no pass reached are ABSENT.
 - Weights are broadcast from rank 0 at the start, buffers such as running means before each forward
   pass in training mode outside of ``no_sync``.
-- Copies and pickles are no members of the job: they become torch's DataParallel without devices,
+- Copies and pickles are detached from the job: they become torch's DataParallel without devices,
   which only calls its module.
 """
 
@@ -47,7 +47,7 @@ class _ModuleGradients(Gradients):
 
 
 class Parallel(torch.nn.Module):
-    """A module trained on all ranks. The constructor blocks until every rank has called it."""
+    """A module wrapper that averages gradients during backward. Construction is collective."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Parallel(torch.nn.Module):
         return object.__new__, (torch.nn.DataParallel,), state | alone
 
     def __copy__(self) -> Parallel:
-        """A shallow copy shares the module and its gradients."""
+        """Return a shallow copy that shares the module and its gradients."""
         twin = Parallel.__new__(Parallel)
         twin.__dict__.update(self.__dict__)
         return twin
@@ -98,7 +98,7 @@ class Parallel(torch.nn.Module):
         return [{"params": list(self.module.parameters())}]
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the module, in training mode after a broadcast of rank 0's buffers."""
+        """Run the wrapped module. In training mode, first broadcast the buffers of rank 0."""
         self._begin_forward()
         return self._watch_outputs(self.module(*args, **kwargs))
 
@@ -121,14 +121,16 @@ class Parallel(torch.nn.Module):
         return out
 
     def on_gradient(self) -> None:
-        """A backward pass has reached a parameter. It may belong to the last forward pass, or to
-        code that uses the parameters directly."""
+        """Schedule gradient averaging if a forward pass of this wrapper awaits its backward.
+
+        Gradients may also come from code that uses the parameters directly.
+        """
         if self._expecting:
             self._queue_synchronize()
 
     @untraced
     def _queue_synchronize(self, _: torch.Tensor | None = None) -> None:
-        """A backward pass has reached an output, or a parameter without passing an output."""
+        """Schedule gradient averaging for the end of this backward pass, except in ``no_sync``."""
         if not self._holding and not self._closing:
             self._closing = True
             Variable._execution_engine.queue_callback(self._end_backward)
@@ -140,13 +142,13 @@ class Parallel(torch.nn.Module):
         self.synchronize()
 
     def synchronize(self) -> None:
-        """End the window: every gradient is the mean over the ranks afterwards."""
+        """Wait until all gradients are averaged across ranks."""
         self._gradients.close(self._groups())
         self._gradients.mark_step()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Gradients of backward passes inside accumulate on this rank only."""
+        """Return a context manager in which gradients accumulate locally without being sent."""
         self._holding += 1
         try:
             with self._gradients.no_sync():
@@ -162,7 +164,7 @@ _WRAPPER_ATTRIBUTES: Final = frozenset(
 
 
 def _tensors(value: Any) -> Iterator[torch.Tensor]:
-    """All tensors of an output, also those in lists, tuples, dicts and dataclasses."""
+    """Yield all tensors in ``value``, recursing into lists, tuples, dicts and dataclasses."""
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, dict):

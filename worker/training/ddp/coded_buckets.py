@@ -1,8 +1,8 @@
-"""Sums the buckets of a DistributedDataParallel model under a coding, one parameter at a time.
+"""Averages DistributedDataParallel buckets with compression, one parameter at a time.
 
-DDP rebuilds its buckets after the first step. Blocks and residuals that followed the buckets would
-differ between a resumed run and an unbroken one, so each parameter is encoded by itself, as in
-DistributedOptimizer. The uncoded gradients of a bucket are summed as one tensor.
+DDP rebuilds its buckets after the first step. Per-bucket quantization blocks and residuals would
+differ between a resumed run and an uninterrupted one, so each parameter is compressed separately,
+as in DistributedOptimizer. The uncompressed gradients of a bucket are sent as one tensor.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gradsum.worker.training.optimizer.parameters import will_accumulate
 
 
 class CodedBuckets:
-    """The coded sums of one model. names: of its parameters, by id."""
+    """Compresses and averages the gradients of a DDP model. ``names`` is keyed by parameter id."""
 
     def __init__(
         self,
@@ -60,11 +60,11 @@ class CodedBuckets:
             weakref.finalize(self, parameter.register_hook(hook).remove)
 
     def encodes(self, parameters: Sequence[torch.Tensor]) -> bool:
-        """Return whether any of the parameters has a coding."""
+        """Return whether the gradient of any of the parameters is compressed."""
         return any(id(parameter) in self._wires for parameter in parameters)
 
     def begin_pass(self) -> None:
-        """Run at the first bucket of a backward pass."""
+        """Update the compression state at the first bucket of a backward pass."""
         self._commit_unreported_step()
         self._state.mark_summed()
         # Under join(), a rank without data mirrors the sums of the others and makes no steps.
@@ -77,7 +77,7 @@ class CodedBuckets:
         self._state.detect_manual_step()
 
     def prepare_accumulation(self, parameter: torch.Tensor) -> None:
-        """Replace a mean that has had no step by this rank's own gradient."""
+        """Restore the local gradient if autograd is about to add to an unapplied average."""
         pending = id(parameter) in self._state.means
         if (pending or self._counts_uses) and will_accumulate(parameter):
             self._used.add(id(parameter))
@@ -93,7 +93,7 @@ class CodedBuckets:
     def begin_sums(
         self, name: str, parameters: Sequence[torch.Tensor], buffer: torch.Tensor, urgency: int
     ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
-        """Start the sums of a bucket. Returns them, and the function that completes ``buffer``."""
+        """Start averaging a bucket; return the sums and a function that writes the result."""
         pairs = list(zip(parameters, _split(buffer, parameters), strict=True))
         coded = [(Segment(self._names[id(p)], p), v) for p, v in pairs if id(p) in self._wires]
         plain = [view for p, view in pairs if id(p) not in self._wires]

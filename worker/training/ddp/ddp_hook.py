@@ -1,15 +1,13 @@
-"""Communication hook for torch's DistributedDataParallel: the service sums the model's buckets.
+"""A DistributedDataParallel communication hook that averages buckets on gradsum's servers.
 
-Rules:
-
-- A bucket is identified by the names of its parameters (V2), since torch rebuilds its buckets after
-  the first step.
-- The first bucket of a backward pass is the fence point: no sum of the model is in flight there.
-- All other communication of torch (buffers, which parameters were used) stays on the model's own
-  process group.
-- Where machines sum first, their ranks collect the means when the last bucket of the pass has
-  begun. On GPUs the hook waits for them, so all kernels of NCCL have one order, also those by which
-  torch finds unused parameters next.
+- A bucket is identified by its parameter names (V2), since DDP rebuilds its buckets after the first
+  step.
+- The first bucket of a backward pass is the fence point, where the plan may change: none of the
+  model's sums are in flight there.
+- DDP's other communication (buffers, unused parameters) stays on the model's process group.
+- With hierarchical reduction, ranks collect the results once the last bucket has started. On GPUs
+  the hook blocks for them, so that all ranks launch NCCL kernels in the same order, including those
+  that DDP uses next to find unused parameters.
 
 This module does not import ``annotations``: torch compares a hook's annotations with its own types.
 """
@@ -42,7 +40,7 @@ _MAX_NAME_CHARS = 48
 
 
 class BucketSums:
-    """The communication hook of one model."""
+    """The DDP communication hook of one model, and its state."""
 
     def __init__(
         self, client: Client, model: DistributedDataParallel, compressor: Compressor
@@ -65,12 +63,12 @@ class BucketSums:
 
     @untraced
     def hook(self, state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-        """Start the round of one bucket. Its mean is written to the bucket's own memory."""
+        """Start averaging a gradient bucket in place, and return a future of the result."""
         session = self._client.session
         session.check()
         self._require_static_divisor()
         if self._last_index is None or bucket.index() <= self._last_index:
-            self._collect()  # what a pass that has failed on all ranks may have left
+            self._collect()  # leftovers of a backward pass that failed on all ranks
             session.mark_step()
             if self._coded is not None:
                 self._coded.begin_pass()
@@ -99,7 +97,7 @@ class BucketSums:
     def _begin_sums(
         self, bucket: GradBucket, buffer: torch.Tensor
     ) -> tuple[list[Sum], Callable[[], torch.Tensor]]:
-        """Start the sums of a bucket. Returns them, and the function that completes ``buffer``."""
+        """Start averaging a bucket; return the sums and a function that writes the result."""
         parameters, index = bucket.parameters(), bucket.index()
         name = f"{self._group}/{_name_bucket([self._name(parameter) for parameter in parameters])}"
         if self._coded is not None and self._coded.encodes(parameters):
@@ -132,13 +130,14 @@ class BucketSums:
         model = self._model()
         if model is not None and not getattr(model, "_divide_by_initial_world_size", True):
             raise UsageError(
-                "model.join(divide_by_initial_world_size=False): sums are divided by all ranks",
+                "model.join(divide_by_initial_world_size=False) is not supported: gradsum "
+                "always divides by the full world size",
                 hint="call model.join() without it",
             )
 
 
 def _name_bucket(names: Sequence[str]) -> str:
-    """A bucket's name: short enough for the tensor table, and unique for a set of parameters."""
+    """Return a short, unique bucket name derived from the names of its parameters."""
     whole = hashlib.blake2b("\n".join(names).encode(), digest_size=8).hexdigest()
     first, last = names[0][-_MAX_NAME_CHARS:], names[-1][-_MAX_NAME_CHARS:]
     return f"{first}..{last} ({len(names)}) {whole}"
@@ -160,7 +159,7 @@ def _require_attachable(client: Client, model: DistributedDataParallel) -> None:
         raise UsageError(
             f"the model's process group has rank {group.rank()} of {group.size()}, gradsum has "
             f"{session.rank} of {session.size}",
-            hint="attach() sums over all workers of the job: leave out process_group=, and start "
+            hint="attach() sums over all workers of the job: omit process_group=, and start "
             "both with the same ranks",
         )
     refused = [

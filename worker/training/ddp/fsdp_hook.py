@@ -1,11 +1,12 @@
-"""Communication hook for torch's FSDP2: the model is sharded in each node, summed between nodes.
+"""An FSDP2 all-reduce hook for models that are sharded within nodes and replicated across them.
 
-FSDP reduces and scatters gradients over the ranks of one mesh. The service then sums what is left
-on each rank over the ranks that hold the same shard. Rules:
+FSDP reduce-scatters gradients within one device mesh. The servers then average each shard across
+the ranks that have it.
 
-- All meshes have the same shape, and ranks at the same place in their meshes hold the same shard.
-- The first module of a backward pass is the fence point: no sum of the model is in flight there.
-- Names that older versions of torch lack are imported for sharded models only.
+- All meshes have the same shape, and ranks with equal mesh coordinates have the same shard.
+- The first module of a backward pass is the fence point, where the plan may change: none of the
+  model's sums are in flight there.
+- Names that are missing in older versions of torch are imported only for sharded models.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ if TYPE_CHECKING:
 
 
 def is_fsdp_module(module: object) -> bool:
-    """Whether ``fully_shard`` was called on the module itself."""
+    """Return whether ``fully_shard`` was called on the module itself."""
     kinds = type(module).__mro__
     return any(k.__name__ == "FSDPModule" and k.__module__.startswith("torch.") for k in kinds)
 
 
 def attach(client: Client, model: torch.nn.Module) -> None:
-    """Sum the model's shards between nodes. All ranks call it, for the same model."""
+    """Register hooks that average the model's gradient shards across nodes. Collective."""
     client.session.check()
     if not hasattr(model, "set_all_reduce_hook"):
         raise UsageError(
             f"attach() of a sharded model needs torch 2.7 or newer, this is {torch.__version__}",
-            hint="install a newer torch; DistributedDataParallel works with this one",
+            hint="install a newer torch; DistributedDataParallel works with this version",
         )
     require_fixed(client.session, "FSDP")
     hooks, groups = ShardSums(client), _groups(client, model)
@@ -51,7 +52,7 @@ def attach(client: Client, model: torch.nn.Module) -> None:
 
 
 def _mesh(module: Any) -> Any:
-    """The mesh that a module's parameters are sharded over; None without sharded parameters."""
+    """Return the device mesh of a module's sharded parameters, or None if it has none."""
     from torch.distributed.tensor import DTensor
 
     found = (p.device_mesh for p in module.parameters() if isinstance(p, DTensor))
@@ -59,7 +60,7 @@ def _mesh(module: Any) -> Any:
 
 
 def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | None]:
-    """For each mesh the all-reduce over ranks with the same shard; None if there are no others."""
+    """Map each mesh to an all-reduce among the replicas of this shard, or None without any."""
     session = client.session
     meshes = list(dict.fromkeys(map(_mesh, filter(is_fsdp_module, model.modules()))))
     found: dict[Any, AllReduce | None] = {}
@@ -84,7 +85,7 @@ def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | Non
 
 
 class _HookCall(NamedTuple):
-    """One call of a hook. version: of the memory when the hook returned."""
+    """One all-reduce hook call. ``version`` is the buffer's version counter when it returned."""
 
     module: Any
     sum: Sum
@@ -93,15 +94,29 @@ class _HookCall(NamedTuple):
 
 
 class _BackwardPass:
-    """The calls in one backward pass, or in one that a checkpoint starts inside another. Only
-    autograd keeps it, so it goes if the pass fails."""
+    """The hook calls of one backward pass, which activation checkpointing may nest in another.
+
+    Only autograd references it, so it is freed if the pass fails.
+    """
 
     def __init__(self) -> None:
         self.calls: list[_HookCall] = []
 
 
 class ShardSums:
-    """The all-reduce hooks of one model."""
+    """Starts one all-reduce per FSDP module, and waits for them at the end of the backward pass.
+
+    FSDP calls the hook on the thread that launches the backward pass, so blocking there would
+    prevent communication from overlapping with computation.
+
+    - If FSDP's gradients are views of the hook's buffer, the average can be written later. The
+      first backward pass blocks in every hook and detects where this is true. It is not with CPU
+      offloading, or if FSDP casts or divides after the hook.
+    - The hook also blocks if FSDP reads the result immediately, to accumulate it or to call a user
+      hook.
+    - The final wait follows FSDP's own end-of-backward work: autograd runs callbacks in
+      registration order, and FSDP registers first.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -112,7 +127,7 @@ class ShardSums:
         self._direct: set[Any] = set()  # modules whose gradients are views of the summed memory
 
     def attach(self, module: FSDPModule, sums: AllReduce) -> None:
-        """Sum the gradients that ``module`` itself manages, without those of its submodules."""
+        """Register a hook that averages the gradients that ``module`` manages directly."""
 
         staging = Staging()
 
@@ -147,7 +162,7 @@ class ShardSums:
 
     @untraced
     def _finish(self, ended: _BackwardPass) -> None:
-        """The end of a backward pass: from here on the user reads gradients."""
+        """Wait for the outstanding all-reduces of a backward pass, and write their results."""
         late = [call for call in ended.calls if not call.waits]
         for call in late:
             self._await(call.sum)
@@ -164,8 +179,10 @@ class ShardSums:
 
 
 def _parameters(module: Any) -> list[Any]:
-    """The sharded parameters that a module itself manages. Empty if this version of torch keeps
-    them elsewhere: then hooks wait."""
+    """Return the sharded parameters that an FSDP module manages directly.
+
+    The list is empty if this version of torch stores them elsewhere, which makes the hooks block.
+    """
     state = module._get_fsdp_state()
     groups = getattr(state, "_fsdp_param_groups", None) or [
         getattr(state, "_fsdp_param_group", None)  # before torch 2.13
@@ -175,7 +192,7 @@ def _parameters(module: Any) -> list[Any]:
 
 
 def _only_stores_gradients(module: Any) -> bool:
-    """Whether FSDP will only store the next gradients of a module."""
+    """Return whether FSDP will store the next gradients without accumulating or running hooks."""
     return all(
         parameter.grad is None and not getattr(parameter, "_post_accumulate_grad_hooks", None)
         for parameter in _parameters(module)
@@ -183,7 +200,7 @@ def _only_stores_gradients(module: Any) -> bool:
 
 
 def _are_views_of(module: Any, memory: torch.Tensor) -> bool:
-    """Whether the gradients of a module are views of this memory."""
+    """Return whether all gradients of a module are views of ``memory``."""
     gradients = [p.grad for p in _parameters(module) if p.grad is not None]
     address = memory.untyped_storage().data_ptr()
     return bool(gradients) and all(

@@ -57,7 +57,10 @@ def _has_dtensors(part: object) -> bool:
 
 
 def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str, Any]:
-    """Return the state dict of the parts. mid_epoch: a data loader is being iterated."""
+    """Return a checkpoint of a State's components.
+
+    ``mid_epoch`` records whether a data loader is being iterated.
+    """
     if distributed_checkpoint.is_imported():
         distributed_checkpoint.install()
     saved, values, buffers, wrappers = {}, {}, {}, {}
@@ -84,13 +87,13 @@ def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
 def load_parts(
     parts: dict[str, Any], saved: dict[str, Any], rank: int
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Load the stateful parts. Returns the plain values, and the rank's own state, if any."""
+    """Load a checkpoint into a State's components; return its plain values and per-rank state."""
     shared, local = unpack_entry(saved.get(KEY, {}), rank)
     if shared.get("names") != sorted(parts):
         raise UsageError(
             f"State has {', '.join(parts)}, but the checkpoint has "
             f"{', '.join(shared.get('names', ())) or 'no State'}",
-            hint="load what state.state_dict() has returned into a State with the same parts",
+            hint="load the result of state.state_dict() into a State with the same parts",
         )
     if not local:
         _require_same_shards(parts, saved[KEY])
@@ -124,7 +127,7 @@ def _locate_shards(parts: dict[str, Any]) -> list[int]:
 
 
 def _require_same_shards(parts: dict[str, Any], entry: dict[str, Any]) -> None:
-    """Raise UsageError for the file of another rank, unless that rank is a replica of this one."""
+    """Raise UsageError if the checkpoint was saved by a rank with different model shards."""
     own = _locate_shards(parts)
     for key, (state,) in entry.items():
         if key != SHARED and state.get("shards", own) != own:
@@ -155,7 +158,7 @@ def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def _save_zero(optimizer: Optimizer, shard: Optimizer) -> dict[str, Any]:
-    """Return this rank's shard by global parameter index, so that DCP can repartition it."""
+    """Return this rank's ZeRO state by global parameter index, so that DCP can reshard it."""
     rest = Optimizer.state_dict(optimizer) | {"state": {}}  # ZeRO's own needs a consolidation
     saved = {KEY: rest.pop(KEY)} if KEY in rest else {}
     owned = _index_shard(optimizer, shard)
@@ -171,7 +174,7 @@ def _index_shard(optimizer: Optimizer, shard: Optimizer) -> dict[str, torch.Tens
 def _create_missing_state(optimizer: Optimizer) -> dict[int, Any]:
     """Return placeholder state for trainable parameters without any, by index.
 
-    A copy of the optimizer steps over zeros, so that neither state nor weights change.
+    A copy of the optimizer steps on zero tensors, so that neither state nor weights change.
     """
     from torch.distributed.checkpoint.state_dict import _init_optim_state
 
@@ -194,7 +197,7 @@ def _load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     if (shard := _find_zero_shard(optimizer)) is not None:
         if _index_shard(optimizer, shard).keys() - saved["state"].keys():
             raise UsageError(
-                "the checkpoint lacks this rank's shard of the ZeroRedundancyOptimizer",
+                "the checkpoint is missing this rank's shard of the ZeroRedundancyOptimizer",
                 hint=SHARD_HINT,
             )
         shard.state.clear()

@@ -1,13 +1,13 @@
-"""ElasticSampler: divides a dataset between ranks, also when ranks join and leave within an epoch.
+"""ElasticSampler: divides a dataset between ranks, even when ranks join and leave within an epoch.
 
 All epochs form one long sequence of samples. Each epoch is a permutation that every rank computes
 from the seed and the epoch's number. A cursor marks how far all ranks together have trained; from
 there on each of n ranks takes every n-th sample. Rules:
 
 - Every rank gets the same number of samples, so all take the same number of steps.
-- If an epoch's samples do not divide evenly, it is filled up with the first samples of the next
+- If an epoch's samples do not divide evenly, it is padded with the first samples of the next
   epoch, which then skips them.
-- So every sample is trained once per epoch, also if the number of ranks changes at a fence.
+- So every sample is trained once per epoch, even if the number of ranks changes at a fence.
 """
 
 from __future__ import annotations
@@ -23,14 +23,23 @@ from gradsum.integers import require_int
 
 
 class ElasticSampler(Sampler[int]):
-    """Use it instead of torch's DistributedSampler: ``DataLoader(dataset, sampler=sampler, ...)``.
+    """A replacement for ``DistributedSampler`` that lets ranks join and leave within an epoch.
 
-    Pass it to ``gradsum.State`` as well, and iterate with ``state.batches(loader)``.
+    Pass it to both the ``DataLoader`` and ``gradsum.State``, and iterate with
+    ``state.batches(loader)``.
     """
 
     def __init__(self, dataset: Sized, *, shuffle: bool = True, seed: int = 0) -> None:
-        """dataset: the whole dataset, the same on all ranks. shuffle: a new order in each epoch.
-        seed: of the shuffling, the same on all ranks. Raises ValueError for an empty dataset."""
+        """Create a sampler that starts at epoch 0.
+
+        Args:
+            dataset: The entire dataset, identical on all ranks.
+            shuffle: Whether to reshuffle in every epoch.
+            seed: The shuffling seed, identical on all ranks.
+
+        Raises:
+            ValueError: If the dataset is empty.
+        """
         if not len(dataset):
             raise ValueError("the dataset is empty")
         self.share = (0, 1)
@@ -41,7 +50,7 @@ class ElasticSampler(Sampler[int]):
         self._cursor = 0
 
     def __len__(self) -> int:
-        """Number of samples left for this rank in this epoch, the same on all ranks."""
+        """Return the number of samples left for each rank in this epoch."""
         rest = self._samples * (self._epoch + 1) - self._cursor
         return max(0, -(-rest // self.share[1]))
 
@@ -64,8 +73,12 @@ class ElasticSampler(Sampler[int]):
         return order
 
     def set_epoch(self, epoch: int) -> None:
-        """Move to an epoch; ``state.batches`` does it. The current epoch continues where it is, an
-        earlier one starts from its beginning."""
+        """Set the epoch. ``state.batches`` calls this automatically.
+
+        Args:
+            epoch: The epoch to sample. The current epoch keeps its progress; an earlier one
+                restarts.
+        """
         epoch = require_int(epoch, "epoch")
         start = self._samples * epoch
         if epoch != self._epoch:
@@ -73,15 +86,24 @@ class ElasticSampler(Sampler[int]):
         self._epoch = epoch
 
     def advance(self, samples: int) -> None:
-        """Every rank has trained this number of samples, or the rest of the epoch."""
+        """Record training progress, up to the end of the epoch.
+
+        Args:
+            samples: The number of samples that each rank has consumed since the last call.
+        """
         self._cursor += min(require_int(samples, "samples"), len(self)) * self.share[1]
 
     def divide(self, place: int, ranks: int) -> None:
-        """From now on divide between ``ranks`` ranks, of which this one is number ``place``."""
+        """Repartition the remaining samples.
+
+        Args:
+            place: This rank's index among the active ranks.
+            ranks: The number of active ranks.
+        """
         self.share = (require_int(place, "place", 0), require_int(ranks, "ranks", 1))
 
     def state_dict(self) -> dict[str, Any]:
-        """The progress of all ranks together. It can be loaded with any number of ranks."""
+        """Return the global sampling progress, which can be loaded with any number of ranks."""
         return {
             "samples": self._samples,
             "seed": self._seed,
@@ -90,10 +112,18 @@ class ElasticSampler(Sampler[int]):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from a saved ``state_dict``. Raises UsageError for another dataset size."""
+        """Restore the sampling progress.
+
+        Args:
+            state_dict: The result of ``state_dict()``.
+
+        Raises:
+            UsageError: If it was saved for a dataset of a different size.
+        """
         if state_dict["samples"] != self._samples:
             raise UsageError(
-                f"the dataset has {self._samples} samples here, {state_dict['samples']} elsewhere",
+                f"the dataset has {self._samples} samples here, "
+                f"{state_dict['samples']} in the checkpoint or on another rank",
                 hint="give every rank the whole dataset: the sampler divides it",
             )
         self._seed, self._epoch = state_dict["seed"], state_dict["epoch"]
@@ -101,12 +131,12 @@ class ElasticSampler(Sampler[int]):
 
 
 def sampler_of(loader: DataLoader[Any]) -> tuple[ElasticSampler, int]:
-    """A loader's ElasticSampler and its batch size; UsageError if it has another sampler."""
+    """Return a loader's ElasticSampler and batch size, or raise UsageError if it has none."""
     batches: Any = loader.batch_sampler
     sampler = batches.sampler if isinstance(batches, BatchSampler) else loader.sampler
     if isinstance(sampler, ElasticSampler):
         return sampler, batches.batch_size if isinstance(batches, BatchSampler) else 1
     raise UsageError(
-        f"the loader's sampler is a {type(sampler).__name__}",
-        hint="DataLoader(dataset, batch_size=..., sampler=gradsum.ElasticSampler(dataset))",
+        f"the loader's sampler is a {type(sampler).__name__}, not an ElasticSampler",
+        hint="use DataLoader(dataset, batch_size=..., sampler=gradsum.ElasticSampler(dataset))",
     )

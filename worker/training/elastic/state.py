@@ -1,14 +1,12 @@
-"""State: the state of a training loop, which lets ranks join and leave while the loop runs.
+"""The state of a training loop, which lets ranks join and leave while the loop runs.
 
-Rules:
-
-- The job changes only between two iterations, the same two on all ranks (E1).
-- What a loop does in an iteration depends only on the parts of its State. So a rank that joins
-  continues like the others once it has their parts.
-- A rank that joins receives all parts from the lowest rank that was there before, and never sends
-  its own initial weights. Then all ranks compare their parameters bit by bit; buffers, such as
-  running means, are each rank's own.
-- The others do not wait for a lost rank, and keep what it has contributed (E3).
+- Membership changes only between iterations, at the same iteration on all ranks (E1).
+- An iteration depends only on the components (*parts*) of the State, so a new rank can continue
+  like the others once it has received them.
+- A new rank receives all parts from the lowest existing rank, and never sends its own initial
+  weights. All ranks then compare their parameters bitwise. Buffers, such as running means, remain
+  per rank.
+- The other ranks do not wait for a lost rank, and keep its earlier contributions (E3).
 """
 
 from __future__ import annotations
@@ -42,14 +40,14 @@ _METHODS = {"steps", "epochs", "batches", "sync"}
 
 @runtime_checkable
 class Partitioned(Protocol):
-    """A part that is divided between the ranks, such as a sampler."""
+    """A component of a State that is partitioned across ranks, such as a sampler."""
 
     def divide(self, place: int, ranks: int) -> None:
-        """From now on there are ``ranks`` ranks, of which this one is number ``place``."""
+        """Repartition across ``ranks`` ranks, among which this rank has index ``place``."""
 
 
 class _Iteration(StepListener):
-    """The running iteration of one of a State's loops."""
+    """Tracks whether a step or epoch is in progress, and whether an optimizer stepped in it."""
 
     def __init__(self, client: Client, parts: list[tuple[str, Any]]) -> None:
         self.running = False
@@ -62,11 +60,11 @@ class _Iteration(StepListener):
         ]
 
     def begin(self) -> None:
-        """Enter the loop's body."""
+        """Record the start of a loop iteration."""
         self.running, self.stepped = True, not self._trackers
 
     def end(self) -> bool:
-        """Leave the loop's body. Returns whether the iteration counts."""
+        """Record the end of an iteration, and return whether to increment the loop counter."""
         counts, self.running = self.running, False
         return counts
 
@@ -80,12 +78,16 @@ class _Iteration(StepListener):
 
 
 class State:
-    """The parts of a training loop, as attributes. Plain values (numbers, strings, lists, dicts)
-    can be read and assigned::
+    """Training state that can be checkpointed and is sent to ranks that join the job.
 
-    state = gradsum.State(model=model, optimizer=optimizer, best=0.0)
-    for step in state.steps(10_000):
-        ...
+    Each component is an attribute. Plain values (numbers, strings, lists, dicts) can be read and
+    assigned.
+
+    Example::
+
+        state = gradsum.State(model=model, optimizer=optimizer, best=0.0)
+        for step in state.steps(10_000):
+            ...
     """
 
     step: int
@@ -128,8 +130,14 @@ class State:
         return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Resume from ``state_dict``, before the loop or inside it. Raises UsageError if the
-        checkpoint has other parts."""
+        """Resume from a checkpoint, before or inside the training loop.
+
+        Args:
+            state_dict: The result of ``state_dict()``.
+
+        Raises:
+            UsageError: If the checkpoint has different components than this State.
+        """
         values, own = load_parts(dict(self._parts()), state_dict, self._client.session.rank)
         for name, value in values.items():
             setattr(self, name, value)
@@ -139,7 +147,14 @@ class State:
             self._epoch.end()
 
     def steps(self, total: int) -> Iterator[int]:
-        """Yield ``step`` from its current value up to ``total`` - 1, the same on all ranks."""
+        """Iterate over training steps, letting ranks join and leave between them.
+
+        Args:
+            total: The total number of steps, including those already completed.
+
+        Yields:
+            The current ``step``, which is the same on all ranks.
+        """
         self._begin()
         while self.step < total:
             self._batch = None
@@ -148,7 +163,14 @@ class State:
             self._end_step()
 
     def epochs(self, total: int) -> Iterator[int]:
-        """Yield ``epoch`` from its current value up to ``total`` - 1; use ``batches`` inside."""
+        """Iterate over the remaining epochs. Use ``batches`` for the inner loop.
+
+        Args:
+            total: The total number of epochs, including those already completed.
+
+        Yields:
+            The current ``epoch``.
+        """
         self._begin()
         while self.epoch < total:
             self._step.end()
@@ -157,16 +179,21 @@ class State:
             self.epoch += self._epoch.end()
 
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Yield this rank's remaining batches of ``epoch``; each one counts as a ``step``.
+        """Yield this rank's remaining batches of the current epoch, counting each as a ``step``.
 
-        The loader's sampler must be an ElasticSampler and a part of this State. When ranks join or
-        leave, batches that the loader has prefetched are loaded again for the new division.
+        When ranks join or leave, the data is repartitioned and prefetched batches are reloaded.
+
+        Args:
+            loader: A data loader whose sampler is an ElasticSampler in this State.
+
+        Raises:
+            UsageError: If the loader has any other sampler.
         """
         sampler, size = sampler_of(loader)
         if not any(part is sampler for _, part in self._parts()):
             raise UsageError(
                 "the loader's sampler is not a part of this State",
-                hint="State(sampler=sampler, ...)",
+                hint="pass it as State(sampler=sampler, ...)",
             )
         self._begin()
         restart = True
@@ -198,11 +225,15 @@ class State:
         self.sync()
 
     def sync(self) -> None:
-        """Let ranks join and leave here. For loops that use neither ``steps`` nor ``batches``: call
-        it before the first iteration and after each.
+        """Let ranks join and leave the job at this point.
 
-        The first call gives every rank the state of the lowest one, or of the running job. Raises
-        SystemExit(0) if this process was asked to leave, or if the job ended before it could join.
+        Loops that use neither ``steps`` nor ``batches`` must call it before the first iteration and
+        after each one. The first call copies the state from the lowest rank, or from the running
+        job.
+
+        Raises:
+            SystemExit: With code 0, if this process was asked to leave or the job finished before
+                it could join.
         """
         client, session = self._client, self._client.session
         client.apply_delayed_steps()
@@ -229,7 +260,7 @@ class State:
         self._fence = era.fence
 
     def _start(self, fence: int, resumed: dict[int, str | None]) -> None:
-        """Give all ranks a common start, unless each has loaded its own part of one checkpoint."""
+        """Broadcast the initial state, unless every rank has loaded its own checkpoint data."""
         loaded = {rank: where for rank, where in resumed.items() if where is not None}
         if len(set(loaded.values())) > 1:
             raise MismatchError(
@@ -237,7 +268,7 @@ class State:
                 hint="load the newest one that all ranks have saved, or one rank's on all of them",
             )
         if len(loaded) < len(resumed):
-            if loaded and not self._client.outer:  # local steps send shards between their sites
+            if loaded and not self._client.outer:  # local SGD broadcasts shards between replicas
                 self._require_shards(fence)
             ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))
             self._share(fence, ranks, ranks)
@@ -257,7 +288,7 @@ class State:
     def _send_to_new_ranks(
         self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]
     ) -> None:
-        """Send the state from the lowest rank that was there before to those that have joined."""
+        """Send the state from the lowest existing rank to the ranks that just joined."""
         before = [rank for rank in ranks if rank not in joined]
         new = [rank for rank in ranks if rank in joined]
         if not before or not new:
@@ -271,7 +302,7 @@ class State:
                 join_call.require_in_sync(self._client, dict(part.named_parameters()))
 
     def _share(self, fence: int, senders: Sequence[int], receivers: Sequence[int]) -> None:
-        """Send the first giver's state to all takers; if that rank is lost meanwhile, the next."""
+        """Send the state from the first sender to all receivers, trying the next if it is lost."""
         session = self._client.session
         for root in senders:
             ranks = (root, *(rank for rank in receivers if rank != root))
@@ -281,7 +312,7 @@ class State:
         raise PeerLost("all ranks that held the job's state were lost", hint="start the job again")
 
     def _transfer(self, root: int, ranks: tuple[int, ...]) -> bool:
-        """Send or receive the state; False if the sender was lost."""
+        """Broadcast the state from ``root`` to ``ranks``. Return False if the sender was lost."""
         session = self._client.session
         if root not in session.ranks:
             return False  # lost together with the previous sender

@@ -32,7 +32,7 @@ from gradsum.worker.training.hierarchical.buckets import (
 )
 from gradsum.worker.training.hierarchical.two_level_sums import TwoLevelSums, sums_by_machine
 from gradsum.worker.training.optimizer.gradient_pushes import Pushes
-from gradsum.worker.training.optimizer.parameters import Round, Tracked
+from gradsum.worker.training.optimizer.parameters import TensorRound, Tracked
 from gradsum.worker.training.optimizer.window import WindowEnd
 
 
@@ -40,7 +40,7 @@ def pushes_for(
     client: Client,
     groups: list[dict[str, Any]],
     tracked: Sequence[Tracked],
-    rivals: Sized,
+    overlapping: Sized,
     average: bool,
     compression: CompressionState,
 ) -> Pushes:
@@ -51,8 +51,8 @@ def pushes_for(
     devices = (p.device for group in groups for p in group["params"] if p.requires_grad)
     sums = sums_by_machine(client, next(devices, torch.device("cpu")))
     if sums is None:
-        return Pushes(client.session, tracked, rivals, average, compression)
-    return BucketPushes(client.session, tracked, rivals, average, compression, sums)
+        return Pushes(client.session, tracked, overlapping, average, compression)
+    return BucketPushes(client.session, tracked, overlapping, average, compression, sums)
 
 
 class BucketPushes(Pushes):
@@ -62,12 +62,12 @@ class BucketPushes(Pushes):
         self,
         session: Session,
         tracked: Sequence[Tracked],
-        rivals: Sized,
+        overlapping: Sized,
         average: bool,
         compression: CompressionState,
         sums: TwoLevelSums,
     ) -> None:
-        super().__init__(session, tracked, rivals, average, compression)
+        super().__init__(session, tracked, overlapping, average, compression)
         self.waits = sums.waits or compression.stateful  # a commit must follow the encoding
         self._sums = sums
         self._buckets: list[MachineBucket] = []
@@ -111,7 +111,7 @@ class BucketPushes(Pushes):
             self._compression.keep_local(self._tracked[index].parameter, grad)
         self._rounds[self._positions[index][0]].add_gradient(index, grad)
         self._enter(index, grad, wanted=True)
-        if not self._rivals:  # otherwise another optimizer may be the one that steps
+        if not self._overlapping:  # otherwise another optimizer may be the one that steps
             self._begin_complete()
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
@@ -139,10 +139,12 @@ class BucketPushes(Pushes):
         """
         tracked = self._tracked[index]
         number, position = self._positions[index]
-        target = tracked.empty_grad if grad is None or self._rivals else grad
+        target = tracked.empty_grad if grad is None or self._overlapping else grad
         part = GradientInBucket(tracked.spec.name, self._rounds[number], position, target)
-        priority = self._urgency.get(index, index)
-        self._open_rounds.append(Round(tracked, part, part if wanted else None, grad, priority))
+        priority = self._priorities.get(index, index)
+        self._open_rounds.append(
+            TensorRound(tracked, part, part if wanted else None, grad, priority)
+        )
 
     def _begin_complete(self) -> None:
         """Start reducing buckets in order, up to the first one with a missing gradient."""
@@ -154,7 +156,7 @@ class BucketPushes(Pushes):
 
     def _begin(self) -> None:
         round_ = self._rounds[self._begun]
-        priority = min(self._urgency.get(index, index) for index in round_.bucket.parameters)
+        priority = min(self._priorities.get(index, index) for index in round_.bucket.parameters)
         prepare = partial(self._prepare_coder, round_.bucket)
         round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
         self._begun += 1

@@ -1,6 +1,6 @@
 """RunningSynchronizer: asynchronous training, in which no rank waits for another.
 
-The servers keep the common parameters as running values (R1). After a step a rank adds its delta,
+The servers keep the global parameters as running values (R1). After a step a rank adds its delta,
 unless the previous one is still in flight. The reply includes what the others have added.
 
 A running value cannot be overwritten, so loaded weights start a new *generation* of values.
@@ -30,14 +30,17 @@ from gradsum.worker.training.steps.weights import to_local
 
 
 class RunningParameters:
-    """Parameters of one type as a running value, which starts from the root's weights."""
+    """Parameters of one dtype and device whose global values are stored on the servers.
+
+    The values are initialized from the lowest rank's weights.
+    """
 
     def __init__(self, group: ReplicaGroup, name: str, parameters: Sequence[torch.Tensor]) -> None:
         self.name = name
         self.parameters = parameters
         self.trained = False
         self._group = group
-        self._baselines = [to_local(p).clone() for p in parameters]  # what the servers know of
+        self._baselines = [to_local(p).clone() for p in parameters]  # without unsent updates
         flat = self._allocate().zero_()
         (self._entry,) = group.register([name], flat, op=STATE, root=group.root)
         if group.session.rank == group.root:
@@ -53,7 +56,7 @@ class RunningParameters:
         return self._entry.sum(self._group.session, flat, reply, average=False, priority=0)
 
     def push_delta(self) -> None:
-        """Add this rank's delta, divided by the number of replicas."""
+        """Add this rank's parameter delta, divided by the replica count, to the servers' values."""
         flat = self._allocate()
         views = split_like(flat, self._baselines)
         for parameter, baseline, delta in zip(self.parameters, self._baselines, views, strict=True):
@@ -63,15 +66,15 @@ class RunningParameters:
         self.trained = False
 
     def is_ready(self) -> bool:
-        """Return whether ``apply_reply`` would not wait."""
+        """Return whether the servers have replied to the last push."""
         return self._open is None or self._open.handle.done()
 
     def is_finite(self) -> bool:
-        """Return whether the value has no infinity or NaN, which no delta could remove."""
+        """Return whether the parameters are free of inf and NaN, which no delta could repair."""
         return all(bool(each.isfinite().all()) for each in self._baselines)
 
     def take_reply(self) -> torch.Tensor | None:
-        """Wait for the reply in flight, if there is one."""
+        """Wait for and return the servers' parameter values, or None if no push is in flight."""
         started, self._open = self._open, None
         if started is None:
             return None
@@ -79,7 +82,7 @@ class RunningParameters:
         return started.finish()
 
     def apply_reply(self) -> None:
-        """Continue from the common parameters plus what this rank has learned since its push."""
+        """Set the parameters to the servers' values plus the local updates since the last push."""
         if (reply := self.take_reply()) is None:
             return
         views = split_like(reply, self._baselines)
@@ -89,7 +92,7 @@ class RunningParameters:
 
 
 class RunningSynchronizer(Synchronizer):
-    """``slack=None``. window: the least number of steps between two pushes."""
+    """Fully asynchronous training (``slack=None``), pushing at most every ``window`` steps."""
 
     def __init__(
         self,
@@ -193,7 +196,7 @@ class RunningSynchronizer(Synchronizer):
         self.left = True
 
     def restore(self, state: dict[str, Any] | None) -> None:
-        """Do nothing: a rank reads the running values in its first step."""
+        """Do nothing, since a new rank reads the parameters from the servers in its first step."""
 
     def save_state(self, optimizer: torch.optim.Optimizer) -> SavedState:
         return SavedState({"position": None, "windows": self.windows}, {"windows": self.windows})

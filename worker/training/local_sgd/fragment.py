@@ -1,11 +1,12 @@
-"""Fragment: parameters whose deltas are averaged together while training continues.
+"""A subset of the model whose parameter deltas are averaged together while training continues.
 
-The *common* parameters are equal on all ranks. A rank's own parameters are the common ones, plus
-its deltas in flight, plus what it has not sent yet. The first two terms are its *baseline*, which
-is computed for one parameter at a time and never stored.
+The *global* parameters (``common``) are equal on all ranks. A rank's local parameters are the
+global ones, plus its deltas in flight, plus its unsent updates. The first two terms are its
+*baseline*, which is computed for one parameter at a time and never stored.
 
-With error feedback, what compression drops returns to the rank's own parameters. If it were kept
-aside, the rank would learn it again in each round, and the accumulated residual would overshoot.
+With error feedback, the compression residual is added back to the local parameters. If it were
+stored separately, the rank would relearn it in each round, and the accumulated residual would
+overshoot.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ Views = dict[int, torch.Tensor]
 
 @dataclass
 class DeltaRound:
-    """One round of a fragment: views of flat buffers, by parameter index.
+    """The buffers of one round of delta averaging, as views keyed by parameter index.
 
-    deltas: what this rank has sent. Empty in a blocking round, whose means overwrite them.
+    ``deltas`` holds this rank's contribution. It is empty in a blocking round, which averages in
+    place.
     """
 
     means: Views = field(default_factory=dict)
@@ -49,7 +51,7 @@ class DeltaRound:
     sums: list[tuple[Sum, Entry, Views]] = field(default_factory=list)
 
     def wait(self) -> None:
-        """Wait for the means."""
+        """Wait for the averaged deltas, and collect the compression residuals."""
         for started, entry, views in self.sums:
             started.handle.wait()
             started.finish()
@@ -62,7 +64,7 @@ class DeltaRound:
 
 
 class Fragment:
-    """A part of the model with its common values and its rounds in flight."""
+    """A subset of the parameters, with their global values and the deltas in flight."""
 
     def __init__(
         self,
@@ -91,7 +93,7 @@ class Fragment:
         self._velocities: Views = {}
 
     def add_parameter(self, index: int, parameter: torch.Tensor) -> None:
-        """Add a parameter. Its common value is zero until ``set_common``."""
+        """Add a parameter. Its global value is zero until ``set_common`` is called."""
         device = "cpu" if self._offload else parameter.device
         self.parameters[index] = parameter
         self.common[index] = parameter.detach().to(device, widen(parameter.dtype), copy=True)
@@ -100,7 +102,7 @@ class Fragment:
             self._outer.place_state(parameter, self.common[index])
 
     def set_common(self, index: int, value: torch.Tensor) -> None:
-        """Replace a common value. The rounds in flight no longer apply to it."""
+        """Overwrite a parameter's global value, and drop its deltas in flight."""
         to_local(self.common[index]).copy_(to_local(value))
         self._velocities.pop(index, None)
         for round_ in self.rounds:
@@ -108,7 +110,10 @@ class Fragment:
             round_.deltas.pop(index, None)
 
     def compute_baseline(self, index: int) -> torch.Tensor:
-        """Return a parameter's baseline in its own dtype, so that rounding is not a delta."""
+        """Return a parameter's global value plus this rank's deltas in flight.
+
+        The result has the parameter's dtype, so that rounding error is not mistaken for an update.
+        """
         value = common = to_local(self.common[index])
         for round_ in self.rounds:
             if (delta := round_.deltas.get(index)) is not None:
@@ -116,7 +121,7 @@ class Fragment:
         return value.to(self.parameters[index].dtype)
 
     def find_unsent(self) -> list[int]:
-        """Return the parameters that differ from their baselines."""
+        """Return the indices of the parameters with local updates that have not been sent."""
         return [
             index
             for index, p in self.parameters.items()
@@ -138,7 +143,10 @@ class Fragment:
         return self._group.register([name], like, wire)[0]
 
     def prepare_sync(self, *, blocking: bool, compress: bool = True) -> None:
-        """Start to average the deltas of ``trained``. blocking: ``perform_sync`` follows now."""
+        """Start averaging the deltas of the parameters trained since the last round.
+
+        Pass ``blocking=True`` if ``perform_sync`` follows immediately, which saves a buffer.
+        """
         round_ = DeltaRound()
         trained = {index: p for index, p in self.parameters.items() if index in self.trained}
         for indices in group_by_type(trained):
@@ -168,14 +176,17 @@ class Fragment:
         out.copy_(to_local(self.parameters[index])).sub_(baseline)
 
     def is_ready(self) -> bool:
-        """Return whether ``perform_sync`` would not wait."""
+        """Return whether the averaged deltas of the oldest round have arrived."""
         return bool(self.rounds) and all(each.handle.done() for each, *_ in self.rounds[0].sums)
 
     def perform_sync(self, *, plain: bool = False) -> None:
-        """Wait for the oldest round and apply it. plain: without outer optimizer or momentum."""
+        """Wait for the oldest round's averaged deltas, and apply them to the parameters.
+
+        ``plain=True`` bypasses the outer optimizer and momentum.
+        """
         round_ = self.rounds[0]
         round_.wait()
-        unsent = round_.deltas  # their memory now takes what the rank has learned since
+        unsent = round_.deltas  # reuse the buffers for the updates made since they were sent
         for index, delta in unsent.items():
             self._read_delta(index, delta)
         self.rounds.popleft()
@@ -202,14 +213,14 @@ class Fragment:
             self._outer.step(parameters, [self.common[i] for i in means], list(means.values()))
 
     def clear(self) -> None:
-        """Discard all parameters, and the rounds in flight once they have ended."""
+        """Wait for the rounds in flight, discard their results, and remove all parameters."""
         while self.rounds:
             self.rounds.popleft().wait()
         self.parameters, self.common, self._velocities = {}, {}, {}
         self.trained, self._sent = set(), 0
 
     def save_state(self) -> tuple[dict[str, Any], list[list[Views]]]:
-        """Return the common state and this rank's own. Waits for means without applying them."""
+        """Return the global and per-rank state. Waits for pending rounds without applying them."""
         for round_ in self.rounds:
             round_.wait()
         common = {
@@ -225,7 +236,7 @@ class Fragment:
     def load_state(
         self, parameters: list[torch.Tensor], common: dict[str, Any], own: list[list[Views]] | None
     ) -> None:
-        """Restore a saved state. Without ``own``, this rank counts as having sent the means."""
+        """Restore a saved state. Without the per-rank ``own``, use the averages as local deltas."""
         self.clear()
         for index, value in common["values"].items():
             self.add_parameter(index, parameters[index])

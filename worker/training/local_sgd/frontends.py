@@ -1,4 +1,4 @@
-"""What users hold: the context manager of LocalSGD and DiLoCo, and the optimizer with ``slack``."""
+"""The LocalSGD and DiLoCo context manager, and the bounded-staleness optimizer."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Named = list[tuple[str, torch.Tensor]]
 
 
 class LocalSteps:
-    """A context manager inside which ``optimizer`` steps with this rank's own gradients."""
+    """A context manager in which ranks step on local gradients and synchronize periodically."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class LocalSteps:
         compression: Compressor | str | None = None,
         offload: bool = False,
     ) -> None:
-        """See ``wrappers.DiLoCo``. outer: None to average the parameters."""
+        """Validate the arguments of ``gradsum.DiLoCo``, or of LocalSGD if ``outer`` is None."""
         every, parts = (
             require_int(sync_every, "sync_every", 1),
             require_int(fragments, "fragments", 1),
@@ -59,7 +59,7 @@ class LocalSteps:
         if parts > every:
             raise UsageError(
                 f"fragments={parts}, but sync_every={every}",
-                hint="use fewer fragments: each is sent after another step",
+                hint="use fewer fragments: each needs its own step within sync_every",
             )
         _require_unmanaged(client, optimizer)
         named = _name_parameters(model, optimizer)
@@ -79,7 +79,10 @@ class LocalSteps:
 
     def __enter__(self) -> Self:
         if self._synchronizer is not None:
-            raise UsageError("this block is in use", hint="leave it before you enter it again")
+            raise UsageError(
+                "this LocalSGD or DiLoCo context is already in use",
+                hint="exit it before entering it again",
+            )
         client, model = self._client, self._model
         compressor = resolve_compression(
             client, self._compression, client.session.settings.compression
@@ -113,7 +116,10 @@ class LocalSteps:
 
     def _require_entered(self, call: str) -> Synchronizer:
         if self._synchronizer is None:
-            raise UsageError(f"{call} outside of the block", hint="call it inside `with`")
+            raise UsageError(
+                f"{call} outside of the block of LocalSGD or DiLoCo",
+                hint="call it inside the `with` statement",
+            )
         return self._synchronizer
 
     def flush(self) -> None:
@@ -138,16 +144,16 @@ class LocalSteps:
 
 
 class Stale(torch.optim.Optimizer):
-    """Added to the class of an optimizer with ``slack`` or ``window``.
+    """The mixin that ``DistributedOptimizer`` adds when ``slack`` or ``window`` is set.
 
-    It has the methods of a lock-step optimizer, so that a training loop need not change.
+    It has the methods of the synchronous optimizer, so that training loops work unchanged.
     """
 
     _steps: Synchronizer
 
     @property
     def windows(self) -> int:
-        """Number of steps of this rank."""
+        """The number of steps that this rank has taken."""
         return self._steps.windows
 
     def flush(self) -> None:
@@ -159,23 +165,23 @@ class Stale(torch.optim.Optimizer):
         self._steps.tracker.skip_step()
 
     def synchronize(self) -> None:
-        """Do nothing: gradients are not sent."""
+        """Do nothing, since this optimizer exchanges parameter deltas instead of gradients."""
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Do nothing: gradients are not sent."""
+        """Do nothing, since this optimizer exchanges parameter deltas instead of gradients."""
         yield
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Do nothing: gradients are not sent."""
+        """Do nothing, since this optimizer exchanges parameter deltas instead of gradients."""
         yield
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Do nothing: ``step()`` uses whatever has accumulated."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Copies and pickles are plain optimizers: they do not take part in the job."""
+        """Copy or pickle this as a plain optimizer that is not connected to the job."""
         return reduce_unwrapped(self)
 
 
@@ -189,14 +195,17 @@ def wrap_stale(
     slack: int | None,
     window: int,
 ) -> Stale:
-    """Make ``optimizer`` a Stale one, in place. Collective. slack: None for no bound."""
+    """Wrap ``optimizer`` in place for asynchronous training. Collective.
+
+    ``slack`` bounds the staleness; None leaves it unbounded.
+    """
     client.session.check()
     _require_unmanaged(client, optimizer)
     compressor = resolve_compression(client, compression, client.session.settings.compression)
     if slack is None and compression is not None and compressor.name != "none":
         raise UsageError(
-            f"slack=None with compression={compressor.name}",
-            hint="leave out compression: what it loses would add up in the common parameters",
+            f"slack=None with compression={compressor.name} is not supported",
+            hint="omit compression: its error would accumulate in the global parameters",
         )
     groups = optimizer.param_groups
     named = ParameterNames(groups, named_parameters, model).fresh(groups)
@@ -242,7 +251,7 @@ def _warn_if_untested(coding: str) -> None:
 
 
 def _name_tensors(model: torch.nn.Module) -> Named:
-    """Return the tensors of the model's state dict, tied ones once."""
+    """Return the named tensors of the model's state dict, listing tied weights once."""
     items = model.state_dict(keep_vars=True).items()
     names = {value: plain_name(key) for key, value in items if isinstance(value, torch.Tensor)}
     for key, parameter in model.named_parameters():  # some models save only a part of them
@@ -271,7 +280,7 @@ def _require_unmanaged(client: Client, optimizer: torch.optim.Optimizer) -> None
     if any(each.optimizer is inner for each in client.outer.values()):
         raise UsageError(
             "the optimizer is inside a LocalSGD or DiLoCo block already",
-            hint="leave that block first",
+            hint="exit that block first",
         )
 
 
@@ -285,7 +294,7 @@ def _require_outer(
     missing = [name for name, p in named if p.requires_grad and p not in held]
     if missing:
         raise UsageError(
-            f"the outer optimizer lacks {len(missing)} parameters, such as {missing[0]!r}",
+            f"the outer optimizer is missing {len(missing)} parameters, such as {missing[0]!r}",
             tensor=missing[0],
-            hint="give it all that the inner one has: model.parameters()",
+            hint="create both optimizers from model.parameters()",
         )

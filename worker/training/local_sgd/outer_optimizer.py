@@ -1,8 +1,7 @@
-"""Steps DiLoCo's outer optimizer on the common parameters.
+"""Steps DiLoCo's outer optimizer on the global parameters.
 
-The user builds the optimizer over the model's parameters, and its state stays keyed by them. For
-the duration of a step the common parameters take their place, so the state has the dtype and the
-device of those.
+The user creates the optimizer from the model's parameters, and its state stays keyed by them. The
+global parameters are swapped in during a step, so the state has their dtype and device.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class OuterOptimizer:
         held = set(parameters_of(self._optimizer))
         if missing := sum(parameter not in held for parameter in parameters):
             raise UsageError(
-                f"the outer optimizer lacks {missing} parameters that the inner one trains",
+                f"the outer optimizer is missing {missing} parameters that the inner one trains",
                 hint="call add_param_group() on both optimizers, or build the outer one over "
                 "model.parameters()",
             )
@@ -71,7 +70,7 @@ class OuterOptimizer:
         common: Sequence[torch.Tensor],
         deltas: Sequence[torch.Tensor],
     ) -> None:
-        """Update ``common``, the values of ``parameters``. Overwrites ``deltas``."""
+        """Apply an outer step to ``common``, the global parameter values. Overwrites ``deltas``."""
         optimizer = self._optimizer
         self._require_held(parameters)
         if self._probed:
@@ -141,13 +140,13 @@ class OuterOptimizer:
         self._probed, self.restored = False, {}
 
     def place_state(self, parameter: torch.Tensor, common: torch.Tensor) -> None:
-        """Move the state of a parameter to where its common value is."""
+        """Convert a parameter's optimizer state to the dtype and device of its global value."""
         if parameter in self._optimizer.state:
             self._optimizer.state[parameter] = _place(self._optimizer.state[parameter], common)
 
 
 def _place(state: dict[str, Any], common: torch.Tensor) -> dict[str, Any]:
-    """Return a parameter's state with the dtype, device and sharding of its common value."""
+    """Return a parameter's state with the dtype, device and sharding of its global value."""
     like, placed = to_local(common), dict(state)
     for name, value in state.items():
         if isinstance(value, torch.Tensor) and name != "step":

@@ -1,4 +1,4 @@
-"""The ranks that hold the same parameters, or under FSDP2 the same shard of them."""
+"""Collectives among replicas: ranks with the same parameters, or the same FSDP2 shard."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ReplicaGroup:
         self.shard = f"{[mesh.get_coordinate() for mesh in meshes]} of {shapes}" if meshes else ""
         """This rank's position in its device meshes; empty if the model is not sharded."""
         self.ranks: tuple[int, ...] = ()
-        """Empty for all ranks of the job."""
+        """The ranks of the group; empty if it includes the entire job."""
         if meshes:
             require_fixed(session, "FSDP")
             seen = session.gather("meshes of sites", (shapes, self.shard))
@@ -51,23 +51,23 @@ class ReplicaGroup:
     def register(
         self, names: Sequence[str], like: torch.Tensor, wire: str | None = None, **policy: Any
     ) -> list[Entry]:
-        """Return the entries of tensors that are summed over the group."""
+        """Register tensors to be summed across the replicas, and return their entries."""
         prefix = f"{self.name}.shard{self.root}" if self.ranks else self.name
         chosen = Policy(ranks=self.ranks, **policy)
         return self.client.enter([spec_of(f"{prefix}.{n}", like, chosen, 1, wire) for n in names])
 
     def gather(self, subject: str, value: Any) -> list[Any]:
-        """Return the values of all ranks of the job, including those of other shards."""
+        """All-gather ``value`` across the entire job, including ranks with other shards."""
         return list(self.session.gather(f"{subject} of local steps", value).values())
 
     def broadcast(self, named: Sequence[tuple[str, torch.Tensor]]) -> None:
-        """Overwrite tensors with those of the root."""
+        """Broadcast tensors in place from the group's lowest rank."""
         if len(self.ranks) != 1:
             pairs = [(f"local steps.{name}", to_local(tensor)) for name, tensor in named]
             broadcast.tensors(self.client, pairs, self.root, self.ranks)
 
     def broadcast_value(self, value: Any) -> Any:
-        """Return the root's value."""
+        """Broadcast a Python value from the group's lowest rank, and return it."""
         if len(self.ranks) == 1:
             return value
         return broadcast.value(self.client, value, self.root, "local steps", self.ranks)
@@ -90,7 +90,7 @@ def group_by_type(parameters: dict[int, torch.Tensor]) -> list[list[int]]:
 
 
 def widen(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype of common parameters: at least float32."""
+    """Return ``dtype`` promoted to at least float32, for the global parameters."""
     return torch.promote_types(dtype, torch.float32)
 
 

@@ -27,10 +27,11 @@ _LOG = logging.getLogger("gradsum.worker")
 
 
 class RoundSynchronizer(Synchronizer):
-    """Local SGD, DiLoCo and bounded staleness.
+    """Implements local SGD, DiLoCo and bounded staleness by averaging parameter deltas.
 
-    clocks: one for each fragment. eager: apply a mean as soon as it arrives, before it is due.
-    offload: keep the common parameters and the outer state on the host.
+    ``schedules`` has one entry per model fragment. ``eager`` applies each average as soon as it
+    arrives, even before it is due. ``offload`` keeps the global parameters and the outer
+    optimizer's state in host memory.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class RoundSynchronizer(Synchronizer):
             ([tuple(schedule) for schedule in schedules], outer is None, group.shard)
         )
         self._eager = eager
-        self._step = 0  # of the clocks, which restart at each flush
+        self._step = 0  # position in the schedules, which restart at each flush
         self._total = 0  # the same without restarts
         self._started = False
         self._preloaded: SavedState | None = None
@@ -83,7 +84,7 @@ class RoundSynchronizer(Synchronizer):
         self._fragments = []  # frees their memory without waiting for the garbage collector
 
     def _restart(self) -> None:
-        """Take the current weights as common, in consecutive fragments of about equal size."""
+        """Reset the global weights to the current ones, split into fragments of similar size."""
         self._votes.verify()
         self._votes.clear()
         self._step = self._total = 0
@@ -196,7 +197,7 @@ class RoundSynchronizer(Synchronizer):
         seen = self.group.gather("unsent parameters", (own, self.group.shard, common))
         if any(shard == self.group.shard and other != common for _, shard, other in seen):
             _LOG.warning(
-                "the common parameters differ between ranks: give the outer optimizer the same "
+                "the global parameters differ between ranks: give the outer optimizer the same "
                 "learning rate, state and type of device on all ranks, and load one checkpoint"
             )
         unsent = {index for indices, *_ in seen for index in indices}
@@ -215,8 +216,8 @@ class RoundSynchronizer(Synchronizer):
     def leave(self) -> None:
         if self.group.shard:
             raise UsageError(
-                "join() with a sharded model: the ranks of a site need each other in every step",
-                hint="call skip_step() for each batch that a site lacks",
+                "join() with a sharded model is not supported: every step needs all shards",
+                hint="call skip_step() for each batch that a site is missing",
             )
         self.inspect_parameters()
         waiting = [fragment for fragment in self._fragments if fragment.trained]
@@ -279,9 +280,10 @@ class RoundSynchronizer(Synchronizer):
         self._votes.load_state_dict((own or common)["votes"])
 
     def save_state(self, optimizer: torch.optim.Optimizer) -> SavedState | None:
-        """Return the state, with references to this rank's weights, buffers and optimizer state.
+        """Return the synchronization state, plus this rank's weights, buffers and optimizer state.
 
-        torch.distributed.checkpoint takes those for replicas, and stores only one rank's.
+        The latter are included by reference, because torch.distributed.checkpoint assumes that they
+        are replicated and would store only one rank's copy.
         """
         if self.left or self.group.session.outside:
             return None
@@ -324,7 +326,7 @@ class RoundSynchronizer(Synchronizer):
             self._restore_inner(own["inner"])
 
     def _resume(self, state: SavedState) -> None:
-        """Restore a state that was loaded before the start, which has broadcast the weights."""
+        """Restore a checkpoint that was loaded before ``start`` broadcast the weights."""
         common, own = state
         self._load_rounds(common, own)
         if self._outer is not None:
@@ -344,7 +346,7 @@ class RoundSynchronizer(Synchronizer):
         return dict(enumerate(buffers))
 
     def _write_weights(self, values: dict[int, torch.Tensor]) -> None:
-        """Set the parameters to ``values``, and the others to their baselines."""
+        """Write ``values`` to their parameters, and drop the unsent updates of all others."""
         for fragment in self._fragments:
             for index, parameter in fragment.parameters.items():
                 value = values[index] if index in values else fragment.compute_baseline(index)

@@ -13,8 +13,13 @@ _BUCKETS: Final = 16
 
 
 class SyncSchedule(NamedTuple):
-    """every: steps in a round. delay: steps that a rank may begin after a round was sent, and
-    before its mean is applied. first: the step that ends the first round, by default ``every``."""
+    """Determines after which steps parameter deltas are sent and their averages applied.
+
+    Args:
+        every: Steps per synchronization round.
+        delay: Steps that a rank may start between sending a round and applying its average.
+        first: The step that completes the first round. Defaults to ``every``.
+    """
 
     every: int
     delay: int = 0
@@ -22,25 +27,25 @@ class SyncSchedule(NamedTuple):
 
     @classmethod
     def stale(cls, window: int, slack: int) -> SyncSchedule:
-        """Bounded staleness: ``slack + 1`` rounds of ``window`` steps may be open."""
+        """Return a schedule with up to ``slack + 1`` rounds of ``window`` steps in flight."""
         return cls(window, (slack + 1) * window - 1)
 
     def sent(self, step: int) -> int:
-        """Rounds that have been sent when ``step`` steps are done."""
+        """Return the number of synchronization rounds sent after ``step`` steps."""
         first = self.first or self.every
         return 0 if step < first else (step - first) // self.every + 1
 
     def due(self, step: int) -> int:
-        """Rounds that must be applied when ``step`` steps are done, before the next one begins."""
+        """Return the number of rounds that must be applied before step ``step + 1`` starts."""
         return self.sent(step - self.delay)
 
     def covered(self, rounds: int) -> int:
-        """Steps of each rank that so many rounds contain."""
+        """Return the number of local steps included in the first ``rounds`` rounds."""
         return 0 if rounds == 0 else (self.first or self.every) + (rounds - 1) * self.every
 
     @property
     def open(self) -> int:
-        """Rounds that may be open at once."""
+        """The maximum number of synchronization rounds in flight."""
         return self.delay // self.every + 1
 
     def sends_at(self, step: int) -> bool:
@@ -49,14 +54,14 @@ class SyncSchedule(NamedTuple):
 
 
 class StalenessHistogram:
-    """A histogram of how many steps of other ranks each step lacks: 0, 1, up to 2, 4, 8, ..."""
+    """A histogram of staleness in steps, with upper bounds 0, 1, 2, 4, 8, ..."""
 
     def __init__(self) -> None:
         self.counts = [0] * _BUCKETS  # read by another thread, so it keeps its length
         self.maximum = 0
 
     def add(self, missing: int) -> None:
-        """Count a step that begins without the last ``missing`` steps of each other rank."""
+        """Record a step whose weights are ``missing`` steps behind the other ranks' updates."""
         self.maximum = max(self.maximum, missing)
         bucket = (missing - 1).bit_length() + 1 if missing else 0
         self.counts[min(bucket, _BUCKETS - 1)] += 1

@@ -1,7 +1,7 @@
-"""Synchronizer: the base class that follows the steps and the parameters of a local optimizer.
+"""The base class for training modes in which ranks step locally and exchange parameter deltas.
 
-Subclasses exchange deltas in rounds (rounds.py) or through values on the servers (running.py). A
-parameter is identified by its index in the optimizer.
+Subclasses average deltas in rounds (rounds.py) or add them to values on the servers
+(asynchronous.py). A parameter is identified by its index in the optimizer.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ from gradsum.worker.training.steps.weights import WeightWatch, to_local
 
 
 def _load_module(original: Callable[..., Any], module: Any, *args: Any, **kwargs: Any) -> Any:
-    """Report a ``load_state_dict``. A hook would end up in copies and pickles of the model."""
+    """Run ``Module.load_state_dict``, and notify the synchronizers of the loaded parameters.
+
+    The method is patched because a hook would end up in copies and pickles of the model.
+    """
     result = original(module, *args, **kwargs)
     written = set(module.parameters()) if _active else set()
     for each in filter(None, (reference() for reference in _active.valuerefs())):
@@ -39,7 +42,7 @@ _active: weakref.WeakValueDictionary[int, Synchronizer] = weakref.WeakValueDicti
 
 
 class Synchronizer(StepListener, ABC):
-    """Keeps the replicas of one optimizer's parameters together."""
+    """Synchronizes the parameters of an optimizer that steps independently on each rank."""
 
     state_name = "local_sgd"
 
@@ -50,7 +53,7 @@ class Synchronizer(StepListener, ABC):
         self.optimizer = unwrap_optimizer(optimizer)
         self.model = model
         self.parameters: dict[int, torch.Tensor] = {}
-        """Those that have been trainable at some time."""
+        """The parameters that have ever been trainable, by index."""
         self.watch = WeightWatch(self.parameters)
         self.windows = 0
         """Steps of this rank, including skipped ones."""
@@ -63,7 +66,7 @@ class Synchronizer(StepListener, ABC):
         self._missing = 0
 
     def open(self, named: list[tuple[str, torch.Tensor]]) -> None:
-        """Start on all ranks. named: the tensors to copy from the lowest rank."""
+        """Start synchronizing, after broadcasting ``named`` from the lowest rank. Collective."""
         client, held = self.group.client, set(parameters_of(self.optimizer))
         others = {p for each in client.outer.values() for p in each.parameters.values()} - held
         try:
@@ -83,7 +86,7 @@ class Synchronizer(StepListener, ABC):
         client.outer[self.group.name] = self
 
     def close(self) -> None:
-        """Stop following the optimizer."""
+        """Stop tracking the optimizer's steps, and remove all hooks."""
         self.tracker.close()
         _active.pop(id(self), None)
         self.cleanup.close()
@@ -120,7 +123,7 @@ class Synchronizer(StepListener, ABC):
 
     @torch.inference_mode(False)
     def finish(self) -> None:
-        """Give all ranks the same parameters, with all that they have learned. Collective."""
+        """Exchange all outstanding updates, so that all ranks have equal parameters. Collective."""
         if not self.left:
             self.inspect_parameters()
             self.flush()
@@ -128,7 +131,7 @@ class Synchronizer(StepListener, ABC):
             reshard(self.model)
 
     def note_broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Report that all ranks have received ``tensors`` from one of them. Collective."""
+        """Adopt parameters that were just broadcast as the new global values. Collective."""
         written = {tensor.data_ptr() for tensor in tensors if tensor.numel()}
         indices = [i for i, p in self.parameters.items() if to_local(p).data_ptr() in written]
         if indices and not self.left:
@@ -137,7 +140,7 @@ class Synchronizer(StepListener, ABC):
 
     @abstractmethod
     def start(self, named: list[tuple[str, torch.Tensor]]) -> None:
-        """Give all ranks a common starting point."""
+        """Initialize all ranks with the same weights, or resume from a loaded checkpoint."""
 
     @abstractmethod
     def inspect_parameters(self) -> None:
@@ -145,39 +148,39 @@ class Synchronizer(StepListener, ABC):
 
     @abstractmethod
     def adopt_weights(self, indices: list[int]) -> None:
-        """Make the current values of parameters, which are equal on all ranks, the common ones."""
+        """Set the global values of parameters to their current ones, which all ranks share."""
 
     @abstractmethod
     def get_staleness(self) -> int:
-        """Return how many steps of each other rank the parameters lack."""
+        """Return how many steps of each other rank are not yet reflected in the local weights."""
 
     @abstractmethod
     def advance(self) -> None:
-        """Send and apply what is due after a step."""
+        """Send and apply the parameter deltas that are due after an optimizer step."""
 
     @abstractmethod
     def flush(self) -> None:
-        """Exchange all deltas, for ``finish``."""
+        """Send all remaining parameter deltas, and apply those of all ranks."""
 
     @abstractmethod
     def apply_pending(self) -> None:
-        """Apply everything that is in flight."""
+        """Wait for the parameter deltas in flight, and apply them."""
 
     @abstractmethod
     def leave(self) -> None:
         """Send this rank's last deltas; the others continue without it (E7)."""
 
     def shared(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield parameters with their common values."""
+        """Yield each parameter with its global value, which is equal on all ranks."""
         return iter(())
 
     def state(self) -> dict[str, Any] | None:
-        """Return what a rank needs to join the running job."""
+        """Return the synchronization state to send to a rank that joins the running job."""
         return None
 
     @abstractmethod
     def restore(self, state: dict[str, Any] | None) -> None:
-        """Continue from another rank's ``state``."""
+        """Load the synchronization state received from another rank."""
 
 
 def reshard(model: torch.nn.Module | None) -> None:

@@ -26,7 +26,7 @@ _HEADER: Final = 5
 
 
 class Votes:
-    """This rank's proposals and open votes. slots: votes that may be open at once."""
+    """Lets ranks agree on whether weights were loaded. Up to ``slots`` votes may be in flight."""
 
     def __init__(self, group: ReplicaGroup, slots: int) -> None:
         self.count = 0
@@ -38,14 +38,14 @@ class Votes:
         self.clear()
 
     def clear(self) -> None:
-        """Withdraw all proposals."""
+        """Discard the weights that this rank has proposed as new global values."""
         self.proposals: dict[int, list[torch.Tensor]] = {}
         """A parameter's first and last proposal, so that a later edit does not hide a load."""
         self._added: list[int] = []
         self._flags = [False, False, False]
 
     def propose_load(self, load: WeightLoad, parameters: dict[int, torch.Tensor]) -> None:
-        """Propose the current values of loaded parameters."""
+        """Propose freshly loaded weights as the new global values in the next vote."""
         if not load.changed and self._flags[0]:
             return
         for index in load.indices:
@@ -55,12 +55,12 @@ class Votes:
         self._flags = [old or new for old, new in zip(self._flags, flags, strict=True)]
 
     def propose_added(self, index: int, parameter: torch.Tensor) -> None:
-        """Propose the initial value of a parameter that has no common value yet."""
+        """Propose a newly added parameter's current value as its initial global value."""
         self.proposals[index] = [copy_to_host(parameter)]
         self._added.append(index)
 
     def register(self, size: int) -> list[Entry]:
-        """Return the entries of the ballots for an optimizer with ``size`` parameters."""
+        """Register the tensors used to vote on ``size`` parameters, and return their entries."""
         if size not in self._entries:
             names = [f"vote on {size} parameters.{slot}" for slot in range(self._slots)]
             like = torch.empty(_HEADER + 2 * size, dtype=torch.int64, device="cpu")
@@ -68,7 +68,10 @@ class Votes:
         return self._entries[size]
 
     def cast(self, step: int, checksum: int, size: int) -> dict[int, torch.Tensor]:
-        """Vote, and return the new common values. checksum: must be equal on all ranks."""
+        """Vote on the proposed weights, and return those accepted as new global values.
+
+        ``checksum`` describes the training progress, and must be equal on all ranks.
+        """
         if len(self._open) == self._slots:
             self._verify_oldest()
         own = [1, checksum, *self._flags] + [0] * (2 * size)
@@ -102,7 +105,7 @@ class Votes:
                 yield index, self._average(index, values[-1])
 
     def _average(self, index: int, value: torch.Tensor) -> torch.Tensor:
-        """Average over the ranks that still train, which the last element counts."""
+        """Average a tensor across the active ranks, which an extra element counts."""
         flat = torch.cat([value.flatten(), value.new_ones(1)]).to(widen(value.dtype))
         started = self._start_sum(self._group.register([f"loaded.{index}"], flat)[0], flat)
         started.handle.wait()
@@ -131,10 +134,10 @@ class Votes:
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the proposals."""
+        """Return the proposed weights that have not been voted on yet."""
         return {"proposals": dict(self.proposals), "added": list(self._added), "flags": self._flags}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the proposals."""
+        """Restore the proposed weights from a checkpoint."""
         self.proposals = {i: [t.cpu() for t in each] for i, each in state["proposals"].items()}
         self._added, self._flags = list(state["added"]), state["flags"]

@@ -1,14 +1,14 @@
-"""Cross-barrier training: optimizer steps that are delayed until a parameter is needed.
+"""Cross-barrier training: delays each parameter's update until the parameter is needed.
 
-The idea is ByteScheduler's (Peng et al., SOSP 2019). ``step()`` only ends the window, and the next
-forward pass can start while sums are still in flight. Rules:
+The idea is from ByteScheduler (Peng et al., SOSP 2019). ``step()`` only closes the accumulation
+window, so the next forward pass can start while gradients are still being averaged.
 
-- Each parameter is updated before the next forward pass reads it, with the options that its group
-  had at ``step()``.
-- Updates are made in the training thread, so user code never sees a parameter change while it runs.
-- While the thread waits for one sum, it makes updates whose sums have arrived.
-- A gradient for a parameter whose update is still due means that a stale weight was read. That is
-  an error.
+- Each parameter is updated before the next forward pass reads it, with the hyperparameters that its
+  group had at ``step()``.
+- Updates run in the training thread, never concurrently with user code.
+- While the thread waits for one gradient, it applies the updates whose gradients have arrived.
+- A new gradient for a parameter with a pending update means that a stale weight was read, and
+  raises an error.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ StepFunction = Callable[[list[Group]], None]
 def steps_per_parameter(kind: type[torch.optim.Optimizer]) -> bool:
     """Return whether an optimizer class updates each parameter independently of the others.
 
-    torch's own do. Others may use a global norm or pass the step on, so they must declare it.
+    Built-in optimizers do. Others may use a global norm or delegate, so they must opt in.
     """
     module = getattr(kind.step, "__module__", "")
     return bool(getattr(kind, "steps_per_parameter", module.startswith("torch.optim.")))
 
 
 class GradAction(enum.Enum):
-    """What happens to ``.grad`` after the delayed step."""
+    """What to do with ``.grad`` after a delayed step: keep it, set it to None, or zero it."""
 
     KEEP = "kept"
     NONE = "none"
@@ -44,7 +44,7 @@ class GradAction(enum.Enum):
 
 
 class GroupSnapshot:
-    """A parameter group (``live``) and a copy of its options as they were at ``step()``."""
+    """A parameter group (``live``) and a copy of its hyperparameters taken at ``step()``."""
 
     def __init__(self, live: Group) -> None:
         self.live = live
@@ -55,18 +55,18 @@ class GroupSnapshot:
         }
 
     def build_group(self, parameters: list[torch.Tensor]) -> Group:
-        """A parameter group with these options, for the inner optimizer's step."""
+        """Return a parameter group with ``parameters`` and the saved hyperparameters."""
         return {"params": parameters, **self._options}
 
     def write_back(self, used: Group) -> None:
-        """Copy what the inner step changed in ``used``, such as a step count, to the real group."""
+        """Copy entries that the step changed in ``used``, such as a counter, to the live group."""
         for key, value in used.items():
             if key != "params" and self._options.get(key) is not value:
                 self.live[key] = value
 
 
 class DelayedStep:
-    """The step of one parameter, which waits for its sum."""
+    """A pending optimizer update of one parameter."""
 
     def __init__(self, round_: GradientRound, options: GroupSnapshot) -> None:
         self.round = round_
@@ -81,17 +81,19 @@ class DelayedStep:
             return
         if parameter.nbytes == parameter.untyped_storage().nbytes():  # views share the counter
             raise UsageError(
-                f"{name!r} was modified before its delayed step() was made (cross_barrier=True)",
+                f"{name!r} was modified before its delayed step() was applied (cross_barrier=True)",
                 tensor=name,
                 hint="call optimizer.flush() before you write to parameters",
             )
 
 
 class DelayedSteps:
-    """The delayed steps of one optimizer.
+    """The pending parameter updates of one optimizer with ``cross_barrier``.
 
-    make: runs the inner optimizer's step over some groups. Methods that wait raise the error that
-    ended the round, or StallTimeout.
+    Blocking methods raise the error of a failed reduction, or StallTimeout.
+
+    Args:
+        step_groups: Runs the original optimizer's step on the given parameter groups.
     """
 
     def __init__(self, step_groups: StepFunction) -> None:
@@ -99,7 +101,7 @@ class DelayedSteps:
         self._pending: dict[int, DelayedStep] = {}
 
     def defer(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
-        """Delay the steps for these rounds, the most urgent first."""
+        """Queue a parameter update for each gradient in flight, highest priority first."""
         options = {id(p): kept for kept in map(GroupSnapshot, groups) for p in kept.live["params"]}
         for round_ in sorted(rounds, key=lambda r: r.urgency):
             key = id(round_.tracked.parameter)
@@ -108,7 +110,7 @@ class DelayedSteps:
                 self._pending[key] = DelayedStep(round_, options[key])
 
     def apply_for(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Update these parameters now where a step is due, waiting for their sums."""
+        """Apply the pending updates of ``parameters``, waiting for their averaged gradients."""
         if not self._pending:
             return
         wanted = [id(p) for p in parameters if id(p) in self._pending]
@@ -120,19 +122,19 @@ class DelayedSteps:
                 )
 
     def apply_all(self) -> None:
-        """Make all delayed steps."""
+        """Apply all pending updates, waiting for their averaged gradients."""
         while self._pending:
             self._await(next(iter(self._pending)))
             self._finish([key for key, due in self._pending.items() if due.round.done])
 
     def defer_zero_grad(self, set_to_none: bool) -> None:
-        """``zero_grad`` was called: clear gradients whose sums are in flight after their steps."""
+        """Schedule ``zero_grad`` for gradients in flight, to take effect after their updates."""
         for due in self._pending.values():
             due.after = GradAction.NONE if set_to_none else GradAction.ZERO
             due.round.tracked.parameter.grad = None
 
     def _await(self, key: int) -> None:
-        """Wait for one sum; meanwhile make steps whose sums have arrived."""
+        """Wait for one averaged gradient, applying other updates that are ready in the meantime."""
         round_ = self._pending[key].round
         while not round_.done:
             ready = next((k for k, due in self._pending.items() if due.round.done), None)
@@ -142,7 +144,7 @@ class DelayedSteps:
             self._finish([ready])
 
     def _finish(self, keys: list[int]) -> None:
-        """Make the steps of parameters whose sums have arrived. Failed steps are not repeated."""
+        """Update parameters whose averaged gradients have arrived. Failures are not retried."""
         updates = []
         for key in keys:
             due = self._pending.pop(key)
@@ -176,7 +178,7 @@ class DelayedSteps:
 
 
 def _restore_grad(due: DelayedStep, mean: torch.Tensor, current: torch.Tensor | None) -> None:
-    """Set ``.grad`` after the step to what ``zero_grad`` or the user has made of it meanwhile."""
+    """Restore ``.grad`` after a delayed step, honoring any ``zero_grad`` or assignment since."""
     if due.after is GradAction.ZERO and current is None:
         mean.zero_()
     elif due.after is not GradAction.KEEP or current is None or current is not due.round.grad:

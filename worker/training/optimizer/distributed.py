@@ -1,4 +1,4 @@
-"""DistributedOptimizer: the given optimizer, whose step() uses the mean of all ranks' gradients.
+"""DistributedOptimizer: makes an optimizer step with gradients averaged across ranks.
 
 The optimizer remains the same object; only its class is replaced, by a subclass of it. So
 isinstance checks, param_groups, state and state_dict keep working, and so do schedulers that were
@@ -50,7 +50,7 @@ _log = logging.getLogger("gradsum.worker")
 
 
 class Distributed(torch.optim.Optimizer):
-    """The methods that wrapping adds to an optimizer's class."""
+    """The mixin that ``DistributedOptimizer`` adds to an optimizer's class."""
 
     _gradients: Gradients
     _inner_step: Callable[..., Any] | None
@@ -61,7 +61,7 @@ class Distributed(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The inner optimizer's list. A GradScaler that reads it finds summed gradients."""
+        """The parameter groups. A read by GradScaler first waits for the averaged gradients."""
         if not torch.compiler.is_dynamo_compiling() and _is_read_by_scaler():
             self._synchronize_once()
         return cast(list[dict[str, Any]], self.__dict__["param_groups"])
@@ -72,10 +72,17 @@ class Distributed(torch.optim.Optimizer):
 
     @untraced_frame
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Wait for the mean gradients, then make the inner optimizer's step.
+        """Wait for the averaged gradients, then perform an optimization step.
 
-        closure: gradients are summed after each call of it; the loss that it returns is this
-        rank's. With ``cross_barrier`` each parameter is updated when a forward pass needs it.
+        With ``cross_barrier``, return immediately and update each parameter when a forward pass
+        needs it.
+
+        Args:
+            closure: Reevaluates the model and returns the loss. Gradients are averaged after each
+                call; the loss is not.
+
+        Returns:
+            The result of the original optimizer's ``step()``, or None if the step is delayed.
         """
         self._opt_called = True
         return run_step(self, self._step, self._inner_step or super().step, closure, args, kwargs)
@@ -102,7 +109,7 @@ class Distributed(torch.optim.Optimizer):
 
     @untraced
     def _delay_or_wait(self, closure: object) -> bool:
-        """Delay the step and return True, or wait for the means that it needs."""
+        """Delay the step and return True, or wait for the averaged gradients and return False."""
         groups = self.__dict__["param_groups"]
         if self._delayed is not None and self._may_delay(closure):
             self._delayed.defer(self._gradients.close_async(groups), groups)
@@ -124,8 +131,13 @@ class Distributed(torch.optim.Optimizer):
 
     @untraced
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients. Those of a backward pass without a step() are discarded on all
-        ranks."""
+        """Reset the gradients.
+
+        If this discards a backward pass without a ``step()``, all ranks must discard it.
+
+        Args:
+            set_to_none: Set the gradients to None instead of zero.
+        """
         if self._gradients.touched:
             self._apply_delayed_steps()
         self._gradients.discard(self.__dict__["param_groups"])
@@ -136,7 +148,7 @@ class Distributed(torch.optim.Optimizer):
 
     @untraced
     def synchronize(self) -> None:
-        """Wait until every gradient is the mean over the ranks. This ends the window."""
+        """Finish gradient accumulation, and wait until all gradients are averaged across ranks."""
         self._synchronize(stepping=False)
 
     @profiled("gradsum::synchronize")
@@ -146,28 +158,30 @@ class Distributed(torch.optim.Optimizer):
 
     @property
     def windows(self) -> int:
-        """Number of closed windows; equal on ranks that have taken the same steps."""
+        """The number of completed gradient accumulation windows, usually one per step."""
         return self._gradients.windows
 
     @untraced
     def flush(self) -> None:
-        """Average gradients that no ``step()`` has used yet, and make all delayed steps: parameters
-        then have the values that they would have without ``cross_barrier``."""
+        """Average any outstanding gradients, and apply all delayed parameter updates.
+
+        Afterwards, the parameters have the values that they would have without ``cross_barrier``.
+        """
         if self._gradients.touched:
             self.synchronize()
         self._apply_delayed_steps()
 
     def move(self, client: Client) -> None:
-        """Continue in another job (``gradsum.resume``)."""
+        """Attach the optimizer to the job of ``client``. Called by ``gradsum.resume``."""
         self._gradients = self._gradients.move_to(client, self.__dict__["param_groups"])
         client.register_optimizer(self)
 
     def catch_up(self) -> None:
-        """Continue with the window number of the other ranks, after joining a running job."""
+        """Advance ``windows`` to match the other ranks, after joining a running job."""
         self._gradients.catch_up()
 
     def settle(self) -> None:
-        """x"""
+        """Apply the parameter updates that ``cross_barrier`` has delayed."""
         self._apply_delayed_steps()
 
     def _apply_delayed_steps(self) -> None:
@@ -176,19 +190,21 @@ class Distributed(torch.optim.Optimizer):
             self._delayed.apply_all()
 
     def state_dict(self) -> dict[str, Any]:
-        """The inner optimizer's state_dict, after all delayed steps."""
+        """Apply any delayed parameter updates, then return the optimizer state."""
         self._apply_delayed_steps()
         return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load the inner optimizer's state, after all delayed steps."""
+        """Apply any delayed parameter updates, then load the optimizer state."""
         self._apply_delayed_steps()
         super().load_state_dict(state_dict)
 
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """``step()`` inside does not synchronize. Use it after ``synchronize()``, for example to
-        clip gradients in between."""
+        """Return a context manager in which ``step()`` does not average gradients.
+
+        Use it after an explicit ``synchronize()``, for example to clip the averaged gradients.
+        """
         self._skipping = True
         try:
             yield
@@ -197,13 +213,19 @@ class Distributed(torch.optim.Optimizer):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Gradients of ``backward()`` calls inside accumulate on this rank and are not pushed
-        yet."""
+        """Return a context manager in which gradients accumulate locally without being sent."""
         with self._gradients.no_sync():
             yield
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Change the number of backward passes per ``step()``. Call it right after ``step()``."""
+        """Change the number of backward passes accumulated per ``step()``.
+
+        Args:
+            passes: A positive integer.
+
+        Raises:
+            UsageError: If called between ``backward()`` and ``step()``.
+        """
         self._gradients.change_passes(require_passes(passes))
 
     def _synchronize_once(self) -> None:
@@ -211,13 +233,13 @@ class Distributed(torch.optim.Optimizer):
             self.synchronize()
 
     def _may_delay(self, closure: object) -> bool:
-        """Whether the parameters may be updated later, one by one. Logs the first reason if not."""
+        """Return whether ``cross_barrier`` can delay this step. If not, log the reason once."""
         hooks = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
         reasons = {
             "a closure": closure is not None,
             "clipping or scaling of the whole gradient": self._gradients.synchronized,
             "skip_synchronize()": self._skipping,
-            "a step of its own on the optimizer": self._inner_step is not None,
+            "a step() overridden on the optimizer instance": self._inner_step is not None,
             "another optimizer of the same parameters": self._gradients.shares_parameters,
             "an optimizer class without steps_per_parameter = True": not steps_per_parameter(
                 original_class(self)
@@ -232,8 +254,7 @@ class Distributed(torch.optim.Optimizer):
         return reason is None
 
     def _step_groups(self, groups: list[Group]) -> None:
-        """Run the inner optimizer's step over these groups, independent of the caller's modes (no
-        gradients, inference, autocast)."""
+        """Run the original step on ``groups``, without grad, inference mode or autocast."""
         inner: Any = original_class(self).step
         if getattr(inner, "hooked", False):  # torch's wrapper, which runs hooks and marks profiles
             inner = inner.__wrapped__
@@ -260,7 +281,7 @@ class Distributed(torch.optim.Optimizer):
         return call
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Copies and pickles are plain optimizers: they do not take part in the job."""
+        """Copy or pickle this as a plain optimizer that is not connected to the job."""
         self._apply_delayed_steps()
         return reduce_unwrapped(self)
 
@@ -274,7 +295,7 @@ def _is_read_by_scaler() -> bool:
 
 
 def _bare(kind: type[torch.optim.Optimizer]) -> torch.optim.Optimizer:
-    """An optimizer without content. Files of saved optimizers refer to this function by name."""
+    """Return an uninitialized optimizer. Older pickles refer to this function by name."""
     return kind.__new__(kind)
 
 
@@ -289,9 +310,10 @@ def wrap(
     cross_barrier: bool = False,
     average: bool = True,
 ) -> Distributed:
-    """Make ``optimizer`` a Distributed one, in place. Blocks until every rank has wrapped it.
+    """Wrap ``optimizer`` in place so that it averages gradients. Blocks until all ranks call it.
 
-    average: False for sums instead of means. Other arguments: see ``api.DistributedOptimizer``.
+    With ``average=False``, gradients are summed instead. See ``gradsum.DistributedOptimizer`` for
+    the other arguments.
     """
     client.session.check()
     given = optimizer
@@ -335,7 +357,7 @@ def wrap(
 
 
 def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
-    """Give a proxy, such as accelerate's optimizer, the methods of the optimizer behind it."""
+    """Expose ``synchronize()`` and related methods on a proxy, such as accelerate's optimizer."""
     for name in "synchronize flush no_sync skip_synchronize set_backward_passes_per_step".split():
         setattr(proxy, name, getattr(wrapped, name))
     if "_optimizer_original_step_method" in vars(proxy):  # accelerate has kept the former step()
@@ -343,8 +365,7 @@ def _extend_proxy(proxy: torch.optim.Optimizer, wrapped: Distributed) -> None:
 
 
 def _restore_sparse_gradients(optimizer: torch.optim.Optimizer, *_given: object) -> None:
-    """Means are dense, but SparseAdam accepts sparse gradients only. Rows that no rank has used are
-    zero, and are left out again."""
+    """Convert averaged gradients back to sparse for SparseAdam, dropping all-zero rows."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             if parameter.grad is not None and parameter.grad.layout == torch.strided:
@@ -352,7 +373,7 @@ def _restore_sparse_gradients(optimizer: torch.optim.Optimizer, *_given: object)
 
 
 def _weak_step_function(optimizer: torch.optim.Optimizer) -> Callable[[list[Group]], None]:
-    """A function that runs the optimizer's own step over some groups. It holds a weak reference."""
+    """Return a function that steps the given groups, without keeping the optimizer alive."""
     alive = weakref.ref(cast(Distributed, optimizer))
 
     def step_groups(groups: list[Group]) -> None:

@@ -1,12 +1,7 @@
-"""Checks that all ranks discard the same gradients.
+"""Detects two mistakes that would silently make weights diverge between ranks.
 
-A rank that calls ``zero_grad()`` on gradients that the others use for a step has different weights
-from then on, and nothing else would detect it. Rules:
-
-- A difference ends the job once all ranks are known to have passed the window.
-- Training does not wait for the check: a thread compares the window numbers.
-- Some loops discard gradients in every step (adversarial training). So only the 1st, 2nd, 4th,
-  8th ... discard is compared.
+One is skipping a batch on some ranks only; the other is stepping with different learning rates.
+Neither check blocks training.
 """
 
 from __future__ import annotations
@@ -24,28 +19,34 @@ from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.interfaces import Session
 
 MAX_CHECK_INTERVAL: Final = 1024
-"""Most steps between two comparisons."""
+"""Maximum number of steps between two comparisons of learning rates."""
 
 MAX_GROUPS: Final = 64
 """Parameter groups to compare. Schedulers change all groups, so the first ones are enough."""
 
 _LOG: Final = logging.getLogger("gradsum.worker")
 POLL_INTERVAL: Final = 5.0
-"""Seconds to wait for the other ranks' answers before looking again at this rank's progress."""
+"""Seconds to wait for the other ranks' answers before rechecking this rank's progress."""
 
 
 class DiscardCheck:
-    """The check for one optimizer."""
+    """Fails the job if a rank discards gradients with ``zero_grad()`` that other ranks apply.
+
+    A background thread compares the numbers of the discarded accumulation windows. It reports a
+    mismatch once all ranks are known to be past the window. Some loops, such as adversarial
+    training, discard gradients in every step, so only the 1st, 2nd, 4th, 8th ... discard is
+    checked.
+    """
 
     def __init__(self, session: Session, group: str) -> None:
         self.last_completed = 0
-        """The last window whose sums this rank has. All ranks have closed the windows before it."""
+        """The last window whose sums have arrived. All ranks have closed the earlier ones."""
         self._session = session
         self._group = group
         self._count = 0
 
     def add(self, window: int) -> None:
-        """``zero_grad`` has discarded the gradients of a window."""
+        """Record that an accumulation window was discarded, and start a check if one is due."""
         self._count += 1
         if self._session.elastic or self._count & (self._count - 1):
             return  # workers that joined later have discarded fewer windows
@@ -55,14 +56,14 @@ class DiscardCheck:
         ).start()
 
     def verify(self, window: int, answer: Callable[[float], dict[int, Any]]) -> None:
-        """Wait until all ranks have discarded this window, or one has used or left it."""
+        """Wait for the other ranks, and fail the job if any of them did not discard ``window``."""
         deadline = time.monotonic() + self._session.settings.stall_timeout
         while time.monotonic() < deadline:
             try:
                 equal = len(set(answer(POLL_INTERVAL).values())) == 1
             except StallTimeout as error:
                 if error.peer is None or self.last_completed <= window:
-                    continue  # the coordinator is away, or other ranks are still in that window
+                    continue  # the coordinator is down, or other ranks are still in that window
                 equal = False
             except GradsumError:
                 return  # the job is over
@@ -81,7 +82,11 @@ def _discard_mismatch(rank: int, group: str, window: int) -> MismatchError:
 
 
 class LearningRateCheck:
-    """The comparison for one optimizer."""
+    """Warns if ranks step an optimizer with different learning rates.
+
+    This happens if a scheduler depends on a rank's local loss or data. Rates are exchanged after
+    the 1st, 2nd, 4th, 8th ... step, then after every 1024th. The result is read after a later step.
+    """
 
     def __init__(self, session: Session, group: str) -> None:
         self._session = session
@@ -90,7 +95,7 @@ class LearningRateCheck:
         self._answer: Callable[[float], dict[int, Any]] | None = None
 
     def compare(self, groups: list[dict[str, Any]]) -> None:
-        """Call it after each step, with the optimizer's parameter groups."""
+        """Count a step, and compare the learning rates of ``groups`` across ranks when due."""
         self._steps += 1
         if self._answer is not None:
             self._compare(self._answer)

@@ -1,8 +1,8 @@
-"""Pushes the gradients of one optimizer, or declares them ABSENT, and collects the open rounds.
+"""Sends the gradients of one optimizer to the servers, and tracks the reductions in flight.
 
-Servers read a gradient's own memory, and its mean is written there. If several optimizers hold the
-parameter, the mean gets memory of its own, since only a ``step()`` decides whose sum counts.
-Otherwise, gradients that the plan packs into one unit are one operation (packed_gradients.py).
+Gradients are reduced in place. If several optimizers share a parameter, the average goes to a
+separate buffer, since only ``step()`` decides whose result is used. Otherwise, small gradients that
+the plan packs together are sent as one operation (packed_gradients.py).
 """
 
 from __future__ import annotations
@@ -28,56 +28,60 @@ from gradsum.worker.tensors.staging import (
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.packed_gradients import PackedGradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
-from gradsum.worker.training.optimizer.parameters import GradientRound, Round, Tracked
+from gradsum.worker.training.optimizer.parameters import GradientRound, TensorRound, Tracked
 from gradsum.worker.training.optimizer.small_gradients import SmallGradient, SmallGradients
 from gradsum.worker.training.optimizer.window import WindowEnd
 
 
 class Pushes:
-    """The rounds of the open window. Gradients are given by their index in registration order."""
+    """Submits the gradients of the open accumulation window, indexed in registration order."""
 
     waits = False
-    """Whether the end of a window blocks until all sums are there."""
+    """Whether closing an accumulation window blocks until all sums have arrived."""
 
     def __init__(
         self,
         session: Session,
         tracked: Sequence[Tracked],
-        rivals: Sized,
+        overlapping: Sized,
         average: bool,
         compression: CompressionState,
     ) -> None:
-        """tracked, rivals: the parameters of the optimizer, and other optimizers that hold some of
-        them; both may grow. average: False for sums instead of means."""
+        """Initialize with no reductions in flight.
+
+        ``tracked`` lists the optimizer's parameters and ``overlapping`` the optimizers that share
+        some of them; both may grow later. With ``average=False``, gradients are summed.
+        """
         self._session = session
-        self._urgency: dict[int, int] = {}
+        self._priorities: dict[int, int] = {}
         self._tracked = tracked
-        self._rivals = rivals
+        self._overlapping = overlapping
         self._average = average
         self._open_rounds: list[GradientRound] = []
-        self._packed = PackedGradients(session, tracked, self._urgency, self._open_rounds, average)
+        self._packed = PackedGradients(
+            session, tracked, self._priorities, self._open_rounds, average
+        )
         self._small = SmallGradients(average)
         self._compression = compression
 
     def registered(self, parameter: torch.Tensor, spec: TensorSpec) -> TensorSpec:
-        """What to register for a new parameter."""
+        """Return the tensor spec to register for a new parameter. Subclasses may adjust it."""
         return spec
 
     def grow(self, count: int, group: str) -> None:
-        """The last ``count`` parameters are new. group: the name of the optimizer."""
+        """Prepare for ``count`` parameters newly added to the optimizer named ``group``."""
 
     def set_priorities(self, ready: list[int], order: ForwardOrder | None) -> None:
-        """Set the urgencies: the forward order if the model is known, else the reverse order in
-        which gradients got ready."""
+        """Prioritize gradients in forward order if it is known, else in reverse backward order."""
         if order is None:
-            self._urgency |= {index: place for place, index in enumerate(reversed(ready))}
+            self._priorities |= {index: place for place, index in enumerate(reversed(ready))}
             return
         order.end()
         places = [order.position(tracked.parameter) for tracked in self._tracked]
-        self._urgency |= {i: len(places) if p is None else p for i, p in enumerate(places)}
+        self._priorities |= {i: len(places) if p is None else p for i, p in enumerate(places)}
 
     def push(self, index: int, version: int) -> None:
-        """Push a gradient that is complete."""
+        """Send a fully accumulated gradient to the servers."""
         packed = self._packed
         if packed.version != version:
             self._open_window(version)
@@ -86,7 +90,7 @@ class Pushes:
             self._push_alone(index, version, grad)
 
     def _open_window(self, version: int) -> None:
-        self._packed.open_window(version, None if self._rivals else self._session.layout)
+        self._packed.open_window(version, None if self._overlapping else self._session.layout)
 
     def _submit_buffers(self, version: int, *, wanted: bool) -> None:
         if self._packed.version != version:
@@ -110,11 +114,11 @@ class Pushes:
                 index,
                 version,
                 LOCAL_SOURCE,
-                IdentitySink(grad.clone() if self._rivals else grad),
+                IdentitySink(grad.clone() if self._overlapping else grad),
                 grad,
             )
             return
-        target = tracked.empty_grad if self._rivals else grad
+        target = tracked.empty_grad if self._overlapping else grad
         small = SmallGradient(index, version, TensorPush(grad, tracked.spec, target))
         coder = tracked.coder
         if coder is not None:
@@ -136,10 +140,10 @@ class Pushes:
             self._submit(index, version, source, sink, grad)
 
     def end(self, end: WindowEnd) -> list[GradientRound]:
-        """Push what a window has left to its end, and return all of its rounds.
+        """Push the remaining gradients of a closed window, and return all of its reductions.
 
-        If that fails, this rank is ABSENT in the rest of the window, so that the next one may
-        succeed."""
+        If a push fails, the rest are declared ABSENT, so that the next window can still succeed.
+        """
         left = end.push[::-1]
         try:
             while left:
@@ -149,15 +153,17 @@ class Pushes:
             self._submit_buffers(end.version, wanted=True)
         except GradsumError:
             raise
-        except Exception:  # such as a lack of memory on the device
+        except Exception:  # such as running out of device memory
             self.drop(end._replace(absent=end.absent + left))
             raise
         self._declare_absent(end, wanted=True)
         return self._take_rounds()
 
     def drop(self, end: WindowEnd) -> list[GradientRound]:
-        """End a window whose sums are not wanted. Its rounds have ended, too, if this rank has
-        pushed a gradient for them."""
+        """Finish an accumulation window, discard its sums, and return its reductions.
+
+        Waits for the reductions to which this rank contributed a gradient.
+        """
         absent = end.absent + self._small.cancel_pending()
         self._submit_buffers(end.version, wanted=False)
         self._declare_absent(end._replace(absent=absent), wanted=False)
@@ -187,14 +193,14 @@ class Pushes:
     ) -> None:
         tracked = self._tracked[index]
         receiver: Sink = sink or Discard()
-        urgency = self._urgency.get(index, index)
+        urgency = self._priorities.get(index, index)
         handle = self._session.submit(
             tracked.key, version, source.memory, receiver, urgency, source.ready
         )
-        self._open_rounds.append(Round(tracked, handle, sink, grad, urgency))
+        self._open_rounds.append(TensorRound(tracked, handle, sink, grad, urgency))
 
     def copy_gradients(self) -> None:
-        """Replace gradients in flight by copies: their memory belongs to the open rounds."""
+        """Replace each ``.grad`` in flight by a copy, since the reduction still uses its memory."""
         self._packed.dissolve_buffers()
         self._small.flush(self._submit)
         for round_ in self._open_rounds:

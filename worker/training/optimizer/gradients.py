@@ -1,11 +1,16 @@
-"""The gradients of one wrapped optimizer: when they are pushed, and how a window ends.
+"""Registers the gradients of a wrapped optimizer, and decides when to push them to the servers.
 
-Rules:
+A *window* is one gradient accumulation period, usually the backward passes of one step.
 
-- A gradient is pushed by the hook that completes it, or else at the end of the window.
-- A gradient whose hook did not fire is ABSENT (V5). One that was set by hand counts as fired.
-- A gradient whose sum is in flight is not modified (V4).
+- A gradient is pushed by the autograd hook that completes it, or else when the window closes.
+- A gradient whose hook did not fire is declared ABSENT (V5), unless it was assigned manually.
+- A gradient is not modified while its sum is in flight (V4).
 - All tensors of an optimizer share one packing group and one window number (V1).
+- Parameters participate from the window in which they first appear. Frozen ones are registered and
+  ABSENT (V3).
+- A parameter that replaces one of the same name, shape and dtype inherits its key.
+- Several optimizers may share a parameter, and any of them may step. They keep references to each
+  other, and receive their sums in separate buffers.
 """
 
 from __future__ import annotations
@@ -35,8 +40,10 @@ from gradsum.worker.training.optimizer.window import FirstWindow, Window
 
 
 class Gradients:
-    """All gradients of one optimizer. Methods that wait raise the error that ended a round, or
-    StallTimeout after the setting ``stall_timeout``."""
+    """Averages the gradients of one optimizer across ranks, driven by autograd hooks.
+
+    Blocking methods raise the error of a failed reduction, or StallTimeout after ``stall_timeout``.
+    """
 
     def __init__(
         self,
@@ -50,7 +57,10 @@ class Gradients:
         *,
         average: bool = True,
     ) -> None:
-        """groups: what ``adopt`` will register. average: False for sums instead of means."""
+        """Prepare to reduce the gradients of ``groups``; ``track_parameters`` registers them.
+
+        With ``average=False``, gradients are summed instead of averaged.
+        """
         self._client = client
         self._session = client.session
         self._naming = naming
@@ -58,7 +68,7 @@ class Gradients:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._index: dict[str, int] = {}
-        self._all_gradients = client.gradient_keys
+        self._all_gradients = client.gradient_owners
         self._overlapping: weakref.WeakSet[Gradients] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
@@ -66,17 +76,17 @@ class Gradients:
         self._pushes = pushes_for(
             client, groups, self._tracked, self._overlapping, average, compression
         )
-        client.gradient_keys.add(self)
+        client.gradient_owners.add(self)
         self._order = order
         self._discards = DiscardCheck(self._session, self.group)
         self.rates = LearningRateCheck(self._session, self.group)
         self._no_sync_depth = 0
-        self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` promises
-        self._passive = False  # another optimizer of the same parameters makes the steps
+        self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` declares
+        self._passive = False  # another optimizer of the same parameters is stepping
         self._stale = False  # pushes of the open window were for another optimizer's step
 
     def move_to(self, client: Client, groups: list[dict[str, Any]]) -> Gradients:
-        """The same gradients in another job, starting with its first window."""
+        """Remove the hooks, and return a new instance for the same parameters in another job."""
         for tracked in self._tracked:
             tracked.unhook()
         self._naming.forget()
@@ -143,7 +153,7 @@ class Gradients:
             raise UsageError(
                 f"parameter {tracked.spec.name!r} was replaced by one of another shape or dtype",
                 tensor=tracked.spec.name,
-                hint="make a new optimizer and wrap it",
+                hint="create a new optimizer and wrap it",
             )
         tracked.unhook()
         tracked.parameter = parameter
@@ -154,11 +164,11 @@ class Gradients:
     # -- backward ----------------------------------------------------------------------------
 
     def before_accumulation(self, index: int) -> None:
-        """Before accumulation: finish the sum of a gradient that may be in flight (V4)."""
+        """Finish any sum in flight for a gradient before autograd adds to it (V4)."""
         tracked = self._tracked[index]
         if tracked.step_pending:
             raise UsageError(
-                f"{tracked.spec.name!r} was used before its delayed step() was made "
+                f"{tracked.spec.name!r} was used before its delayed step() was applied "
                 "(cross_barrier=True)",
                 tensor=tracked.spec.name,
                 hint="call optimizer.flush() before a parameter is used outside the model's "
@@ -176,7 +186,7 @@ class Gradients:
             self._end_early(index)
 
     def after_accumulation(self, index: int) -> None:
-        """After accumulation: push the gradient if it is complete."""
+        """Count an accumulation into a gradient, and push it if no more are expected."""
         if self._stale:
             return
         if self._window.needs_counts:
@@ -190,7 +200,7 @@ class Gradients:
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Gradients of backward passes inside accumulate on this rank and are not pushed yet."""
+        """Return a context manager in which gradients accumulate locally without being pushed."""
         self._no_sync_depth += 1
         try:
             yield
@@ -198,12 +208,12 @@ class Gradients:
             self._no_sync_depth -= 1
 
     def _end_early(self, index: int) -> None:
-        """There is one more backward pass than expected before the step: end the window early.
+        """Close the accumulation window because of an unexpected extra backward pass.
 
-        Its means become the gradients of the next window, and the new pass is added to them. They
-        are then summed again, which is correct because the mean of equal values is that value. All
-        ranks must do so at the same pass; an empty window in between, in which every rank is
-        ABSENT, verifies it.
+        The averaged gradients carry over to the next window, and the extra pass adds to them.
+        Averaging them again is correct, because the mean of equal values is that value. All ranks
+        must do this in the same pass. An empty window in between, in which every rank is ABSENT,
+        verifies that.
         """
         fired = [self._tracked[each] for each in self._window.fired]
         cleared = [tracked for tracked in fired if not tracked.has_grad()]  # by model.zero_grad()
@@ -228,7 +238,7 @@ class Gradients:
         self._window.continue_step()
 
     def _divide_sum(self, parameter: torch.Tensor) -> None:
-        """For sums instead of means: keep 1/size of the sum, since all ranks push it again."""
+        """Divide a summed gradient by the world size, since every rank will push it again."""
         if not self._average and parameter.grad is not None:
             with torch.no_grad():
                 parameter.grad.div_(self._session.size)
@@ -239,7 +249,7 @@ class Gradients:
             self._compression.record_mean(tracked.segment, tracked.parameter.grad)
 
     def _withdraw_means(self) -> None:
-        """Replace compressed means that have had no step by this rank's own gradients."""
+        """Restore the local gradients where compressed averages have not been applied yet."""
         for tracked in self._tracked:
             own = self._compression.withdraw_mean(tracked.parameter)
             if own is not None:
@@ -250,33 +260,35 @@ class Gradients:
 
     @property
     def windows(self) -> int:
-        """Windows closed so far."""
+        """The number of accumulation windows closed so far."""
         return self._window.version - 1
 
     @property
     def touched(self) -> bool:
-        """Whether a hook has fired since the last close, for a step of this optimizer."""
+        """Whether a backward pass has produced gradients for this optimizer in the open window."""
         return self._window.touched and not self._passive
 
     @property
     def synchronized(self) -> bool:
-        """Whether the window was closed and no hook has fired since."""
+        """Whether the gradients have been averaged, with no backward pass or step since."""
         return self._window.synchronized
 
     @property
     def waits(self) -> bool:
-        """Whether the end of a window blocks until all sums are there."""
+        """Whether closing an accumulation window blocks until all sums have arrived."""
         return self._pushes.waits
 
     @property
     def shares_parameters(self) -> bool:
-        """Whether another optimizer holds some of the parameters."""
+        """Whether another wrapped optimizer contains some of the same parameters."""
         return bool(self._overlapping)
 
     def close(self, groups: list[dict[str, Any]], *, stepping: bool = False) -> None:
-        """End the window and wait until all gradients are means over the ranks.
+        """Close the accumulation window, and wait until all gradients are averaged.
 
-        stepping: the optimizer applies the means at once, so no backward pass can come first.
+        Args:
+            groups: The optimizer's parameter groups.
+            stepping: Whether the step follows immediately, with no backward pass in between.
         """
         rounds = self.close_async(groups)
         present = [round_ for round_ in rounds if round_.wait()]
@@ -291,7 +303,7 @@ class Gradients:
         self._suspend_overlapping()
 
     def close_async(self, groups: list[dict[str, Any]]) -> list[GradientRound]:
-        """End the window and return its rounds, which are still in flight."""
+        """Close the accumulation window, and return its reductions without waiting for them."""
         self._session.check()
         self.track_parameters(groups)
         self._naming.require_current()
@@ -305,11 +317,16 @@ class Gradients:
         return self._end()
 
     def _find_unsent(self) -> list[int]:
-        """All are checked before the first is pushed, so an error leaves none of them half sent."""
+        """Return the indices of the gradients that still need to be pushed.
+
+        All are validated first, so that an error cannot leave them partially sent.
+        """
         sent = self._window.pushed
         if len(sent) == len(self._tracked):
             return []
-        modified = [i for i, each in enumerate(self._tracked) if i not in sent and each.modified()]
+        modified = [
+            i for i, each in enumerate(self._tracked) if i not in sent and each.is_modified()
+        ]
         push = [i for i in self._window.unsent(modified) if self._tracked[i].has_grad()]
         for index in push:
             self._check_finite(index)
@@ -327,8 +344,7 @@ class Gradients:
         return self._pushes.end(end)
 
     def discard(self, groups: list[dict[str, Any]]) -> None:
-        """``zero_grad`` was called: end a window in which a hook has fired, and discard its sums
-        (V1)."""
+        """Handle ``zero_grad``: close the window if it has gradients, and drop their sums (V1)."""
         if self.touched:
             self._session.check()
             self.track_parameters(groups)
@@ -345,18 +361,18 @@ class Gradients:
         self._pushes.drop(end)
 
     def mark_step(self) -> None:
-        """``step`` has returned: the next one closes its own window."""
+        """Record the end of an optimizer step, so that the next one synchronizes again."""
         self._window.synchronized = False
         self.mark_consumed()
         self._session.mark_step()
 
     def mark_consumed(self) -> None:
-        """Mark all gradients as used: only later changes count as set by hand."""
+        """Mark all current gradients as consumed, so that they are only sent again if modified."""
         for tracked in self._tracked:
             tracked.mark_consumed()
 
     def catch_up(self) -> None:
-        """This rank has joined a running job: continue with the window number of the others."""
+        """Advance the window number to match the other ranks, after joining a running job."""
         begun = max((self._session.begun(t.key) for t in self._tracked), default=0)
         self._window.version = max(self._window.version, begun + 1)
 
@@ -372,8 +388,10 @@ class Gradients:
     # -- several optimizers over one parameter -------------------------------------------------
 
     def _link_overlapping(self, fresh: set[int]) -> None:
-        """Other optimizers of the same parameters give way: the newest counts until another one
-        steps."""
+        """Find other optimizers that contain the ``fresh`` parameter ids, and suspend them.
+
+        The most recently wrapped optimizer pushes the gradients until another one steps.
+        """
         for other in list(self._all_gradients):
             if other is not self and other.holds(fresh):
                 self._overlapping.add(other)
@@ -381,19 +399,22 @@ class Gradients:
                 other.give_way(frozenset())
 
     def holds(self, parameters: set[int]) -> bool:
-        """Whether any of these parameters, given by id, belongs to this optimizer."""
+        """Return whether this optimizer contains any of the given parameter ids."""
         return any(id(tracked.parameter) in parameters for tracked in self._tracked)
 
     def _suspend_overlapping(self) -> None:
-        """This optimizer makes the steps from now on; others of the same parameters give way."""
+        """Stop optimizers that share parameters with this one from pushing during backward."""
         if self._overlapping:
             summed = {id(tracked.parameter) for tracked in self._tracked}
             for other in list(self._overlapping):
                 other.give_way(summed)
 
     def give_way(self, summed: Set[int]) -> None:
-        """Another optimizer makes the steps: push nothing early, and treat the means that it has
-        used as old gradients."""
+        """Stop pushing gradients during backward until this optimizer's next step.
+
+        Args:
+            summed: Ids of parameters whose gradients another optimizer has already consumed.
+        """
         if not self._passive:
             self._passive, self._stale = True, self._window.touched
             if not summed:
@@ -407,7 +428,7 @@ class Gradients:
     # -- the hook counts of window 1 ---------------------------------------------------------
 
     def _report_first_window(self, first: FirstWindow | None) -> None:
-        """Report what window 1 has shown, for the comparison between the ranks."""
+        """Send the first window's hook counts and gradient order to the coordinator."""
         if first is None:
             return
         keys = [tracked.key for tracked in self._tracked]
@@ -417,7 +438,7 @@ class Gradients:
         self._irregular = first.counts.keys() - self._window.filter_counts(first.counts)
 
     def _poll_counts(self) -> None:
-        """Allow early pushes once all ranks have reported window 1."""
+        """Enable pushes during backward if all ranks have reported their hook counts."""
         merged = self._session.firings(self.group)
         if merged is not None:
             here = {tracked.key: i for i, tracked in enumerate(self._tracked)}
@@ -425,15 +446,15 @@ class Gradients:
             self._window.set_counts(self._window.filter_counts(found))
 
     def _await_counts(self) -> None:
-        """Wait until all ranks have reported window 1."""
+        """Wait until all ranks have reported the hook counts of their first window."""
         deadline = time.monotonic() + self._session.settings.stall_timeout
         while self._window.needs_counts:
             self._session.check()
             self._poll_counts()
             if time.monotonic() > deadline:
                 raise StallTimeout(
-                    f"{self.group}: not all ranks have made their first step()",
-                    hint="gradsum status shows what they wait for",
+                    f"{self.group}: not all ranks have completed their first step()",
+                    hint="gradsum status shows what they are waiting for",
                 )
             time.sleep(0.0005)
 

@@ -33,8 +33,7 @@ _METADATA_ONLY: Final = frozenset(
 
 
 class ForwardOrder:
-    """Parameters in the order in which their modules are first called. Each module is observed by a
-    hook that removes itself."""
+    """Records the order in which the forward pass uses parameters, with one-shot module hooks."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._positions: dict[int, int] = {}
@@ -45,13 +44,13 @@ class ForwardOrder:
                 self._hooks[id(module)] = module.register_forward_pre_hook(first)
 
     def on_first_call(self, module: torch.nn.Module) -> None:
-        """A module is called for the first time."""
+        """Append the module's parameters to the forward order, and remove its hook."""
         self._called(module, ())
 
     def apply_all(self) -> None:
-        """All parameters are about to be read."""
+        """Apply all delayed parameter updates. There are none without ``cross_barrier``."""
 
-    def _called(self, module: torch.nn.Module, _inputs: object) -> None:  # files of models name it
+    def _called(self, module: torch.nn.Module, _inputs: object) -> None:  # named in old pickles
         hook = self._hooks.pop(id(module), None)
         if hook is not None:
             hook.remove()
@@ -59,20 +58,23 @@ class ForwardOrder:
             self._positions.setdefault(id(parameter), len(self._positions))
 
     def end(self) -> None:
-        """The first window has ended: remove the remaining hooks."""
+        """Stop recording the forward order, and remove the remaining hooks."""
         for hook in self._hooks.values():
             hook.remove()
         self._hooks.clear()
 
     def position(self, parameter: torch.Tensor) -> int | None:
-        """The parameter's place, from 0 for the one needed first; None if it was not needed."""
+        """Return the parameter's index in forward order, or None if it was not used."""
         return self._positions.get(id(parameter))
 
 
 class Readers(ForwardOrder):
-    """The modules that read each parameter, for ``cross_barrier``.
+    """Applies the updates delayed by ``cross_barrier`` just before modules read the parameters.
 
-    need: makes the delayed updates of some parameters; settle: makes all of them.
+    Args:
+        model: The model whose modules are hooked.
+        apply_for: Applies the delayed updates of the given parameters.
+        apply_all: Applies all delayed updates.
     """
 
     def __init__(
@@ -105,13 +107,13 @@ class Readers(ForwardOrder):
             module.register_state_dict_pre_hook(Settled(reference))
             module._register_load_state_dict_pre_hook(Settled(reference))
             kept = module.__dict__
-            if "_parameters" in kept:  # last: copy and pickle reach the hooks first, which settle
+            if "_parameters" in kept:  # move last: pickling the hooks applies pending updates
                 kept["_parameters"] = kept.pop("_parameters")
 
     # -- a forward pass ----------------------------------------------------------------------
 
     def _on_enter(self, module: torch.nn.Module) -> None:
-        """``module`` is called: it needs the parameters that it reads."""
+        """Apply the delayed updates of the parameters that ``module`` is about to read."""
         if self._exit_hooks:
             self._record_call(module)
         if id(module) in self._entries:
@@ -126,7 +128,7 @@ class Readers(ForwardOrder):
     def apply_all(self) -> None:
         self._apply_all()
 
-    # -- learning ----------------------------------------------------------------------------
+    # -- recording ---------------------------------------------------------------------------
 
     def _record_call(self, module: torch.nn.Module) -> None:
         self._used.update(id(parameter) for parameter in self._own[id(module)]())
@@ -138,7 +140,7 @@ class Readers(ForwardOrder):
         self._call_stack.append(module)
 
     def _on_exit(self, module: torch.nn.Module) -> None:
-        """A module's forward pass has returned or raised."""
+        """Pop ``module`` from the call stack after its forward pass returns or raises."""
         while self._call_stack and self._call_stack.pop() is not module:
             pass  # modules whose end was not observed
         if not self._call_stack and self._observer is not None:
@@ -146,15 +148,14 @@ class Readers(ForwardOrder):
             self._observer = None
 
     def _on_read(self, parameter: torch.Tensor) -> None:
-        """A parameter is read inside the module that was called last."""
+        """Record that the innermost running module reads ``parameter``."""
         reader = self._call_stack[-1]
         self._used.add(id(parameter))
         if all(parameter is not own for own in self._own[id(reader)]()):
             self._foreign.setdefault(id(reader), {})[id(parameter)] = parameter
 
     def end(self) -> None:
-        """The first window has ended: parameters not observed so far are awaited at the model's
-        entry."""
+        """Stop observing reads. Parameters never seen are updated when the model is called."""
         super().end()
         for hook in self._exit_hooks:
             hook.remove()
@@ -168,10 +169,10 @@ R = TypeVar("R", bound=ForwardOrder)
 
 
 class _Hook(Generic[R]):
-    """A hook with a weak reference to its Readers.
+    """A module hook with a weak reference to the ForwardOrder that installed it.
 
-    Copies and pickles of the model contain nothing of gradsum: there the hook is replaced by a
-    method of the standard library that takes any arguments and does nothing.
+    In copies and pickles of the model it becomes a no-op from the standard library, so that they
+    load without gradsum. Older pickles refer to the subclasses by name.
     """
 
     __slots__ = ("_readers",)
@@ -186,12 +187,12 @@ class _Hook(Generic[R]):
         return getattr, (contextlib.nullcontext(), "__exit__")
 
     def alive(self) -> R | None:
-        """The Readers, as long as their optimizer exists."""
+        """Return the hook's owner, or None if its optimizer has been garbage collected."""
         return None if self._readers is None else self._readers()
 
 
 class First(_Hook[ForwardOrder]):
-    """Runs before a module's first forward pass."""
+    """A forward pre-hook that records a module's position in the forward order."""
 
     __slots__ = ()
 
@@ -202,7 +203,7 @@ class First(_Hook[ForwardOrder]):
 
 
 class Entrance(_Hook[Readers]):
-    """Runs before each forward pass of a module."""
+    """A forward pre-hook that applies the delayed parameter updates that a module needs."""
 
     __slots__ = ()
 
@@ -213,7 +214,7 @@ class Entrance(_Hook[Readers]):
 
 
 class Exit(_Hook[Readers]):
-    """Runs after a module's forward pass, until the first window ends."""
+    """A forward hook that tracks the module call stack until the first step."""
 
     __slots__ = ()
 
@@ -224,7 +225,7 @@ class Exit(_Hook[Readers]):
 
 
 class Settled(_Hook[Readers]):
-    """Runs before a module's ``state_dict()`` and ``load_state_dict()``."""
+    """A hook that applies delayed updates before ``state_dict()`` and ``load_state_dict()``."""
 
     __slots__ = ()
 
@@ -235,7 +236,7 @@ class Settled(_Hook[Readers]):
 
 
 class _ReadObserver(TorchFunctionMode):
-    """Calls ``noticed`` for every parameter whose values a torch function reads."""
+    """Calls ``on_read`` for every parameter whose values a torch function reads."""
 
     def __init__(self, on_read: Callable[[torch.Tensor], None]) -> None:
         super().__init__()
@@ -268,8 +269,7 @@ def _is_compiled(module: torch.nn.Module) -> bool:
 
 
 def _own(module: torch.nn.Module) -> list[torch.nn.Parameter]:
-    """A module's parameters, and those of its ParameterLists and ParameterDicts, which are never
-    called."""
+    """Return a module's direct parameters, including its ParameterLists and ParameterDicts."""
     held = [p for p in module._parameters.values() if p is not None]
     for child in module.children():
         if isinstance(child, torch.nn.ParameterList | torch.nn.ParameterDict):
@@ -280,8 +280,7 @@ def _own(module: torch.nn.Module) -> list[torch.nn.Parameter]:
 def _readers(
     module: torch.nn.Module, seen: set[int] | None = None
 ) -> Iterator[tuple[torch.nn.Module, Callable[[], list[torch.nn.Parameter]]]]:
-    """Each module and a function that returns the parameters it reads; compiled modules are not
-    entered."""
+    """Yield each module with a function that lists its parameters. Compiled modules are leaves."""
     seen = set() if seen is None else seen
     if id(module) in seen:
         return

@@ -1,7 +1,7 @@
-"""One parameter of a wrapped optimizer, and its part in a round.
+"""Per-parameter state of a wrapped optimizer, and the reduction of a single gradient.
 
-Whether a gradient is new is decided by the gradient itself, its identity and version counter. So
-gradients set by hand are pushed, and stale ones are not (V5).
+A gradient counts as new if its identity or version counter has changed. Manually assigned gradients
+are therefore pushed, and stale ones are not (V5).
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ def will_accumulate(parameter: torch.Tensor) -> bool:
 
 
 class Tracked:
-    """A parameter, its key, its hooks, and the gradient it had when the last window closed."""
+    """A registered parameter with its tensor key, autograd hooks and last consumed gradient."""
 
     def __init__(self, parameter: torch.Tensor, spec: TensorSpec, key: int) -> None:
         self.parameter = parameter
         self.spec = spec
         self.key = key
         self.step_pending = False
-        """Whether ``cross_barrier`` has delayed its step of the last window."""
+        """Whether ``cross_barrier`` has delayed an update of this parameter."""
         self.staging = Staging()
         self.coder = coder_of(spec)
         self.hooks: list[Any] = []
@@ -51,11 +51,11 @@ class Tracked:
 
     @property
     def segment(self) -> Segment:
-        """The parameter under its name in checkpoints, which lacks the optimizer's."""
+        """The parameter with its name in checkpoints, which omits the optimizer prefix."""
         return Segment(self.spec.name.partition("/")[2], self.parameter)
 
     def hook(self, before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
-        """From now on call ``guard`` before a gradient is accumulated, and ``fired`` after."""
+        """Register hooks that run before and after autograd accumulates the gradient."""
         parameter: Any = self.parameter  # torch leaves these two methods untyped
         self.hooks = [
             parameter.register_hook(before),
@@ -68,28 +68,28 @@ class Tracked:
         self.hooks = []
 
     def mark_consumed(self) -> None:
-        """Mark the gradient as used: it counts as set by hand only if it changes later."""
+        """Mark the current gradient as consumed, so that it is only sent again if modified."""
         grad = self.parameter.grad
         self._seen = None if grad is None else weakref.ref(grad)
         self._version = -1 if grad is None else grad._version
 
     def mark_modified(self) -> None:
-        """Mark the gradient as new: it counts as set by hand."""
+        """Mark the current gradient as modified, so that it is sent even if no hook fires."""
         self._seen = None
 
-    def modified(self) -> bool:
-        """Whether the gradient was set or changed after ``remember``."""
+    def is_modified(self) -> bool:
+        """Return whether the gradient was assigned or changed since ``mark_consumed``."""
         grad = self.parameter.grad
         if grad is None:
             return False
         return self._seen is None or self._seen() is not grad or self._version != grad._version
 
     def has_grad(self) -> bool:
-        """False also if it was accumulated and then cleared without ``optimizer.zero_grad()``."""
+        """Return whether ``.grad`` is set. The user may have cleared it after its hook fired."""
         return self.parameter.grad is not None
 
     def dense_grad(self) -> torch.Tensor:
-        """The gradient to push. A sparse one is replaced by its dense form."""
+        """Return ``.grad``, first replacing a sparse or expanded gradient by a dense one."""
         grad = self.parameter.grad
         if grad is None:
             raise UsageError(
@@ -100,15 +100,15 @@ class Tracked:
         if grad.layout != torch.strided:
             grad = grad.to_dense()
             self.parameter.grad = grad
-        elif not grad.is_contiguous() and is_expanded(grad):  # set by hand, and not writable
+        elif not grad.is_contiguous() and is_expanded(grad):  # assigned manually, and not writable
             grad = grad.contiguous()
             self.parameter.grad = grad
         return grad
 
     def shared_grad(self, allocate: Callable[[int], memoryview]) -> torch.Tensor:
-        """The gradient, moved to memory that servers on this host can read.
+        """Move ``.grad`` to shared memory that servers on this host can read, and return it.
 
-        It remains there as long as the user does not replace it between steps.
+        It stays there unless the user replaces it between steps.
         """
         grad = self.dense_grad()
         if grad is self._shared or not is_zero_copy(grad.data) or self.spec.wire != self.spec.dtype:
@@ -131,15 +131,15 @@ class Tracked:
                 f"{grad.numel()} that are not finite",
                 tensor=self.spec.name,
                 peer=f"rank {rank}",
-                hint="look at this rank's batch and loss, or lower the learning rate",
+                hint="check this rank's batch and loss, or lower the learning rate",
             )
 
     def empty_grad(self) -> torch.Tensor:
-        """Zeros in the parameter's layout, for a gradient that only other ranks have."""
+        """Return zeros in the parameter's layout, to receive an averaged gradient."""
         return torch.zeros_like(self.parameter, memory_format=torch.preserve_format)
 
     def take(self, mean: torch.Tensor) -> None:
-        """Make ``mean`` the gradient. An existing dense gradient is overwritten in place."""
+        """Store ``mean`` in ``.grad``, overwriting an existing dense gradient in place."""
         grad = self.parameter.grad
         if grad is mean:
             return
@@ -151,7 +151,7 @@ class Tracked:
 
 
 class GradientRound(Protocol):
-    """One gradient's part in a window. grad: what this rank has pushed; None if it was absent."""
+    """One reduction of one gradient. ``grad`` is the tensor that this rank pushed, if any."""
 
     tracked: Tracked
     grad: torch.Tensor | None
@@ -159,26 +159,31 @@ class GradientRound(Protocol):
 
     @property
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
+        """Whether the reduction has completed or failed."""
 
     def wait(self) -> bool:
-        """Wait for the sum; False if no rank has pushed a gradient. Raises the error that ended the
-        round."""
+        """Wait for the reduction, and return whether any rank contributed. Raises if it failed."""
 
     def finish(self) -> None:
-        """After ``wait``: make the mean the gradient. UsageError if the pushed one has changed
-        (V4)."""
+        """Store the averaged gradient in ``.grad``. Call ``wait`` first.
+
+        Raises:
+            UsageError: If the gradient was modified while in flight (V4).
+        """
 
     def mean(self) -> torch.Tensor:
-        """After ``wait``: the mean, independent of what ``.grad`` is by now. UsageError if the
-        pushed gradient has changed (V4)."""
+        """Return the averaged gradient, even if ``.grad`` was reassigned. Call ``wait`` first.
+
+        Raises:
+            UsageError: If the gradient was modified while in flight (V4).
+        """
 
     def discard(self) -> None:
         """Wait until the caller may overwrite the pushed gradient."""
 
 
-class Round:
-    """The GradientRound of a gradient with a handle of its own."""
+class TensorRound:
+    """The reduction of a gradient that has its own handle, as opposed to a packed one."""
 
     __slots__ = ("_handle", "_sink", "_watch", "grad", "tracked", "urgency")
 

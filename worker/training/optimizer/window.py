@@ -1,11 +1,12 @@
-"""The accumulation window of one optimizer: when to push each gradient (V1, V3-V5). No I/O.
+"""Decides when to push each gradient during gradient accumulation (V1, V3-V5). No I/O.
 
-Events go in (a hook has fired, the window closes), and decisions come out (push now, push at the
-end, declare ABSENT). Tensors are identified by their index in registration order. Invariants:
+A *window* is one accumulation period. Given hook calls and the close of the window, it decides
+whether a gradient is pushed immediately, pushed at the close, or declared ABSENT. Tensors are
+indexed in registration order. Invariants:
 
 - The window number is the version of every tensor in it.
 - Each tensor is pushed or declared ABSENT exactly once per window.
-- No gradient is pushed early before window 1 of every rank is known.
+- No gradient is pushed during backward until all ranks have reported the hook counts of window 1.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import NamedTuple
 
 
 class WindowEnd(NamedTuple):
-    """What to do at the end of a window: indices of tensors to submit under ``version``."""
+    """The indices of the gradients to push or declare ABSENT when window ``version`` closes."""
 
     version: int
     push: list[int]
@@ -23,17 +24,18 @@ class WindowEnd(NamedTuple):
 
 
 class FirstWindow(NamedTuple):
-    """What window 1 has shown: hook firings per tensor, and the order of the last firings."""
+    """Hook calls per gradient in the first accumulation window, and their completion order."""
 
     counts: dict[int, int]
     order: list[int]
 
 
 class Window:
-    """The open window of one optimizer.
+    """The current gradient accumulation window of one optimizer.
 
-    passes: backward passes per step, as promised by the user. No tensor is pushed early before its
-    hook has fired that often.
+    Args:
+        passes: Backward passes per step, as declared by the user. No gradient is pushed during
+            backward before its hook has fired this many times.
     """
 
     def __init__(self, passes: int = 1) -> None:
@@ -49,38 +51,41 @@ class Window:
         self.pushed: set[int] = set()
 
     def grow(self, count: int) -> None:
-        """``count`` more tensors take part from this window on (V3)."""
+        """Add ``count`` tensors, starting with the current window (V3)."""
         self._size += count
 
     @property
     def touched(self) -> bool:
-        """Whether a hook has fired since the last close."""
+        """Whether any gradient hook has fired in this window."""
         return bool(self._ready)
 
     @property
     def fired(self) -> list[int]:
-        """Tensors whose hooks have fired since the last close, ordered by their last firing."""
+        """The indices of the gradients accumulated in this window, most recent last."""
         return list(self._ready)
 
     @property
     def needs_counts(self) -> bool:
-        """Whether window 1 has ended, but ``set_counts`` was not called yet."""
+        """Whether the first window has closed but the expected hook counts are still unknown."""
         return self._expected is None and not self._recounting and self.version > 1
 
     def set_counts(self, needs: Mapping[int, int]) -> None:
-        """Set the firings per window, merged over all ranks. From now on pushes may start early."""
+        """Set the expected hook calls per gradient, which enables pushes during backward."""
         self._expected = dict(needs)
 
     def filter_counts(self, needs: Mapping[int, int]) -> dict[int, int]:
-        """``needs`` without tensors that fire more often than ``passes`` promises. Their last
-        firing cannot be recognised, so they are pushed at the end of the window."""
+        """Return the hook counts that do not exceed ``passes``.
+
+        The last accumulation of the other gradients cannot be predicted, so they are pushed when
+        the window closes.
+        """
         return {index: count for index, count in needs.items() if count <= self.passes}
 
     def change_passes(self, passes: int) -> None:
-        """Change the number of passes. The next window is counted and pushes at its end.
+        """Change the number of backward passes per step, and recount hook calls.
 
-        Afterwards this rank's own count is used. Tensors that did not fire in the counted window
-        are always pushed at the end.
+        The next window counts them on this rank, and pushes only when it closes. Gradients that it
+        does not see are always pushed at the close from then on.
         """
         self.passes = passes
         if self.version > 1:
@@ -88,33 +93,40 @@ class Window:
             self._recounting = True
 
     def continue_step(self) -> None:
-        """The window was closed before its step. The open one continues it and pushes at its end;
-        the one after it is counted."""
+        """Mark this window as the continuation of one that was closed before its step.
+
+        It pushes only when it closes. Hook calls are recounted in the following window.
+        """
         self._expected = None
         self._recounting = self._continued = True
 
     def forget(self) -> None:
-        """Ignore all firings since the last close."""
+        """Discard the hook calls recorded in this window."""
         self._count.clear()
         self._ready.clear()
 
     def first_window(self) -> FirstWindow | None:
-        """Call it before ``close``: what window 1 has shown; None in every other window."""
+        """Return the hook statistics if the open window is the first, else None."""
         return FirstWindow(dict(self._count), list(self._ready)) if self.version == 1 else None
 
     def has_all_passes(self, index: int) -> bool:
-        """Whether the tensor's hook has fired ``passes`` times."""
+        """Return whether a gradient's hook has fired at least ``passes`` times in this window."""
         return self._count.get(index, 0) >= self.passes
 
     def is_complete(self, index: int) -> bool:
-        """Whether all expected firings have happened. Another one would change bytes in flight
-        (V4), on this rank or on ranks that have learnt the counts earlier."""
+        """Return whether a gradient has received all expected accumulations.
+
+        Another one would modify data in flight (V4), on this rank or on one that received the
+        expected counts earlier.
+        """
         need = 0 if self._expected is None else self._expected.get(index, 0)
         return need > 0 and self._count.get(index, 0) >= max(need, self.passes)
 
     def fire(self, index: int, no_sync: bool = False) -> bool:
-        """A gradient was accumulated. True if it is complete and must be pushed now. held: the pass
-        is inside ``no_sync``."""
+        """Record a gradient accumulation, and return whether to push the gradient now.
+
+        Accumulations under ``no_sync`` do not count toward the expected number.
+        """
         self.synchronized = False
         self._ready.pop(index, None)
         self._ready[index] = None
@@ -125,17 +137,16 @@ class Window:
         return need is not None and count >= self.passes and 0 < need.get(index, 0) <= count
 
     def mark_pushed(self, index: int) -> None:
-        """The tensor was pushed before the end of this window."""
+        """Record that a gradient was pushed during backward, before the window closes."""
         self.pushed.add(index)
 
     def unsent(self, modified: Collection[int] = ()) -> list[int]:
-        """Tensors with a gradient that was not pushed yet, ordered by their last firing."""
+        """Return the indices of accumulated or ``modified`` gradients that are not pushed yet."""
         given = [*self._ready, *(i for i in sorted(modified) if i not in self._ready)]
         return [i for i in given if i not in self.pushed]
 
     def close(self, push: list[int]) -> WindowEnd:
-        """End the window. Of the tensors that were not pushed yet, those in ``push`` are pushed now
-        and the others are ABSENT."""
+        """Close the window and open the next. Unsent gradients not in ``push`` become ABSENT."""
         present = self.pushed.union(push)
         absent = [i for i in range(self._size) if i not in present]
         end = WindowEnd(self.version, push, absent)

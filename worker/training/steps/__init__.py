@@ -1,1 +1,1 @@
-"""The definition of an optimizer step that all front ends share."""
+"""Detection of optimizer steps and checkpoint loads, for compression, local SGD and ``State``."""

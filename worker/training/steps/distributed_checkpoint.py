@@ -24,7 +24,7 @@ in_transit: dict[int, SavedEntry] = {}
 
 
 def is_imported() -> bool:
-    """Return whether the program may be using DCP."""
+    """Return whether the program has imported torch.distributed.checkpoint."""
     return _MODULE in sys.modules
 
 
@@ -39,7 +39,7 @@ def is_probe_step(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def install() -> None:
-    """Wrap DCP's functions. Idempotent."""
+    """Patch torch.distributed.checkpoint to save and load gradsum's state. Idempotent."""
     if dist.is_available():
         from torch.distributed.checkpoint import default_planner, state_dict
 
@@ -49,7 +49,7 @@ def install() -> None:
 
 
 def _keys(optimizers: Sequence[Any]) -> dict[str, int]:
-    """Return the key of each optimizer's entry, with its key in ``in_transit``."""
+    """Map the checkpoint key of each optimizer's gradsum entry to its key in ``in_transit``."""
     return {f"{KEY}{i or ''}": id(unwrap_optimizer(each)) for i, each in enumerate(optimizers)}
 
 
@@ -100,9 +100,10 @@ def _set_up_planner(
 def _match_entries(
     node: Any, path: tuple[Any, ...], stored: dict[tuple[Any, ...], set[str]]
 ) -> None:
-    """Make the entries under ``node`` ask for what the checkpoint holds.
+    """Adjust the gradsum entries of a target state dict to the keys that the checkpoint has.
 
-    It may have no entry, one of fewer ranks, or one for an optimizer that is not wrapped yet.
+    The checkpoint may have no entry, an entry for fewer ranks, or an entry for an optimizer that is
+    not wrapped yet.
     """
     if isinstance(node, list):
         for index, child in enumerate(node):

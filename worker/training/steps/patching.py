@@ -1,4 +1,4 @@
-"""Wraps functions of torch that offer no hook, and finds the optimizer to wrap."""
+"""Helpers to patch torch functions that have no hooks, and to look inside optimizer wrappers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""StepTracker: reports the optimizer steps of a training loop to one feature.
+"""StepTracker: reports the optimizer steps of a training loop to a listener.
 
 - A step is the outermost call of an optimizer's ``step()``. The calls that a subclass makes inside
   it belong to it. A proxy, such as accelerate's optimizer, steps when the optimizer behind it does.
@@ -6,7 +6,7 @@
 - The loss scale and the skipped steps of a wrapper also apply to the optimizers inside it.
 - The call by which torch.distributed.checkpoint creates optimizer state is not a step.
 - The parameters of a step are those of the optimizer that require a gradient at that time.
-- What a feature carries from step to step is part of ``optimizer.state_dict()``.
+- A listener's state is saved in ``optimizer.state_dict()``.
 
 torch has hooks for ``step()``. It has none for GradScaler, nor for the state dict of an optimizer
 that gradsum has not seen yet, so those methods are wrapped.
@@ -52,7 +52,7 @@ from gradsum.worker.training.steps.patching import (
 
 @dataclass
 class Step:
-    """One optimizer step. loss_scale: the factor in its backward passes; None for 1."""
+    """One optimizer step. ``loss_scale`` is GradScaler's scale factor, or None without one."""
 
     optimizer: Optimizer
     loss_scale: torch.Tensor | None
@@ -60,7 +60,7 @@ class Step:
 
     @functools.cached_property
     def skipped(self) -> bool:
-        """Whether the parameters are not updated. Synchronizes the device of a fused optimizer."""
+        """Whether the update is skipped. With a fused optimizer, this synchronizes the device."""
         return bool(self.found_inf)
 
     @functools.cached_property
@@ -70,29 +70,29 @@ class Step:
 
 
 class StepListener:
-    """Base class of the features that follow optimizer steps. Dynamo traces none of the calls."""
+    """Callbacks for optimizer steps and checkpoints. Dynamo does not trace them."""
 
     state_name = "state"
     """The key of this feature's state in checkpoints."""
 
     def begin_step(self, step: Step) -> None:
-        """Run before the optimizer updates the parameters."""
+        """Handle the start of a step, before the optimizer updates the parameters."""
 
     def end_step(self, step: Step) -> None:
-        """Run after the update, or after it was skipped."""
+        """Handle the end of an optimizer step, including a skipped one."""
 
     def save_state(self, optimizer: Optimizer) -> SavedState | None:
-        """Return what to add to ``optimizer.state_dict()``."""
+        """Return the listener's state to include in ``optimizer.state_dict()``."""
         return None
 
     def load_state(self, optimizer: Optimizer, state: SavedState | None) -> None:
-        """Run after ``optimizer.load_state_dict()``. state: None if the checkpoint has none."""
+        """Restore the listener from an optimizer checkpoint. ``state`` is None if it had none."""
 
 
 class StepTracker:
-    """Follows one optimizer, or every optimizer that holds one of ``parameters``.
+    """Notifies a listener of the steps of one optimizer, or of all that contain ``parameters``.
 
-    It keeps neither the listener nor the optimizer alive; the listener keeps the tracker.
+    It references the listener and the optimizer weakly, so the listener must keep it alive.
     """
 
     def __init__(
@@ -123,15 +123,15 @@ class StepTracker:
 
     @property
     def optimizer(self) -> Optimizer | None:
-        """The optimizer that is followed, without its proxies."""
+        """The tracked optimizer, with any proxies unwrapped."""
         return None if self._optimizer is None else self._optimizer()
 
     def close(self) -> None:
-        """Stop reporting."""
+        """Stop notifying the listener."""
         _trackers.pop(self._number, None)
 
     def add_parameters(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Also follow the optimizers that hold one of ``parameters``."""
+        """Also track the optimizers that contain any of ``parameters``."""
         self._parameters |= {id(p): p for p in parameters}
 
     def follows(self, optimizer: Optimizer) -> bool:
@@ -141,7 +141,7 @@ class StepTracker:
         return any(id(p) in self._parameters for p in parameters_of(optimizer))
 
     def skip_step(self) -> None:
-        """Report a step that the program skips by itself."""
+        """Notify listeners of a step that the training loop skips without calling ``step()``."""
         if self.optimizer is not None:
             _report_skipped(self.optimizer)
 
@@ -167,7 +167,7 @@ class StepTracker:
         return optimizer is not None and _record_of(optimizer).find_unscaler() is not None
 
     def bind_scaler(self, scaler: GradScaler | None) -> None:
-        """Record which scaler a step has used: the other active ones scale other models."""
+        """Associate ``scaler`` with this tracker, and ignore the other active GradScalers."""
         self._foreign_scalers.update(_alive(_active_scalers))
         if scaler is not None:
             self._foreign_scalers.discard(scaler)
@@ -181,7 +181,7 @@ def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
 
 @untraced_frame
 def run_step(optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call ``step`` as a step of ``optimizer``, for a ``step()`` without torch's hooks."""
+    """Call ``step`` and notify listeners, for an optimizer that does not run torch's step hooks."""
     _before_step(optimizer)
     result = step(*args, **kwargs)
     _after_step(optimizer)
@@ -189,7 +189,7 @@ def run_step(optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kw
 
 
 class _Record:
-    """What is known about one optimizer."""
+    """The step, GradScaler and checkpoint bookkeeping for one optimizer."""
 
     def __init__(self) -> None:
         self.depth = 0  # nested calls of step()
@@ -197,7 +197,7 @@ class _Record:
         self.loading = False
         self.steps = 0
         self.scaler: GradScaler | None = None  # set inside GradScaler.step()
-        self.loaded: SavedEntry = {}  # what no listener has taken yet
+        self.loaded: SavedEntry = {}  # checkpoint state that no listener has claimed yet
         self.inherited: SavedEntry = {}  # set inside load_state_dict() of a wrapper
         self.scaler_key = 0  # the id of the optimizer or wrapper that GradScaler was given
 
@@ -210,7 +210,7 @@ class _Record:
         return None
 
     def find_scaler(self) -> GradScaler | None:
-        """Return the scaler of the running step, which the program may have called directly."""
+        """Return the GradScaler of the current step, even if ``scaler.step()`` was bypassed."""
         return self.scaler or self.find_unscaler()
 
     def take_state(self, name: str, rank: int) -> SavedState | None:
@@ -232,7 +232,7 @@ _active_scalers: weakref.WeakValueDictionary[int, GradScaler] = weakref.WeakValu
 
 
 def _alive(table: weakref.WeakValueDictionary[int, Any]) -> list[Any]:
-    """Return the values of a table that other threads may change."""
+    """Return a thread-safe snapshot of the live values of a weak dictionary."""
     return [value for reference in table.valuerefs() if (value := reference()) is not None]
 
 
@@ -254,7 +254,7 @@ def _install_step_hooks() -> None:
 
 
 def _wrap_overrides(optimizer: Optimizer) -> None:
-    """Observe the methods of an optimizer that may never call those of the base class."""
+    """Patch ``step`` and state dict methods that an optimizer overrides without ``super()``."""
     kind = type(optimizer)
     if not hasattr(kind.step, "hooked"):
         wrap_once(optimizer, "step", functools.partial(run_step, optimizer))
@@ -308,7 +308,7 @@ def _end(step: Step) -> None:
 
 
 def _is_nested(optimizer: Optimizer) -> bool:
-    """Return whether two frames on the stack report a step of ``optimizer``."""
+    """Return whether this ``step()`` call is nested in another one of the same optimizer."""
     frame, count = inspect.currentframe(), 0
     while frame is not None and count < 2:
         code = frame.f_code
@@ -339,7 +339,7 @@ def _unscale(
 
 
 def _prepare_for_scaler(scaler: GradScaler, optimizer: Optimizer) -> list[Optimizer]:
-    """Wait for the means that the scaler will read. Returns the optimizers that its call covers."""
+    """Wait for averaged gradients before GradScaler reads them; return the affected optimizers."""
     if not scaler.is_enabled():
         return []
     outer = unwrap_optimizer(optimizer)
@@ -410,7 +410,7 @@ _SCALER_METHODS: dict[str, Callable[..., Any]] = {
 def _name_followers(optimizer: Optimizer) -> Iterator[tuple[str, StepTracker]]:
     """Yield the trackers of an optimizer, each with the unique key of its listener's state."""
     seen: Counter[str] = Counter()
-    for tracker in reversed(_followers(optimizer)):  # a resumed run may lack the older ones
+    for tracker in reversed(_followers(optimizer)):  # a resumed run may not have the older ones
         name = tracker.listener.state_name
         yield f"{name}{seen[name] or ''}", tracker
         seen[name] += 1
@@ -491,7 +491,7 @@ def _load_state_dict(
     for name, tracker in _name_followers(optimizer):
         tracker.listener.load_state(optimizer, record.take_state(name, tracker.session.rank))
     if record.loaded:
-        _install_step_hooks()  # the next step outdates what no listener has taken
+        _install_step_hooks()  # the next step invalidates unclaimed state
     return result
 
 
@@ -502,6 +502,6 @@ _STATE_METHODS: dict[str, Callable[..., Any]] = {
 
 
 def observe_state_dicts() -> None:
-    """Let all optimizers keep gradsum's entry of a loaded state dict. Idempotent."""
+    """Patch all optimizers to preserve gradsum's entry in their state dicts. Idempotent."""
     for name, around in _STATE_METHODS.items():
         wrap_once(Optimizer, name, around)

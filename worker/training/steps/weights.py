@@ -18,8 +18,14 @@ _PRIME: Final = 2_654_435_761
 
 
 class WeightLoad(NamedTuple):
-    """A write that looks like a load. indices: the parameters concerned. changed: some value is
-    new. replaced: most values are. announced: ``load_state_dict`` was called."""
+    """A write to parameters that looks like a checkpoint load.
+
+    Args:
+        indices: The affected parameters.
+        changed: Whether any value changed.
+        replaced: Whether most values changed.
+        announced: Whether ``load_state_dict`` was called.
+    """
 
     indices: list[int]
     changed: bool
@@ -28,17 +34,20 @@ class WeightLoad(NamedTuple):
 
 
 class WeightWatch:
-    """Tells loads from edits, such as clamping, which change few values or follow every step."""
+    """Detects weight loads between optimizer steps by sampling parameter values.
+
+    Edits such as clamping, which change few values or recur in every step, do not count.
+    """
 
     def __init__(self, parameters: dict[int, torch.Tensor]) -> None:
-        """parameters: by index. Call ``mark`` after adding to them."""
+        """Watch ``parameters``, keyed by index. Call ``mark`` after adding to the dict."""
         self._parameters = parameters
         self._announced = False
         self._previous: dict[int, int] = {}  # changed samples at the last check
         self.mark()
 
     def mark(self) -> None:
-        """Record the current values, without a device synchronization."""
+        """Sample the current weights for later comparison, without synchronizing the device."""
         self._samples = self.sample()
         self._versions = [p._version for p in self._parameters.values()]
         self._restored: torch.Tensor | None = None
@@ -48,7 +57,7 @@ class WeightWatch:
         return sample_weights(self._parameters.values())
 
     def announce_load(self) -> None:
-        """Report a ``load_state_dict``. One that completes a restored checkpoint is ignored."""
+        """Record a model ``load_state_dict``, unless it matches the checkpoint being resumed."""
         self._announced |= self._restored is None or bool(self._count_changes(self._restored))
 
     def was_written(self) -> bool:
@@ -57,7 +66,7 @@ class WeightWatch:
         return versions != self._versions or bool(self._count_changes(self._samples))
 
     def detect_load(self) -> WeightLoad | None:
-        """Return the load since ``mark``, if any. Synchronizes the device."""
+        """Return the weight load detected since ``mark``, if any. Synchronizes the device."""
         counts, previous = self._count_changes(self._samples), self._previous
         announced, self._announced, self._previous = self._announced, False, counts
         if not counts and not announced:
@@ -76,7 +85,7 @@ class WeightWatch:
         return {index: count for index, count in counts if count}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what makes a resumed run detect the same loads."""
+        """Return the weight samples and flags, so that a resumed run detects the same loads."""
         return {
             "samples": self._samples.cpu(),
             "current": self.sample().cpu(),
@@ -85,7 +94,7 @@ class WeightWatch:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Compare with the weights of a checkpoint from now on."""
+        """Restore the weight samples of a checkpoint as the reference for later comparisons."""
         self._samples, self._restored = state["samples"], state["current"]
         self._previous, self._announced = state["previous"], state["announced"]
 
