@@ -134,7 +134,7 @@ def test_ranks_run_ahead_and_lose_nothing(slack: int, window: int) -> None:
         for _ in range(25):
             parameter.grad = torch.full((3,), -2.0 * client.session.rank)
             optimizer.step()
-        missing = wrapped._steps.staleness.maximum
+        missing = wrapped._delta_synchronizer.staleness.maximum
         wrapped.flush()
         return [parameter.detach()], missing
 

@@ -12,6 +12,7 @@ from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.tensors.saved_state import SavedState
 from gradsum.worker.training.elastic.checkpoint import load_parts, save_parts
 from gradsum.worker.training.elastic.state import State
+from gradsum.worker.training.local_sgd.frontends import wrap_stale
 from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker.naive import NaiveCluster
 from tests.worker.test_step_tracker import Chain, Listener, fresh
@@ -134,3 +135,33 @@ def test_residuals_survive_a_load_before_wrapping(kind, wrap_inner, new_process)
     loading.load_state_dict(saving.state_dict())
     assert track(fresh(kind)[1]).state is None
     assert track(loading).state == saved.state
+
+
+@pytest.mark.parametrize("slack", [False, True])
+def test_wrapping_keeps_common_private_names_of_the_optimizer(slack):
+    class Counting(torch.optim.SGD):
+        _step = _steps = 0
+
+        def step(self):
+            self._step += 1
+            self._inner_step()
+            self._end_step()
+
+        def _inner_step(self):
+            super().step()
+
+        def _end_step(self):
+            self._steps += 1
+
+    def train(client):
+        weight = torch.zeros(1, requires_grad=True)
+        optimizer = Counting([weight], lr=1.0)
+        if slack:
+            wrap_stale(client, optimizer, None, None, None, slack=0, window=1)
+        else:
+            wrap(client, optimizer)
+        (weight * client.session.rank).backward()
+        optimizer.step()
+        return optimizer._step, optimizer._steps, weight.item()
+
+    assert NaiveCluster(2).run(train) == [(1, 1, -0.5)] * 2

@@ -149,20 +149,20 @@ class Stale(torch.optim.Optimizer):
     It has the methods of the synchronous optimizer, so that training loops work unchanged.
     """
 
-    _steps: Synchronizer
+    _delta_synchronizer: Synchronizer
 
     @property
     def windows(self) -> int:
         """The number of steps that this rank has taken."""
-        return self._steps.windows
+        return self._delta_synchronizer.windows
 
     def flush(self) -> None:
         """Synchronize now, so that all ranks have the same parameters. All ranks must call it."""
-        self._steps.finish()
+        self._delta_synchronizer.finish()
 
     def skip_step(self) -> None:
         """Count a batch for which this rank does not call ``step()``."""
-        self._steps.tracker.skip_step()
+        self._delta_synchronizer.tracker.skip_step()
 
     def synchronize(self) -> None:
         """Do nothing, since this optimizer exchanges parameter deltas instead of gradients."""
@@ -223,7 +223,7 @@ def wrap_stale(
     synchronizer.open(tensors)
     add_mixin(optimizer, Stale)
     wrapped = cast(Stale, optimizer)
-    wrapped._steps = synchronizer
+    wrapped._delta_synchronizer = synchronizer
     return wrapped
 
 

@@ -53,10 +53,10 @@ class Distributed(torch.optim.Optimizer):
     """The mixin that ``DistributedOptimizer`` adds to an optimizer's class."""
 
     _gradients: Gradients
-    _inner_step: Callable[..., Any] | None
+    _instance_step_override: Callable[..., Any] | None
     _skipping: bool
     _delayed: DelayedSteps | None
-    _warned: bool
+    _warned_about_barrier: bool
     _opt_called: bool
 
     @property
@@ -85,21 +85,30 @@ class Distributed(torch.optim.Optimizer):
             The result of the original optimizer's ``step()``, or None if the step is delayed.
         """
         self._opt_called = True
-        return run_step(self, self._step, self._inner_step or super().step, closure, args, kwargs)
+        return run_step(
+            self,
+            self._run_distributed_step,
+            self._instance_step_override or super().step,
+            closure,
+            args,
+            kwargs,
+        )
 
     step.hooked = True  # type: ignore[attr-defined]  # the inner step runs the step hooks
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # step sets _opt_called itself
 
     @untraced_frame  # the inner step may be compiled
-    def _step(
+    def _run_distributed_step(
         self, inner: Callable[..., Any], closure: Callable[[], Any] | None, args: Any, kwargs: Any
     ) -> Any:
         if self._is_probe():
             return inner()
         if self._delay_or_wait(closure):
             return None
-        result = inner(*([] if closure is None else [self._wrap_closure(closure)]), *args, **kwargs)
-        self._end_step()
+        result = inner(
+            *([] if closure is None else [self._synchronize_after(closure)]), *args, **kwargs
+        )
+        self._end_distributed_step()
         return result
 
     @untraced
@@ -113,7 +122,7 @@ class Distributed(torch.optim.Optimizer):
         groups = self.__dict__["param_groups"]
         if self._delayed is not None and self._may_delay(closure):
             self._delayed.defer(self._gradients.close_async(groups), groups)
-            self._end_step()
+            self._end_distributed_step()
             return True
         if closure is None and self._skipping and self._gradients.touched:
             raise UsageError(
@@ -125,7 +134,7 @@ class Distributed(torch.optim.Optimizer):
         return False
 
     @untraced
-    def _end_step(self) -> None:
+    def _end_distributed_step(self) -> None:
         self._gradients.rates.compare(self.__dict__["param_groups"])
         self._gradients.mark_step()
 
@@ -239,7 +248,8 @@ class Distributed(torch.optim.Optimizer):
             "a closure": closure is not None,
             "clipping or scaling of the whole gradient": self._gradients.synchronized,
             "skip_synchronize()": self._skipping,
-            "a step() overridden on the optimizer instance": self._inner_step is not None,
+            "a step() overridden on the optimizer instance": self._instance_step_override
+            is not None,
             "another optimizer of the same parameters": self._gradients.shares_parameters,
             "an optimizer class without steps_per_parameter = True": not steps_per_parameter(
                 original_class(self)
@@ -248,12 +258,12 @@ class Distributed(torch.optim.Optimizer):
             "hooks on the optimizer's step": any(self.__dict__.get(name) for name in hooks),
         }
         reason = next((text for text, holds in reasons.items() if holds), None)
-        if reason is not None and not self._warned:
-            self._warned = True
+        if reason is not None and not self._warned_about_barrier:
+            self._warned_about_barrier = True
             _log.warning("cross_barrier: step() waits for all sums, because of %s", reason)
         return reason is None
 
-    def _step_groups(self, groups: list[Group]) -> None:
+    def _step_delayed_groups(self, groups: list[Group]) -> None:
         """Run the original step on ``groups``, without grad, inference mode or autocast."""
         inner: Any = original_class(self).step
         if getattr(inner, "hooked", False):  # torch's wrapper, which runs hooks and marks profiles
@@ -272,7 +282,7 @@ class Distributed(torch.optim.Optimizer):
             finally:
                 self.__dict__["param_groups"] = kept
 
-    def _wrap_closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+    def _synchronize_after(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         def call() -> Any:
             loss = closure()
             self.synchronize()
@@ -344,10 +354,10 @@ def wrap(
     add_mixin(optimizer, Distributed)
     wrapped = cast(Distributed, optimizer)
     wrapped._gradients = gradients
-    wrapped._inner_step = patched
+    wrapped._instance_step_override = patched
     wrapped._skipping = False
     wrapped._delayed = delayed
-    wrapped._warned = False
+    wrapped._warned_about_barrier = False
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_restore_sparse_gradients)
     client.register_optimizer(wrapped)
@@ -378,6 +388,6 @@ def _weak_step_function(optimizer: torch.optim.Optimizer) -> Callable[[list[Grou
 
     def step_groups(groups: list[Group]) -> None:
         if (wrapped := alive()) is not None:
-            wrapped._step_groups(groups)
+            wrapped._step_delayed_groups(groups)
 
     return step_groups
