@@ -8,6 +8,7 @@ from importlib import import_module
 import pytest
 
 import gradsum
+from gradsum.config import Settings
 from gradsum.former_names import MOVED
 
 
@@ -59,6 +60,22 @@ def test_a_saved_reference_to_a_wrapper_leads_to_it(name: str) -> None:
 def test_names_in_saved_files_still_unpickle(module: str, names: str) -> None:
     for name in names.split():
         assert pickle.loads(f"c{module}\n{name}\n.".encode()).__name__ == name
+
+
+@pytest.mark.parametrize(
+    ("module", "count", "expected"),
+    [
+        ("gradsum.config", 42, (10, 11, "none", 31, 41)),
+        ("gradsum.settings_table", 48, (10, 11, 16, 33, 45)),
+    ],
+)
+def test_settings_pickled_by_position_keep_their_values(module, count, expected):
+    values = "".join(f"I{index}\n" for index in range(count)).encode()
+    old = pickle.loads(f"c{module}\nSettings\n)".encode() + b"\x81(" + values + b"lb.")
+    assert (old.keys, old.insecure, old.compression, old.stall_timeout, old.unknown) == expected
+    assert (old.encrypt, old.port_range) == (True, Settings().port_range)
+    assert old.__getstate__()["keys"] == 10
+    assert pickle.loads(pickle.dumps(old)) == old
 
 
 def test_other_names_are_not_found() -> None:

@@ -278,6 +278,39 @@ class Settings:
             )
 
 
+_POSITIONAL_FIELDS = """
+    coordinator job rank world_size local_rank local_size restart_count launcher bind advertise
+    keys insecure transport local checksum schedule compression share_gradients slice_bytes
+    credit_bytes skew_bytes pack_bytes tune tune_file park_bytes deterministic nan_guard heartbeat
+    suspect lease connect_timeout start_timeout stall_warning stall_timeout request_timeout
+    shutdown_timeout max_tensors max_job_bytes log_level log_format trace flight http http_token
+    origins unknown file company
+""".split()
+"""The field order in older pickles, which store values without names. Do not add to it."""
+_ADDED_AFTER_0_1_0 = ("local", "compression", "http", "http_token", "file", "company")
+
+
+def _get_state(settings: Settings) -> dict[str, Any]:
+    return {entry.name: getattr(settings, entry.name) for entry in fields(settings)}
+
+
+def _set_state(settings: Settings, state: dict[str, Any] | list[Any]) -> None:
+    """Restore pickled settings. Fields added since they were saved get their defaults."""
+    if isinstance(state, list):
+        names = _POSITIONAL_FIELDS
+        if len(state) < len(names):
+            names = [name for name in names if name not in _ADDED_AFTER_0_1_0]
+        state = dict(zip(names, state, strict=True))
+    for name, default in _get_state(Settings()).items():
+        object.__setattr__(settings, name, state.get(name, default))
+
+
+# Pickle by field name: a dataclass with slots pickles by position, so a new field would shift the
+# values. Early versions of Python 3.11 overwrite these methods if the class body defines them.
+for _name, _method in ("__getstate__", _get_state), ("__setstate__", _set_state):
+    setattr(Settings, _name, _method)
+
+
 def options() -> Iterator[Option]:
     """Yield the rows of the settings table, in the order of the fields."""
     for entry in fields(Settings):
