@@ -1,4 +1,4 @@
-"""Network addresses: HOST:PORT texts, with brackets for IPv6. Names are not resolved here."""
+"""Parsing of HOST:PORT addresses, with brackets for IPv6. Names are not resolved here."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gradsum.errors import ConfigError
 
 
 class Address(NamedTuple):
-    """A host name or number (IPv6 without brackets) and a TCP port (0: any free one)."""
+    """A host name or IP address (IPv6 without brackets) and a TCP port (0 for any free port)."""
 
     host: str
     port: int
@@ -24,7 +24,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, what: str = "address") -> Address:
-    """Parse ``"host:port"`` or ``"[v6]:port"``; ConfigError says what is wrong."""
+    """Parse ``"host:port"`` or ``"[v6]:port"``. Raise ConfigError if it is malformed."""
     host, colon, port = text.removeprefix("tcp://").rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65_535:
         raise ConfigError(f"{what} {text!r} is not HOST:PORT", hint="for example 127.0.0.1:7700")
@@ -43,15 +43,16 @@ def parse_addresses(text: str, what: str = "address") -> tuple[Address, ...]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a numeric address or "localhost" is on this machine."""
+    """Return whether ``host`` is a loopback IP address or "localhost"."""
     literal = _literal(host)
     return host == "localhost" if literal is None else literal.is_loopback
 
 
 def check_bind_address(host: str, literal: str, *, safe: bool) -> None:
-    """ConfigError unless a process may listen on ``host``, whose numeric address is ``literal``.
+    """Raise ConfigError if listening on ``host``, which resolves to ``literal``, is not allowed.
 
-    safe: connections are authenticated, or the user has chosen ``insecure``.
+    Wildcard addresses never are. Non-loopback addresses require ``safe``: connections are
+    authenticated, or the user chose ``insecure``.
     """
     what = host if host == literal else f"{host}, which is {literal}"
     if is_unspecified(literal):
@@ -67,13 +68,14 @@ def check_bind_address(host: str, literal: str, *, safe: bool) -> None:
 
 
 def is_unspecified(host: str) -> bool:
-    """Whether a numeric address means all interfaces, which other hosts cannot connect to."""
+    """Return whether a numeric address means all interfaces, which other hosts cannot connect
+    to."""
     literal = _literal(host)
     return literal is not None and literal.is_unspecified
 
 
 def _literal(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """The parsed address, IPv4 also if it is written as IPv6; None for a name."""
+    """Parse an IP address, unwrapping IPv4-mapped IPv6. Return None for a host name."""
     try:
         found = ipaddress.ip_address(host)
     except ValueError:

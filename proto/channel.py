@@ -1,8 +1,8 @@
-"""Channel: one generation of the connections between a worker and a server (C1). No I/O.
+"""Framing and ordering for the connections between a worker and a server (C1). No I/O.
 
 It encodes and decodes the messages of both ends, and presents them as two ordered streams: records
 on the control connection, and frames, which are striped over the data connections. A message that
-is malformed, altered, missing or repeated raises ProtocolError, which ends the generation.
+is malformed, altered, missing or duplicated raises ProtocolError, which forces a reconnect.
 """
 
 from __future__ import annotations
@@ -29,20 +29,25 @@ from gradsum.proto.peer import Accept, Envelope, encode_envelope
 from gradsum.proto.sealing import Checksum, Cipher, Protection, SpentBuffers, make_proof
 
 HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
-"""The Header without its mask; the grant; sequence number, form and length of the mask. The mask
-and the releases follow."""
+"""The fixed part of a data frame: Header fields, credit grant, sequence number, body form and mask
+length.
+
+The mask and the RELEASE entries follow.
+"""
 
 ReadReference = Callable[[memoryview, int], memoryview]
-"""Returns a payload in the peer's shared memory, given its encoded place and its length."""
+"""Returns a payload in the peer's shared memory, given its encoded reference and its length."""
 
 
 class UnreadableMemory(ProtocolError):
-    """The peer's shared memory cannot be read: the next generation has to use TCP."""
+    """The peer's shared memory cannot be read, so the connection must fall back to TCP."""
 
 
 class Channel:
-    """The end at a worker, or with ``server`` the one at a server. ``peer`` labels received
-    frames."""
+    """Encodes and decodes messages at one end of a worker-server connection.
+
+    ``server`` selects the end, and ``peer`` labels received frames.
+    """
 
     def __init__(
         self,
@@ -70,18 +75,18 @@ class Channel:
         self._envelopes_out = self._envelopes_in = 0
 
     def verify_proof(self, index: int, proof: bytes) -> None:
-        """Check the first message of data connection ``index``."""
+        """Authenticate data connection ``index`` by its first message, or raise ProtocolError."""
         if index not in self.unproven or not hmac.compare_digest(self.unproven[index], proof):
             raise ProtocolError("a data connection has not proved its key")
         del self.unproven[index]
 
     def encode_records(self, epoch: int, records: Sequence[Any]) -> bytes:
-        """Return the next control message."""
+        """Encode control records as one message with the next sequence number."""
         self._envelopes_out += 1
         return encode_envelope(Envelope(PROTOCOL, self._envelopes_out, epoch, tuple(records)))
 
     def check_sequence(self, envelope: Envelope) -> None:
-        """Check that a received control message is the next one."""
+        """Raise ProtocolError if a control message does not have the next sequence number."""
         self._envelopes_in += 1
         if envelope.seq != self._envelopes_in:
             raise ProtocolError(f"control message {envelope.seq}, expected {self._envelopes_in}")
@@ -89,8 +94,10 @@ class Channel:
     def encode(
         self, frame: Frame, place: bytes | None = None
     ) -> tuple[int, bytes, memoryview | None]:
-        """Return the data connection, head and body of the next frame. place: a reference to its
-        payload in shared memory."""
+        """Encode a frame and return the index of the data connection to use, the head and the body.
+
+        ``place`` is a shared-memory reference to send instead of the payload.
+        """
         header, form, body = frame.header, PLAIN, frame.payload or None
         if place is not None:
             form, body = PLACED, memoryview(place)
@@ -139,7 +146,8 @@ class Channel:
         return [frame]
 
     def _expand(self, frame: Frame, form: int) -> None:
-        """Replace a body that is not the payload itself."""
+        """Restore a frame's payload from its zero-suppressed form or its shared-memory
+        reference."""
         header, body = frame.header, frame.payload
         if body is not None and form == PACKED:
             frame.packed, frame.payload = body, unpack(body, header.length)

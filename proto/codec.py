@@ -3,8 +3,8 @@
 - Sizes are limited before anything is decoded.
 - Unknown kinds, wrong field counts and wrong types are a ProtocolError. There are no extension
   types, no pickle and no implicit conversions.
-- A message may lack its last fields if these have defaults: journals of older releases do.
-- Errors quote only numbers and the beginning of a text from a message, since other values may be
+- A message may omit its last fields if these have defaults: journals of older releases do.
+- Errors quote only numbers and the beginning of a string from a message, since other values may be
   deep and long.
 """
 
@@ -24,13 +24,13 @@ Reader = Callable[[Any], Any]
 
 
 def pack(value: Any) -> bytes:
-    """msgpack bytes of tuples, lists, dicts, str, bytes, int, float, bool and None."""
+    """Serialize tuples, lists, dicts, str, bytes, int, float, bool and None with msgpack."""
     return typing.cast(bytes, msgpack.packb(value, use_bin_type=True))
 
 
 def unpack(data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
-    """The value of msgpack bytes; ProtocolError for invalid or more than ``limit`` bytes."""
-    most = len(data)  # elements, too: msgpack allocates room for them before it reads one
+    """Deserialize msgpack data. Raise ProtocolError if it is invalid or exceeds ``limit`` bytes."""
+    most = len(data)  # also limits element counts, for which msgpack preallocates
     if most > limit:
         raise ProtocolError(f"message of {most} bytes, limit {limit}")
     try:
@@ -50,16 +50,16 @@ def unpack(data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
 
 
 def other_protocol(what: str, version: Any) -> ProtocolError:
-    """The error for a message of another protocol version, with both versions if it has one."""
+    """Build the error for a protocol version mismatch, naming both versions."""
     named = f"protocol {version}" if type(version) is int else "no protocol version"
     return ProtocolError(f"{what} of {named}, this is {PROTOCOL}", hint=UPGRADE)
 
 
 def reader_of(annotation: Any) -> Reader:
-    """A function that checks a field's value and rebuilds typed tuples, or raises TypeError.
+    """Return a function that validates a decoded value against a type annotation.
 
-    Supports int, str, bytes, bool, float, None, unions, tuple[...], dict[...], typed tuples and
-    Any.
+    The function rebuilds NamedTuples and raises TypeError on a mismatch. It supports int, str,
+    bytes, bool, float, None, unions, tuple[...], dict[...], NamedTuples and Any.
     """
     if annotation is Any:
         return lambda value: value
@@ -156,15 +156,15 @@ class Codec:
                 ]
 
     def encode(self, message: tuple[Any, ...]) -> bytes:
-        """The bytes of one message."""
+        """Serialize a message."""
         return pack((type(message).__name__, *message))
 
     def decode(self, data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
-        """The message in ``data``; ProtocolError names the kind and the invalid field."""
+        """Deserialize and validate a message. Raise ProtocolError naming any invalid field."""
         return self.build(unpack(data, limit))
 
     def build(self, value: Any) -> Any:
-        """The message of an unpacked ``(kind, *fields)``."""
+        """Validate a decoded ``(kind, *fields)`` tuple and return it as a message."""
         if not isinstance(value, tuple) or not value or not isinstance(value[0], str):
             raise ProtocolError("not a message: no kind")
         kind = self._kinds.get(value[0])

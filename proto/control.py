@@ -1,9 +1,8 @@
-"""Messages between the coordinator and its members (workers and servers).
+"""Messages between the coordinator and its members (workers, servers and relays).
 
-Any message can be lost, so every request may be sent again: requests carry ``req``, and all other
-messages are idempotent. HeartbeatReply repeats the current epoch, table length and fence; a member
-that missed an announcement sees that and asks for it. In the docstrings "up" is towards the
-coordinator and "down" away from it.
+Any message can be lost, so every request may be retried: requests carry the ID ``req``, and all
+other messages are idempotent. HeartbeatReply carries the current plan version, table length and
+fence number, so a member can detect a missed update and fetch it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,10 @@ from gradsum.proto.plans import (
 
 
 class Hello(NamedTuple):
-    """Up: the first message of a member, also after each reconnect (then with its token)."""
+    """Registers a process with the coordinator.
+
+    Resent with the member's token after a reconnect.
+    """
 
     protocol: int
     role: str  # "worker" | "server" | "relay"
@@ -41,7 +43,7 @@ class Hello(NamedTuple):
     token: bytes  # b"" at first
     home: str = ""  # identifies the processes it can share memory with, "" for none
     launcher: str = ""  # id of the launcher that started this worker, "" for none
-    machine: str = ""  # tells its machine from others with the same host name
+    machine: str = ""  # distinguishes machines with the same host name
     memory: int = 0  # server: bytes that it may use, 0 if unknown
     pulse: bytes = b""  # routing id of the connection that answers even if Python is busy
     local: str = ""  # worker: its setting of that name, "" for auto
@@ -50,7 +52,7 @@ class Hello(NamedTuple):
 
 
 class Welcome(NamedTuple):
-    """Down: the answer to Hello. A server's rank is its index (I2)."""
+    """The coordinator's reply that accepts a Hello. A server's rank is its index (I2)."""
 
     coordinator: str  # id of this coordinator (E9)
     rank: int
@@ -61,11 +63,14 @@ class Welcome(NamedTuple):
     lease: float  # seconds of silence until eviction
     least: int = 0  # workers that an elastic job needs; 0: the loss of any worker ends the job
     late: bool = False  # the job runs already: this worker is admitted after it has sent Enter
-    share: float = 1.0  # server of an agent: the weight of its job on the link of its machine
+    share: float = 1.0  # server under an agent: its job's weight in sharing the bandwidth
 
 
 class Refusal(NamedTuple):
-    """Down: a Hello is refused, or the sender is not a member. This ends the connection."""
+    """The coordinator's rejection of a Hello, or of a message from a non-member.
+
+    Ends the connection.
+    """
 
     message: str
     hint: str
@@ -73,29 +78,34 @@ class Refusal(NamedTuple):
 
 
 class Waiting(NamedTuple):
-    """Down, to members that wait for others at the start or in a gather: who is missing."""
+    """Tells members that are blocked at startup or in a gather which members are missing."""
 
     text: str
 
 
 class Enter(NamedTuple):
-    """Up: a worker that joined a running job is ready to take part from the next fence on. Repeated
-    until a plan names it."""
+    """Asks the coordinator to admit this worker to a running job at the next fence.
+
+    Retried until a plan includes the worker.
+    """
 
     rank: int
 
 
 class TableMessage(NamedTuple):
-    """Down: entries of the tensor table from ``start`` on; each is a TensorSpec as a tuple."""
+    """Coordinator to member: entries of the tensor table from ``start`` on; each is a TensorSpec as
+    a tuple."""
 
     start: int
     specs: tuple[Any, ...]
 
 
 class Register(NamedTuple):
-    """Up: tensor names that this rank will use. Long lists come in several requests. The names of a
-    non-empty group are compared between ranks once the request marked ``last`` has arrived.
-    pool: a name, and the bytes that this rank reserves for all tensors of that pool together."""
+    """Registers tensors with the coordinator. Long lists are split over several requests.
+
+    The names in a non-empty ``group`` are compared across ranks when the ``last`` request arrives.
+    ``pool`` is a name and the total bytes that this rank reserves for the tensors of that pool.
+    """
 
     req: int
     group: str
@@ -105,14 +115,14 @@ class Register(NamedTuple):
 
 
 class Registered(NamedTuple):
-    """Down: the keys, in the order of the request. The table has been sent up to these keys."""
+    """The reply to Register: the tensors' keys in request order. Sent after their table entries."""
 
     req: int
     keys: tuple[int, ...]
 
 
 class Gather(NamedTuple):
-    """Up: one value from every rank; ``turn`` counts the uses of the tag. A barrier sends b""."""
+    """One rank's contribution to an all-gather or barrier. ``turn`` counts the uses of ``tag``."""
 
     req: int
     tag: str
@@ -121,15 +131,18 @@ class Gather(NamedTuple):
 
 
 class Gathered(NamedTuple):
-    """Down: all values by rank, without those of joined ranks (E7)."""
+    """The reply to Gather: all values by rank, except from ranks whose data is exhausted (E7)."""
 
     req: int
     values: dict[int, bytes]
 
 
 class Failed(NamedTuple):
-    """Down: ``req`` failed. req 0 with a tensor: all operations on that tensor failed; req 0
-    without one: the whole job. kind is the name of an error class."""
+    """An error from the coordinator; ``kind`` is the exception's class name.
+
+    It fails request ``req`` or, if that is 0, all operations on ``tensor`` or, if that is empty,
+    the whole job.
+    """
 
     req: int
     kind: str
@@ -140,7 +153,8 @@ class Failed(NamedTuple):
 
 
 class WindowReport(NamedTuple):
-    """Up, once per optimizer after window 1: firings per key, and keys in completion order."""
+    """Reports an optimizer's first step to the coordinator: gradient hook calls per tensor key, and
+    the keys in the order in which their gradients were ready."""
 
     group: str
     counts: dict[int, int]
@@ -148,15 +162,15 @@ class WindowReport(NamedTuple):
 
 
 class Firings(NamedTuple):
-    """Down: the merged firings of all ranks."""
+    """The reply to WindowReport: gradient hook calls per tensor key, merged over all ranks."""
 
     group: str
     counts: dict[int, int]
 
 
 class Heartbeat(NamedTuple):
-    """Up: this member is alive. step: number of fence points passed; idle: seconds since the
-    training thread last called gradsum (used for warnings only)."""
+    """Member to coordinator: this member is alive. step: number of fence points passed; idle:
+    seconds since the training thread last called gradsum (used for warnings only)."""
 
     token: bytes
     step: int
@@ -168,7 +182,7 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatReply(NamedTuple):
-    """Down: the current numbers of everything that a member may have missed."""
+    """The coordinator's current state, from which a member detects updates that it missed."""
 
     epoch: int
     table: int
@@ -177,74 +191,82 @@ class HeartbeatReply(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """Up: this rank has no more data (E7). Answered by Gathered when all ranks have joined; its
-    values {rank: b"last"} name the last one."""
+    """Tells the coordinator that this rank's data is exhausted (E7).
+
+    Once all ranks have sent it, the reply is Gathered with ``{rank: b"last"}`` for the last one.
+    """
 
     req: int
 
 
 class Leave(NamedTuple):
-    """Up: this member exits cleanly, and nothing depends on it (E6)."""
+    """Member to coordinator: this member exits cleanly, and nothing depends on it (E6)."""
 
     reason: str
 
 
 class Left(NamedTuple):
-    """Down, also as the answer to Leave: the rank has left; rounds that need it cannot complete."""
+    """Announces that a rank has left, so rounds that need it cannot complete.
+
+    Also confirms Leave.
+    """
 
     rank: int
 
 
 class Abort(NamedTuple):
-    """Up: this member ends with an error; the text is shown to the other members."""
+    """Tells the coordinator that this member has failed. The other members see ``message``."""
 
     message: str
 
 
 class Dump(NamedTuple):
-    """Write the flight record. Up: this member waits for others; down: some member does."""
+    """Requests flight records.
+
+    A stalled member sends it, and the coordinator forwards it to the others.
+    """
 
     reason: str
 
 
 class JobEnd(NamedTuple):
-    """Down, to servers: the job is over; drop its state."""
+    """Tells servers that a job has ended, so that they discard its state."""
 
     job: str
     failed: bool
 
 
 class StatusQuery(NamedTuple):
-    """Up, from any process: asks for the status."""
+    """Asks the coordinator for its status. The sender need not be a member."""
 
     req: int
-    job: str = ""  # of a service of several jobs: one of them, "" for all
+    job: str = ""  # selects one job of a multi-job service; "" for all
 
 
 class StatusReply(NamedTuple):
-    """Down: the status, which can be written as JSON."""
+    """The reply to StatusQuery, with a JSON-serializable status."""
 
     req: int
     status: dict[str, Any]
 
 
 class StopJob(NamedTuple):
-    """Up, from an administrator: ends a job by an error that all of its workers get."""
+    """An administrator's request to stop a job. All its workers raise an error."""
 
     req: int
     job: str
 
 
 class Stopped(NamedTuple):
-    """Down: the workers of the job have been told."""
+    """The reply to StopJob, sent once the job's workers have been notified."""
 
     req: int
     job: str
 
 
 class Pulse(NamedTuple):
-    """Down, to the pulse connection of a silent member, which returns it unchanged: its process is
-    alive, even if Python is busy."""
+    """A liveness probe that the coordinator sends to a silent member, which echoes it even while
+    another thread holds the GIL."""
 
     nonce: bytes
 

@@ -26,7 +26,7 @@ RELEASE: Final = struct.Struct("<IIQ")
 """Key, slice and version of a sum that a worker has used, or that a server declares stable (S4)."""
 
 Grant = tuple[int, int, int]
-"""Cumulative byte offsets of a connection: seen, hold and limit (F1, F2)."""
+"""Flow-control credit, as cumulative byte offsets: seen, hold and limit (F1, F2)."""
 
 
 class Header(NamedTuple):
@@ -69,7 +69,7 @@ new_header: Final[Callable[[tuple[Any, ...]], Header]] = partial(tuple.__new__, 
 class Frame:
     """A data frame, as a protocol core receives or sends it.
 
-    - peer: the other end: a server's place in the plan, or a rank.
+    - peer: the other end: a server's index in the plan, or a rank.
     - payload: None if the header's length is 0.
     - grant: credit for the opposite direction. releases: concatenated RELEASE entries.
     - packed: the payload without its zeros, if it is sent in that form.

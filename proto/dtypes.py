@@ -1,7 +1,7 @@
-"""Wire types, as names and sizes. Nothing here adds or converts.
+"""Names, codes and sizes of the dtypes that are sent over the network.
 
-Complex numbers are sent as pairs of reals. Bool cannot be summed and has no wire type. A coded type
-has blocks of numbers as its elements (codings/).
+Complex numbers are sent as pairs of reals. Bool cannot be summed and has no wire type. An element
+of a compressed type is a block of values (codings/).
 """
 
 from __future__ import annotations
@@ -32,21 +32,23 @@ NAMES: Final[dict[int, str]] = {code: name for name, code in CODES.items()}
 
 
 def code_of(wire: str) -> int:
-    """The number of a wire type in headers."""
+    """Return the integer code that identifies a wire dtype in frame headers."""
     form = None if wire in CODES else form_of(wire)
     return CODES[wire] if form is None else form.code
 
 
 def fits(wire: str, payload: Any, length: int) -> bool:
-    """Whether a payload can be the sum of a slice whose pushes have ``length`` bytes. Coded sums
-    may take more bytes, or fewer."""
+    """Return whether a payload is a valid sum for a slice whose pushes have ``length`` bytes.
+
+    A compressed sum may be larger or smaller than a push.
+    """
     held = 0 if payload is None else memoryview(payload).nbytes
     form = None if wire in CODES else form_of(wire)
     return held == length if form is None else held > 0 and form.valid_sum(payload, length)
 
 
 def size_of(wire: str) -> int:
-    """Bytes of one element of a wire type; ProtocolError for any other name."""
+    """Return the element size of a wire dtype in bytes. Raise ProtocolError if it is unknown."""
     size = SIZES.get(wire)
     if size is not None:
         return size
@@ -59,11 +61,11 @@ def size_of(wire: str) -> int:
 
 
 def dense(wire: str, nbytes: int) -> int:
-    """Bytes in float32 of the numbers for which ``nbytes`` of a coded push stand."""
+    """Return the float32 size in bytes of ``nbytes`` of compressed data."""
     return nbytes // size_of(wire) * 4 * numbers_of(wire)
 
 
 def numbers_of(wire: str) -> int:
-    """Numbers in one element: more than one if they are coded."""
+    """Return the number of values per wire element: the block size if compressed, otherwise 1."""
     form = None if wire in SIZES else form_of(wire)
     return 1 if form is None else form.coding.block

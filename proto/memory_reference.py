@@ -1,4 +1,4 @@
-"""Places: where a payload lies in its sender's shared memory."""
+"""References to payloads in the sender's shared memory, which are sent instead of the data."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.limits import MAX_INT
 
-MAX_REFERENCE: Final = 64  # bytes of an encoded place
+MAX_REFERENCE: Final = 64  # bytes of an encoded reference
 OFFSET_BYTES: Final = 8
 
 
 class MemoryRef(NamedTuple):
-    """A byte of a shared segment: the owner's process id and descriptor, the file's device and
-    inode, and the offset.
+    """A location in shared memory: the owner's PID and file descriptor, the file's device and
+    inode, and a byte offset.
 
-    The payload's length is in the data header that comes with the place.
+    The payload's length is in the accompanying data header.
     """
 
     pid: int
@@ -27,18 +27,20 @@ class MemoryRef(NamedTuple):
 
 
 def encode_reference(place: MemoryRef) -> bytes:
-    """The bytes of a place."""
+    """Serialize a shared-memory reference."""
     return pack(place)
 
 
 def encode_prefix(place: MemoryRef) -> bytes:
-    """Encode what the places of one segment have in common. Followed by an offset of OFFSET_BYTES
-    in big-endian order, it is an encoded place."""
+    """Serialize a shared-memory reference without its offset.
+
+    Appending a big-endian offset of OFFSET_BYTES gives a complete reference into the same segment.
+    """
     return pack(place._replace(offset=1 << 32))[:-OFFSET_BYTES]  # msgpack writes this as a uint64
 
 
 def decode_reference(data: bytes | memoryview) -> MemoryRef:
-    """A checked place; ProtocolError if it is invalid."""
+    """Deserialize a shared-memory reference. Raise ProtocolError if it is invalid."""
     fields = unpack(data, MAX_REFERENCE)
     if not isinstance(fields, tuple) or len(fields) != len(MemoryRef._fields):
         raise ProtocolError("not a place in shared memory")

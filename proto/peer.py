@@ -1,7 +1,7 @@
 """Records on the control connections between workers and servers (F4).
 
-A control message is an envelope with many records. "Up" is towards the server, "down" towards the
-worker. A slice is named (key, slice, version), with the key of its unit.
+A control message is an envelope with many records. A slice is identified by (key, slice, version),
+where the key is that of its tensor or packed buffer.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
 
 
 class Attach(NamedTuple):
-    """Up, first: binds this connection to a member of the plan (I2).
+    """A worker's first message to a server, which identifies it as a member of the plan (I2).
 
-    connections: number of data connections. home: identifies the processes that it can share memory
-    with, "" for none; probe: a Place in its own memory, to test that.
+    ``connections`` is the number of data connections. Processes with the same non-empty ``home``
+    may be able to share memory; ``probe`` is a reference into the worker's memory to test that.
     """
 
     job: str
@@ -46,7 +46,7 @@ class Ticket(NamedTuple):
 
 
 class Accept(NamedTuple):
-    """Down: the answer to Attach. local: payloads may stay in shared memory."""
+    """The server's reply to Attach. If ``local``, payloads may be passed through shared memory."""
 
     tickets: tuple[Ticket, ...]
     encrypt: bool
@@ -55,18 +55,18 @@ class Accept(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """Down: this generation has ended (F6). unmapped: reconnect without shared memory."""
+    """Tells a worker to reconnect to the server (F6); if ``unmapped``, without shared memory."""
 
     reason: str
     unmapped: bool
 
 
 class Ping(NamedTuple):
-    """Up, once per heartbeat interval; down, the answer."""
+    """A keepalive that a worker sends once per heartbeat interval and the server echoes."""
 
 
 class Credit(NamedTuple):
-    """Both ways: a grant that no data frame has carried (F1, F2)."""
+    """Flow-control credit, sent in either direction when no data frame can carry it (F1, F2)."""
 
     seen: int
     hold: int
@@ -74,14 +74,16 @@ class Credit(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Both ways: RELEASE entries that no data frame has carried. Up: these sums have been used.
-    Down: they are stable (S4)."""
+    """Acknowledgments of sums, sent when no data frame can carry them.
+
+    A worker lists the sums that it has used; a server lists those that all ranks have used (S4).
+    """
 
     entries: bytes
 
 
 class Pull(NamedTuple):
-    """Up: asks which ranks a round is waiting for (S5)."""
+    """Worker to server: asks which ranks a round is waiting for (S5)."""
 
     key: int
     slice: int
@@ -89,7 +91,7 @@ class Pull(NamedTuple):
 
 
 class Open(NamedTuple):
-    """Down: the answer to Pull while the round is incomplete."""
+    """The server's reply to Pull, listing the ranks that have not pushed the slice yet."""
 
     key: int
     slice: int
@@ -98,7 +100,7 @@ class Open(NamedTuple):
 
 
 class Spare(NamedTuple):
-    """Up: requests a running value to keep for others, if it has more than ``known`` pushes
+    """Asks a server for a backup of a running value, if it includes more than ``known`` pushes
     (R3)."""
 
     key: int
@@ -107,13 +109,16 @@ class Spare(NamedTuple):
 
 
 class Standing(NamedTuple):
-    """Up: these ranks are ABSENT for all tensors from now on (E7). Down: the confirmation."""
+    """Tells a server that these ranks no longer contribute to any sum (E7).
+
+    The server echoes it.
+    """
 
     ranks: tuple[int, ...]
 
 
 class Stored(NamedTuple):
-    """Down, to the root of a broadcast, which receives no sum: its push has been counted."""
+    """Tells the root of a broadcast, which receives no sum, that the server has stored its push."""
 
     key: int
     slice: int
@@ -121,8 +126,11 @@ class Stored(NamedTuple):
 
 
 class Nack(NamedTuple):
-    """Down: a round has failed. Reasons: "gap": a version was skipped; "gone": the only rank that
-    could push it has left; otherwise what is wrong with the frame."""
+    """Tells a worker that a round has failed.
+
+    ``reason`` is "gap" if a version was skipped, "gone" if the only rank that could push has left,
+    or else describes the invalid frame.
+    """
 
     key: int
     slice: int
@@ -131,7 +139,7 @@ class Nack(NamedTuple):
 
 
 class Resend(NamedTuple):
-    """Down: a push could not be taken when it arrived, and can be now (C4)."""
+    """Asks a worker to retransmit a push that the server could not accept earlier (C4)."""
 
     key: int
     slice: int
@@ -139,9 +147,11 @@ class Resend(NamedTuple):
 
 
 class Report(NamedTuple):
-    """Up, to the new owner of a slice (E4). version: the last one that any rank of this peer may
-    have used; used: the last one that all of them have (L2). Of a running value, both are the
-    number of pushes in the newest answer."""
+    """Tells the server that takes over a slice which of its sums this peer has (E4).
+
+    ``version`` is the latest that any of the peer's ranks may have used, and ``used`` the latest
+    that all of them have (L2). For a running value, both count the pushes in the newest copy.
+    """
 
     key: int
     slice: int
@@ -150,14 +160,17 @@ class Report(NamedTuple):
 
 
 class Reported(NamedTuple):
-    """Down: the answer to Report."""
+    """The server's acknowledgment of a failover Report."""
 
     key: int
     slice: int
 
 
 class Fetch(NamedTuple):
-    """Down: requests a sum that other ranks lack (E4). Answered by a GIVEN frame, or by Dropped."""
+    """Asks a worker for a sum that other ranks are missing after a server was lost (E4).
+
+    The reply is a GIVEN frame or Dropped.
+    """
 
     key: int
     slice: int
@@ -165,7 +178,7 @@ class Fetch(NamedTuple):
 
 
 class Dropped(NamedTuple):
-    """Up: the answer to Fetch if the sum is stable, and therefore not kept."""
+    """A worker's reply to Fetch if it has freed the sum because all ranks had received it."""
 
     key: int
     slice: int
@@ -196,8 +209,11 @@ PEER = Codec(
 
 
 class Envelope(NamedTuple):
-    """A control message. seq counts those of a generation from 1; Attach, Accept and Reset are sent
-    alone, with seq 0. epoch: of the sender's plan."""
+    """A batch of control records, with the sender's plan version in ``epoch``.
+
+    ``seq`` counts from 1 on each connection; Attach, Accept and Reset are sent alone, with ``seq``
+    0.
+    """
 
     protocol: int
     seq: int
@@ -206,17 +222,17 @@ class Envelope(NamedTuple):
 
 
 def encode_envelope(envelope: Envelope) -> bytes:
-    """Return the bytes of an envelope with its records."""
+    """Serialize a batch of control records."""
     return pack((*envelope[:3], [(type(each).__name__, *each) for each in envelope.records]))
 
 
 def encode_handshake(record: Attach | Accept | Reset) -> bytes:
-    """Return the bytes of a message that begins or ends a generation."""
+    """Serialize a message that opens or resets a worker-server connection."""
     return encode_envelope(Envelope(PROTOCOL, 0, 0, (record,)))
 
 
 def decode_envelope(data: bytes | memoryview) -> Envelope:
-    """Return a validated envelope, or raise ProtocolError."""
+    """Deserialize a batch of control records. Raise ProtocolError if it is invalid."""
     raw = unpack(data, MAX_CONTROL)
     if isinstance(raw, tuple) and raw and raw[0] != PROTOCOL:
         raise other_protocol("control message", raw[0])

@@ -1,6 +1,6 @@
-"""Messages about plans, and about the fences at which one plan replaces another.
+"""Coordinator messages about plans, and about fences: the steps at which all ranks switch plans.
 
-They travel with those of ``control``, whose docstring explains "up" and "down".
+They use the same codec and connection as the messages in ``control``.
 """
 
 from __future__ import annotations
@@ -23,26 +23,27 @@ class ServerInfo(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """A machine whose workers push to a relay there, which speaks for them to the servers (L1).
+    """A machine whose workers push to a local relay, which sends their sum to the servers (L1).
 
     A relay with several shards has one entry for each, all with the same ranks (L5).
     """
 
-    number: int  # of the relay and of its successors
+    number: int  # shared by the relay and its replacements
     ranks: tuple[int, ...]  # at the last fence, ascending
-    relays: tuple[ServerInfo, ...]  # of these places the last one is taken, the others were lost
+    relays: tuple[ServerInfo, ...]  # the last one is active; earlier ones were lost
     lost: tuple[tuple[int, int, int], ...] = ()  # relays lost since the fence, as in PlanMessage
     shard: int = 0
     shards: int = 1
 
     @property
     def peer(self) -> int:
-        """What the servers call the relay, where they call a worker by its rank."""
+        """The ID that servers use for this relay in place of a worker's rank."""
         return MAX_RANKS + self.number
 
 
 class PlanMessage(NamedTuple):
-    """Down: the whole plan of an epoch, immutable."""
+    """One immutable version of the job's plan: members, servers, and how tensors are sliced and
+    packed."""
 
     coordinator: str
     job: str
@@ -55,29 +56,29 @@ class PlanMessage(NamedTuple):
     packed: int  # table length that the packing was made for
     fence: int  # number of the fence that opened this epoch, 0 for the first
     step: int  # step F of that fence
-    versions: tuple[tuple[int, int], ...]  # (key, version at the fence), where clocks start (V3)
+    versions: tuple[tuple[int, int], ...]  # (key, version at the fence) to count on from (V3)
     deterministic: bool
     tokens: tuple[tuple[int, bytes], ...]  # (rank, token); only in the copies for servers (I2)
     window: int = 0  # slices that one sender may have in flight; 0: the receiver's own settings
-    lost: tuple[tuple[int, int, int], ...] = ()  # since the fence: (place, tensors, servers then)
+    lost: tuple[tuple[int, int, int], ...] = ()  # since the fence: (index, tensors, servers then)
     joined: tuple[int, ...] = ()  # ranks admitted at the fence, which need the others' state
     machines: tuple[Machine, ...] = ()  # those with a relay; other workers push to the servers
 
 
 class PlanAck(NamedTuple):
-    """Up, from servers: this epoch is in force."""
+    """Tells the coordinator that a server has switched to plan version ``epoch``."""
 
     epoch: int
 
 
 class FetchPlan(NamedTuple):
-    """Up: send the current plan and the table from ``start`` on."""
+    """Asks the coordinator for the current plan and the tensor table from index ``start`` on."""
 
     start: int
 
 
 class Fence(NamedTuple):
-    """Down: pause at step F for a new plan (E1). ``epoch`` is the one that it replaces."""
+    """Tells workers to pause at ``step`` so that plan version ``epoch`` can be replaced (E1)."""
 
     number: int
     epoch: int
@@ -85,7 +86,11 @@ class Fence(NamedTuple):
 
 
 class FenceAck(NamedTuple):
-    """Up: ok if this worker has not reached step F; else the coordinator opens a new fence."""
+    """A worker's reply to Fence.
+
+    ``ok`` is False if it has already reached that step, in which case the coordinator schedules a
+    later fence.
+    """
 
     number: int
     ok: bool
@@ -93,36 +98,46 @@ class FenceAck(NamedTuple):
 
 
 class AtFence(NamedTuple):
-    """Up: this rank is at F and holds back further pushes. versions: the highest version submitted
-    of every tensor that it has used."""
+    """Tells the coordinator that this rank has paused at the fence.
+
+    ``versions`` holds the highest submitted version of each tensor that it has used.
+    """
 
     number: int
     versions: dict[int, int]
 
 
 class Consume(NamedTuple):
-    """Down: all ranks are at F. Consume the sums up to these versions; later ones cannot complete,
-    since some rank has not submitted them."""
+    """Tells workers, once all have paused, to finish the sums up to these versions.
+
+    Later versions cannot complete, since some rank has not submitted them.
+    """
 
     number: int
     versions: dict[int, int]
 
 
 class Consumed(NamedTuple):
-    """Up: done. Later versions that this rank has pushed are pushed again under the new plan."""
+    """A worker's reply to Consume once those sums have arrived.
+
+    It resends later pushes under the new plan.
+    """
 
     number: int
 
 
 class Go(NamedTuple):
-    """Down: the commit point. Adopt the plan, which is the old one if the fence was abandoned."""
+    """Tells workers to resume with ``plan``, which is the old one if the fence was aborted.
+
+    This commits the plan change.
+    """
 
     number: int
     plan: PlanMessage
 
 
 class Replan(NamedTuple):
-    """Up, from an operator: change slice size or packing at the next fence; 0 keeps the value."""
+    """An operator's request to change slice size or packing at the next fence. 0 keeps a value."""
 
     req: int
     slice_bytes: int

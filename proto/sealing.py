@@ -36,7 +36,7 @@ class Protection(Protocol):
     """Detects altered messages. An instance either seals or unseals."""
 
     def seal(self, head: bytes, body: memoryview | None) -> Message:
-        """Return the message to send."""
+        """Return the message with its checksum added or its body encrypted."""
 
     def unseal(self, head: bytes, body: memoryview | None) -> Message:
         """Return the original of a received message, or raise CorruptFrame."""
@@ -52,8 +52,10 @@ def make_proof(ticket: bytes, secret: bytes) -> bytes:
 
 
 class SpentBuffers:
-    """Received ciphertexts that have been decrypted, whose memory holds the next ones to send. It
-    is still in the cache, and ZeroMQ frees its own memory without waking a Python thread."""
+    """A pool that reuses the buffers of decrypted messages for outgoing ciphertext.
+
+    They are still in the CPU cache, and ZeroMQ frees its own memory without waking a Python thread.
+    """
 
     SIZES: Final = range(32 << 10, (4 << 20) + TAG_BYTES + 1)
 
@@ -61,7 +63,10 @@ class SpentBuffers:
         self._buffers: deque[memoryview] = deque(maxlen=8)
 
     def keep(self, buffer: memoryview) -> None:
-        """Take over a buffer that nothing else refers to."""
+        """Add a buffer to the pool if its size is suitable.
+
+        The caller must not use it afterward.
+        """
         if len(buffer) in self.SIZES and not buffer.readonly:
             self._buffers.append(buffer)
 

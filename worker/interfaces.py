@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     import torch
 
 IO_THREAD: Final = "gradsum-io"
-"""The name of the thread that owns the worker's sockets. It runs sinks and looks at devices."""
+"""Name of the thread that owns the worker's sockets, writes sums and polls device events."""
 
 
 class Era(NamedTuple):
-    """The time since the last fence: the fence's number, the ranks of the job at that point, and
-    those of them that joined there."""
+    """The job's membership as of the last fence (the step at which a new plan took effect): the
+    fence number, all ranks, and the ranks that joined at that fence."""
 
     fence: int
     ranks: tuple[int, ...]
@@ -33,40 +33,42 @@ class Era(NamedTuple):
 
 
 class Handle(Protocol):
-    """One rank's part in one round."""
+    """A handle to an asynchronous sum or broadcast of one tensor."""
 
     @property
     def name(self) -> str:
         """The tensor's name."""
 
     def done(self) -> bool:
-        """Whether ``wait`` would return, or raise, at once."""
+        """Return whether the operation has completed or failed."""
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """Block until the round has ended. Raises the error that ended it, or StallTimeout after
-        ``timeout`` seconds."""
+        """Block until the operation completes.
+
+        Raise its error if it failed, or StallTimeout after ``timeout`` seconds.
+        """
 
     def tell(self, call: Callable[[], None]) -> None:
-        """Run ``call()`` as soon as ``wait`` would return at once: on the I/O thread, or now.
+        """Register a callback to run on the I/O thread when the operation completes or fails.
 
-        It must not raise, and must not block: the I/O thread serves all tensors. The round ends
-        after the setting ``stall_timeout`` at the latest.
+        If it already has, the callback runs immediately. It must not raise or block, since the I/O
+        thread serves all tensors. The operation fails after ``stall_timeout`` seconds.
         """
 
 
 class PackedHandle(Handle, Protocol):
-    """One rank's part in one round of several tensors."""
+    """A handle to an asynchronous sum of several tensors that share a buffer."""
 
     @property
     def summed(self) -> int:
-        """After ``wait``: bit i is set if any rank has pushed tensor i (V5)."""
+        """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i (V5)."""
 
 
 class Result(Protocol):
-    """Where a sum arrives."""
+    """The destination of a sum, which provides the output tensor."""
 
     def finish(self) -> torch.Tensor:
-        """The tensor that holds the sum or mean. Call it after the handle is done."""
+        """Return the tensor that holds the sum or mean. Call it after the handle is done."""
 
 
 class Session(Protocol):
@@ -74,16 +76,16 @@ class Session(Protocol):
     that opened it."""
 
     alone: bool
-    """Whether no other process will ever take part: the sum of a tensor is the tensor itself."""
+    """Whether this is a single-process job, in which the sum of a tensor is the tensor itself."""
     local_rank: int
     local_size: int
     settings: Settings
     turns: dict[str, int]
-    """How often each gather was called. It matches the calls of different ranks."""
+    """The number of gather calls per tag, used to match calls across ranks."""
     trace: Trace | None
     """Where spans are recorded; None unless the setting ``trace`` is on."""
     notes: dict[str, Any]
-    """What ``gradsum status`` shows of this rank's choices, by subject."""
+    """Information that this rank reports to ``gradsum status``, by topic."""
 
     @property
     def rank(self) -> int:
@@ -91,7 +93,7 @@ class Session(Protocol):
 
     @property
     def closed(self) -> bool:
-        """Whether this process has left, or is leaving."""
+        """Whether this process has left the job or is leaving it."""
 
     @property
     def size(self) -> int:
@@ -118,16 +120,21 @@ class Session(Protocol):
         """Whether the ranks of this machine push to a relay."""
 
     def buffer(self, nbytes: int) -> memoryview:
-        """Writable memory for tensors to push, shared with servers on this host if possible."""
+        """Allocate memory for tensors to push, shared with servers on this host if possible."""
 
     def transports(self) -> dict[int, str]:
-        """The transport to each server: "shm" or "tcp"."""
+        """Return the transport to each server: "shm" or "tcp"."""
 
     def register(
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
     ) -> list[int]:
-        """Register tensors and return their keys (I1). The names of a non-empty group are compared
-        between ranks. pool: the name of their pool, if any, and the bytes to reserve for it."""
+        """Register tensors with the coordinator and return their integer keys (I1).
+
+        Args:
+            specs: The name, shape, dtype and policy of each tensor.
+            group: If not empty, all ranks must register the same names in this group.
+            pool: The name of the tensors' memory pool, if any, and the bytes to reserve for it.
+        """
 
     def submit(
         self,
@@ -138,17 +145,25 @@ class Session(Protocol):
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        """Start one round of a tensor.
+        """Start an asynchronous sum or broadcast of a tensor and return its handle.
 
-        source: the bytes to push, valid until the handle is done; None is ABSENT, or the reader of
-        a broadcast. sink: receives the sum. It may write to the memory of ``source``, since a piece
-        of the sum arrives only after the same piece was counted. priority: smaller is more urgent.
-        ready: tells when the bytes are valid, if they are still being copied from a device.
+        Args:
+            key: The tensor's key from ``register``.
+            version: The sequence number of this operation on the tensor.
+            source: The bytes to push, which must stay valid until the handle is done. None if this
+                rank contributes nothing (ABSENT) or receives a broadcast.
+            sink: Receives the sum. It may overwrite ``source``, since each slice of the sum arrives
+                only after the server has added that slice.
+            priority: Lower values are sent first.
+            ready: The event to wait for if ``source`` is still being copied from a device.
         """
 
     @property
     def layout(self) -> Layout | None:
-        """The units of the plan in force, if there is one. A new packing is a new object."""
+        """How the current plan packs and slices tensors, or None.
+
+        Repacking creates a new object.
+        """
 
     def submit_packed(
         self,
@@ -160,69 +175,78 @@ class Session(Protocol):
         priority: int = 0,
         ready: Ready | None = None,
     ) -> PackedHandle:
-        """Like ``submit``, for several tensors in one buffer; fastest for a unit of ``layout``.
+        """Submit several tensors that share a buffer. This is fastest if ``layout`` packs them the
+        same way.
 
-        tensors: their places in ``source`` and in the sink. pushed: bit i is set unless tensor i is
-        ABSENT, in which case its bytes must be zero.
+        ``tensors`` gives their offsets in ``source`` and in the sink. Bit i of ``pushed`` is set if
+        this rank contributes tensor i; otherwise its bytes must be zero. See ``submit``.
         """
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
         """Collect a value from every rank: msgpack types, at most 64 KiB."""
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
-        """``gather`` without waiting. Returns a function that waits for the given number of
-        seconds; after a StallTimeout it can be called again."""
+        """Start a ``gather`` and return a function that takes a timeout and waits for the result.
+
+        The function can be called again after a StallTimeout.
+        """
 
     def barrier(self) -> None:
-        """Wait until all ranks have called it."""
+        """Block until all ranks have reached the barrier."""
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
-        """Report window 1: hook firings per key, and the keys ordered by last firing (V4, E8)."""
+        """Report how often each gradient hook fired in an optimizer's first step, and the tensor
+        keys in the order of their last firing (V4, E8)."""
 
     def firings(self, group: str) -> dict[int, int] | None:
-        """Hook firings per key, merged over all ranks; None until every rank has reported."""
+        """Return the gradient hook calls per step by tensor key, merged over all ranks, or None
+        until every rank has reported."""
 
     def mark_step(self, *, call: bool = False) -> None:
-        """A fence point (E1), unless the training loop has its own. call: a blocking call of all
-        ranks, which counts in programs without steps."""
+        """Mark the end of a step as a point where the plan may change (E1), unless ``loop`` was
+        called.
+
+        With ``call``, mark a blocking collective, which counts in programs without steps.
+        """
 
     def loop(self) -> None:
-        """From now on only ``pass_point`` is a fence point. Ranks can join there."""
+        """Restrict plan changes and the admission of new ranks to calls of ``pass_point``."""
 
     def pass_point(self) -> None:
-        """The fence point of a training loop that has called ``loop``."""
+        """Mark a point in the training loop where the plan may change, and block while it does."""
 
     @property
     def era(self) -> Era:
-        """The ranks since the last fence."""
+        """The job's membership as of the last fence."""
 
     @property
     def outside(self) -> bool:
         """Whether this rank waits for admission to a running job."""
 
     def enter(self) -> None:
-        """Join the running job at its next fence; blocks until then."""
+        """Block until this rank is admitted to the running job, at its next fence."""
 
     def begun(self, key: int) -> int:
-        """Versions of a tensor that had ended when this rank joined a running job."""
+        """Return how many versions of a tensor were complete when this rank joined the job."""
 
     def join(self) -> int:
-        """Stop contributing to sums (E7). Returns the last rank that has called it."""
+        """Mark this rank's data as exhausted (E7), wait for all ranks to do so, and return the last
+        one."""
 
     def next_group(self, kind: str = "opt") -> str:
-        """A name for the next optimizer or model of this kind, in creation order."""
+        """Return a name for the next optimizer or model of this kind, in creation order."""
 
     def speed(self) -> tuple[int, float]:
-        """Time in ms since the epoch, and the push rate in MB/s since the last call."""
+        """Return the Unix time in ms and the push rate in MB/s since the previous call."""
 
     def abort(self, message: str) -> None:
         """Report to the job that this rank has failed."""
 
     def fail(self, error: GradsumError) -> None:
-        """End the job with this error, also for threads that are waiting."""
+        """Fail the job with ``error``, which is also raised in waiting threads."""
 
     def close(self) -> None:
-        """Leave the job in order (E6)."""
+        """Leave the job gracefully (E6)."""
 
     def check(self) -> None:
         """Raise the error that has ended the session; UsageError if it was closed or forked."""

@@ -1,10 +1,9 @@
-"""What a request for the monitoring may ask, and the bytes of its answer. Pure functions.
+"""HTTP parsing, access control and response encoding for the monitoring endpoints. No I/O.
 
-- Only GET and HEAD, without a body; each connection carries one request.
-- With a token every request has to send it as ``Authorization: Bearer TOKEN``. A browser cannot do
-  that for the page itself, whose address may have ``?token=TOKEN``.
-- Without a token the Host header must be an IP address or localhost. Otherwise a web site could
-  read the answers: its name would lead to its own server first, and then to this one.
+- Only GET and HEAD are allowed, without a body. Each connection carries one request.
+- If a token is set, requests must send ``Authorization: Bearer TOKEN``. A browser cannot do that
+  for the page itself, which also accepts ``?token=TOKEN``.
+- Without a token, the Host header must be an IP address or localhost, to prevent DNS rebinding.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _ALWAYS: Final = {
 
 
 class Answer(NamedTuple):
-    """Status, body and its type, and further headers."""
+    """An HTTP response: status, body, content type and extra headers."""
 
     status: int
     body: bytes
@@ -39,7 +38,7 @@ class Answer(NamedTuple):
 
 
 class Request(NamedTuple):
-    """The parts of a request that matter. Names of headers are in lower case."""
+    """A parsed HTTP request. Header names are lowercase."""
 
     method: str
     path: str
@@ -48,14 +47,14 @@ class Request(NamedTuple):
 
 
 def say(status: int, text: str, **headers: str) -> Answer:
-    """A line of text."""
+    """Build a one-line plain-text HTTP response."""
     return Answer(
         status, f"{text}\n".encode(), headers={k.replace("_", "-"): v for k, v in headers.items()}
     )
 
 
 def parse(head: bytes) -> Request | None:
-    """The request with this head, None if it is not valid HTTP/1."""
+    """Parse a request line and headers. Return None if they are not valid HTTP/1."""
     first, *lines = head.decode("latin-1").split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
@@ -64,7 +63,7 @@ def parse(head: bytes) -> Request | None:
     for line in filter(None, lines):
         name, colon, value = line.partition(":")
         if not colon or not name or name != name.strip() or name.lower() in headers:
-            return None  # also a repeated header: which one would count?
+            return None  # duplicate headers are ambiguous, so they are rejected too
         headers[name.lower()] = value.strip()
     try:
         target = urlsplit(words[1])
@@ -75,7 +74,7 @@ def parse(head: bytes) -> Request | None:
 
 
 def check_access(request: Request, token: str | None) -> Answer | None:
-    """Why a request is refused, whatever it asks for; None if it is not."""
+    """Return an error response if the request's method, host or token is not allowed, else None."""
     if request.method not in ("GET", "HEAD"):
         return say(HTTPStatus.METHOD_NOT_ALLOWED, "only GET and HEAD", Allow="GET, HEAD")
     if token is None:
@@ -95,7 +94,7 @@ def check_access(request: Request, token: str | None) -> Answer | None:
 
 
 def _numeric(host: str) -> bool:
-    """Whether a Host header is an IP address or localhost, with or without a port."""
+    """Return whether a Host header is an IP address or localhost, with or without a port."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):
         name, port = host, ""
@@ -112,7 +111,7 @@ def _numeric(host: str) -> bool:
 
 
 def encode(answer: Answer, *, head: bool = False) -> bytes:
-    """The bytes of an answer; head: without its body."""
+    """Serialize an HTTP response. With ``head``, omit the body."""
     headers = {
         "Content-Type": answer.kind,
         "Content-Length": str(len(answer.body)),

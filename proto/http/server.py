@@ -1,8 +1,8 @@
-"""HttpServer: answers a few GET requests in a thread of its own, for the monitoring.
+"""A small HTTP server for the monitoring endpoints, which runs on its own thread.
 
-Neither many requests nor slow clients may cost the process more than a little time. So connections
-are accepted one by one and at a limited rate; the others wait in the kernel, which turns away what
-is too much. An answer serves all who ask within half a second, or longer if it is large.
+To bound the CPU time that many or slow clients can use, connections are accepted at a limited rate.
+The rest wait in the kernel's backlog, which drops any excess. Responses are cached for half a
+second, or longer if they are expensive to build.
 """
 
 from __future__ import annotations
@@ -25,16 +25,14 @@ from gradsum.proto.http.request import Answer, check_access, encode, parse, say
 from gradsum.proto.transport.sockets import resolve
 from gradsum.settings.table import Settings
 
-OPEN: Final = 16  # connections at the same time
-RATE: Final = 20.0  # connections in a second, on average
-BURST: Final = 20  # connections at once after a pause
+OPEN: Final = 16  # maximum concurrent connections
+RATE: Final = 20.0  # average connections per second
+BURST: Final = 20  # burst size of the rate limit
 MAX_REQUEST_BYTES: Final = 8 << 10  # bytes of a request
-REQUEST_TIMEOUT: Final = 5.0  # s for a request and its answer
-MIN_CACHE_AGE: Final = 0.5  # s for which an answer serves further requests
-MAX_CACHE_AGE: Final = 2.0  # s for one that took long to make
-CACHE_COST_FACTOR: Final = (
-    20  # times as long as that is how old it may get: it costs a twentieth of the time
-)
+REQUEST_TIMEOUT: Final = 5.0  # seconds to read a request and send its response
+MIN_CACHE_AGE: Final = 0.5  # seconds for which every response is cached
+MAX_CACHE_AGE: Final = 2.0  # seconds, for responses that are slow to build
+CACHE_COST_FACTOR: Final = 20  # cache age per build time: building takes 5% of the time
 
 Route = Callable[[], Awaitable[Answer]]
 
@@ -42,11 +40,14 @@ _LOG = logging.getLogger("gradsum.http")
 
 
 class HttpServer:
-    """Listens from the start; answers after ``start``. ``address`` has the real port."""
+    """An HTTP server that binds its port on construction and serves requests after ``start``.
+
+    ``address`` holds the bound port.
+    """
 
     def __init__(self, host: str, port: int, *, token: str | None, insecure: bool) -> None:
-        """Raises ConfigError if the port is taken, or if the address is not loopback and there is
-        neither a token nor ``insecure``."""
+        """Bind the port. Raise ConfigError if it is in use, or if the address is not loopback and
+        neither a token nor ``insecure`` is set."""
         self._token = token
         self._socket = _listen(host, port, safe=insecure or token is not None)
         self.address = Address(*self._socket.getsockname()[:2])
@@ -59,7 +60,7 @@ class HttpServer:
         self._stop = asyncio.Event()
 
     def start(self, routes: Mapping[str, Route]) -> None:
-        """Answer requests. routes: by path; they run in the thread of this object."""
+        """Start serving. ``routes`` maps paths to handlers, which run on the server's thread."""
         self._routes = routes
         self._locks = {path: asyncio.Lock() for path in routes}
         self._thread.start()
@@ -88,7 +89,8 @@ class HttpServer:
         await asyncio.gather(accepting, *tasks, return_exceptions=True)
 
     async def _accept(self) -> None:
-        """Accept connections as the limits allow. asyncio's own servers accept all that come."""
+        """Accept connections within rate and concurrency limits, which asyncio's servers do not
+        have."""
         slots, tasks = asyncio.Semaphore(OPEN), set[asyncio.Task[None]]()
         left, since = float(BURST), time.monotonic()
 
@@ -114,7 +116,7 @@ class HttpServer:
             task.add_done_callback(over)
 
     async def _handle_connection(self, connection: socket.socket) -> None:
-        """One request and its answer."""
+        """Serve one HTTP request and close the connection."""
         try:
             reader, writer = await asyncio.open_connection(sock=connection, limit=MAX_REQUEST_BYTES)
         except OSError:
@@ -127,7 +129,7 @@ class HttpServer:
                 writer.close()
                 await writer.wait_closed()
         except (TimeoutError, OSError, asyncio.IncompleteReadError):
-            pass  # the client's affair
+            pass  # the client was too slow, or disconnected
         finally:
             writer.transport.abort()
 
@@ -172,7 +174,10 @@ class HttpServer:
 
 
 def open_for(settings: Settings) -> HttpServer | None:
-    """The server that the settings ask for, if any. ConfigError as above."""
+    """Create the HTTP server for the ``http`` setting, or return None if it is unset.
+
+    Raise ConfigError if the address cannot be used.
+    """
     if settings.http is None:
         return None
     host, port = parse_address(settings.http, "--http")

@@ -1,4 +1,4 @@
-"""Vectorised loops over payloads, from an optional C extension.
+"""Vectorized loops over payloads, from an optional C extension.
 
 Callers read ``kernels.native`` on each use. If it is None, they compute the same bits with numpy.
 The functions are documented in ``_native.pyi``.
@@ -10,10 +10,10 @@ from typing import Final
 
 FLOAT32: Final = 0
 TYPES: Final = {"float32": FLOAT32, "bfloat16": 1, "float16": 2}
-"""The codes by which the kernels take element types."""
+"""The dtype codes that the C kernels accept."""
 
 unavailable = ""
-"""Why ``native`` is None."""
+"""The reason why the C extension could not be loaded, or ""."""
 
 try:
     import gradsum.proto.kernels._native as _extension

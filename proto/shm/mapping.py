@@ -1,11 +1,8 @@
-"""Mappings: read-only views of another process's shared segments.
+"""Read-only mappings of another process's shared-memory segments.
 
-A segment is mapped only if it is the file that the place names, is sealed against shrinking
-(reading a shrunk mapping kills the reader), and belongs to the same user. Nothing beyond its end is
-read.
-
-The kernel keeps the memory of an ended process while it is mapped, so mappings are dropped when a
-peer is gone.
+A segment is mapped only if it is the file that the reference identifies, is sealed against
+shrinking (which would kill the reader), and belongs to the same user. Reads are bounds-checked.
+Mappings are dropped when a peer exits, since they keep its memory allocated.
 """
 
 from __future__ import annotations
@@ -39,8 +36,11 @@ class Mappings:
         self._most = most
 
     def read(self, data: bytes | memoryview, length: int, pid: int | None) -> memoryview:
-        """Return the ``view`` of an encoded place, which must belong to ``pid`` if that is given.
-        A place in a segment that is mapped already is not decoded."""
+        """Return the bytes at an encoded shared-memory reference, which must belong to ``pid`` if
+        given.
+
+        References into segments that are already mapped skip decoding.
+        """
         raw = bytes(data[:MAX_REFERENCE])
         known = self._prefixes.get(raw[:-OFFSET_BYTES])
         if known is not None:
@@ -54,9 +54,10 @@ class Mappings:
         return self.view(place, length)
 
     def view(self, place: MemoryRef, length: int) -> memoryview:
-        """The ``length`` bytes at a place, read-only. They stay mapped as long as the view exists.
+        """Return a read-only view of ``length`` bytes of a peer's memory, mapped while the view
+        exists.
 
-        Raises ProtocolError with the reason if they cannot be read.
+        Raise ProtocolError if they cannot be read.
         """
         key = place[:4]
         found = self._maps.get(key)

@@ -36,9 +36,9 @@ Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
 def machine() -> str:
-    """An id that two processes share if no link lies between them: boot id and network namespace.
+    """Return an ID for this machine from its boot ID and network namespace, or "" if unknown.
 
-    Host names do not tell that, since cloned machines and containers share them. "" if unknown.
+    Host names are not unique: cloned machines and containers share them.
     """
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
@@ -49,9 +49,9 @@ def machine() -> str:
 
 
 def home() -> str:
-    """An id that two processes share if they can share memory: machine and pid namespace.
+    """Return an ID that is equal for processes that can share memory: machine and PID namespace.
 
-    "" if unknown; then no peer counts as local.
+    Return "" if unknown, which disables shared memory.
     """
     try:
         processes = os.stat("/proc/self/ns/pid").st_ino
@@ -62,12 +62,12 @@ def home() -> str:
 
 
 class _Segment:
-    """One memfd, mapped by its owner; ``top``: bytes that have been cut into blocks."""
+    """One memfd, mapped by its owner. ``top`` is the number of bytes allocated as blocks."""
 
     __slots__ = ("base", "fd", "map", "prefix", "size", "top")
 
     def __init__(self, size: int) -> None:
-        """OSError or ValueError if the system has no memory left."""
+        """Create and map a sealed memfd. Raise OSError or ValueError if out of memory."""
         self.size = size
         self.top = 0
         self.fd = _memfd()
@@ -112,7 +112,10 @@ class Arena:
     """Allocates blocks of whole pages, in segments created on demand. Thread-safe."""
 
     def __init__(self, limit: int, segment_bytes: int = 256 << 20) -> None:
-        """limit: total bytes of all blocks. Segments are sparse, so their size costs little."""
+        """Create an arena of at most ``limit`` bytes.
+
+        Segments are sparse, so large ones cost little.
+        """
         self._limit = limit
         self._segment_bytes = segment_bytes
         self._segments: list[_Segment] = []
@@ -134,8 +137,10 @@ class Arena:
         return self.capacity - sum(size * len(free) for size, free in self._free.items())
 
     def take(self, nbytes: int) -> Bytes | None:
-        """Writable memory of exactly ``nbytes``, aligned to a page; None at the limit, or if the
-        system has none left. Its content is undefined."""
+        """Allocate ``nbytes`` of uninitialized, page-aligned shared memory.
+
+        Return None if the arena's limit is reached or the system is out of memory.
+        """
         if nbytes <= 0 or self._closed or os.getpid() != self._process:
             return None
         size = -(-nbytes // PAGE) * PAGE
@@ -151,9 +156,9 @@ class Arena:
         return block
 
     def _cut(self, size: int) -> tuple[_Segment, int] | None:
-        """Cut a new block from a segment."""
+        """Allocate a new block and return its segment and offset, or None if there is no room."""
         self._free.setdefault(size, deque())
-        if self._segments and not self.used:  # slices have another size: cut the segments again
+        if self._segments and not self.used:  # all free, but in other sizes: start over
             for segment in self._segments:
                 segment.top = 0
             self._free = {size: deque()}
@@ -175,12 +180,12 @@ class Arena:
         return segment, segment.top - size
 
     def place(self, buffer: Any) -> MemoryRef | None:
-        """Where a buffer lies; None if it is not wholly inside one of these segments."""
+        """Return a shared-memory reference to a buffer, or None if it is not inside this arena."""
         encoded = self.locate(buffer)
         return None if encoded is None else decode_reference(encoded)
 
     def locate(self, buffer: Any) -> bytes | None:
-        """Return the ``place`` of a buffer in its encoded form."""
+        """Return an encoded reference to a buffer, or None if it is not inside this arena."""
         if self._closed or os.getpid() != self._process:
             return None
         if kernels.native is not None:
@@ -195,12 +200,12 @@ class Arena:
         return None
 
     def probe(self) -> MemoryRef | None:
-        """A place that lets a peer test whether it can read this memory."""
+        """Return a reference with which a peer can test whether it can read this shared memory."""
         block = self.take(1)
         return None if block is None else self.place(block)
 
     def close(self) -> None:
-        """Allocate no more. Memory in use stays readable in this process until it is released."""
+        """Stop allocating. Memory in use stays readable in this process until it is released."""
         if self._closed:
             return
         self._closed = True

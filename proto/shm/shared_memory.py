@@ -1,10 +1,10 @@
 """Shared memory with peers on the same host, for one process.
 
-A payload is *laid*: written once to the sender's memory, and the peer is told its place.
+A payload is written once to the sender's memory, and the peer receives a reference to it.
 
 - Each process writes only its own memory and maps that of others read-only.
 - A peer is local if it has the same ``home`` and its probe can be mapped.
-- A payload that cannot be laid or read is sent by TCP.
+- A payload that cannot be shared or read is sent by TCP.
 - The memory of a lost peer is unmapped once no view of it is in use.
 
 The caller identifies each peer by a name or number.
@@ -25,14 +25,14 @@ from gradsum.proto.shm.mapping import Mappings
 from gradsum.proto.shm.segment import Arena, home
 from gradsum.system import machine_limits
 
-SHARE: Final = 2  # a process lays at most 1/SHARE of the memory that it may use
+SHARE: Final = 2  # a process shares at most 1/SHARE of its memory limit
 
 
 class SharedMemory:
     """This process's own shared memory, and its views of other processes'."""
 
     def __init__(self, wanted: bool) -> None:
-        """wanted: False means that no peer is local."""
+        """Set up shared memory. If ``wanted`` is False, all peers use TCP."""
         self.home = home() if wanted else ""
         self._arena = Arena(machine_limits.memory().total // SHARE)
         self._mappings: defaultdict[Hashable, Mappings] = defaultdict(Mappings)
@@ -40,13 +40,19 @@ class SharedMemory:
         """Whether a peer reads this memory, so that sums should be written there."""
 
     def offer(self) -> tuple[str, bytes]:
-        """(home, probe) for a peer; both empty if no memory can be shared."""
+        """Return the host ID and test reference with which a peer checks that it can read this
+        process's memory.
+
+        Both are empty if shared memory is unavailable.
+        """
         place = self._arena.probe() if self.home else None
         return ("", b"") if place is None else (self.home, encode_reference(place))
 
     def accept(self, peer: Hashable, home: str, probe: bytes) -> int | None:
-        """The process id that a peer's offer names, None if its memory cannot be read. The peer may
-        be another process than before."""
+        """Test a peer's ``offer`` and return its PID, or None if its memory cannot be read.
+
+        Earlier mappings are dropped, since the peer may have restarted.
+        """
         self.forget(peer)
         if not home or home != self.home:
             return None
@@ -57,20 +63,23 @@ class SharedMemory:
         return decode_reference(probe).pid
 
     def take(self, nbytes: int) -> np.ndarray[Any, Any] | None:
-        """Writable bytes that peers can read; None if no peer would, or none are left."""
+        """Allocate shared memory. Return None if no peer uses it or it is full."""
         return self._arena.take(nbytes) if self.active else None
 
     def allocate(self, nbytes: int) -> memoryview:
-        """Writable bytes, in shared memory if a peer reads that, else private."""
+        """Allocate shared memory if a peer can read it, otherwise private memory."""
         block = self.take(nbytes)
         return memoryview(bytearray(nbytes)) if block is None else block.data
 
     def locate(self, payload: Any) -> bytes | None:
-        """The encoded place of memory from ``take``; None for other memory."""
+        """Return an encoded reference to a payload, or None if it is not in shared memory."""
         return self._arena.locate(payload)
 
     def copy(self, payload: Any) -> tuple[np.ndarray[Any, Any], bytes] | None:
-        """A copy in shared memory and its encoded place; None if there is no room."""
+        """Copy a payload to shared memory.
+
+        Return the copy and its encoded reference, or None if full.
+        """
         view = memoryview(payload)
         block = self._arena.take(view.nbytes)
         place = None if block is None else self._arena.locate(block)
@@ -85,12 +94,14 @@ class SharedMemory:
     def read(
         self, peer: Hashable, data: bytes | memoryview, length: int, pid: int | None = None
     ) -> memoryview:
-        """The bytes at a peer's place, read-only. ProtocolError if they cannot be read, or if the
-        place belongs to another process than ``pid``."""
+        """Return a read-only view of a payload in a peer's shared memory.
+
+        Raise ProtocolError if it cannot be read or does not belong to process ``pid``.
+        """
         return self._mappings[peer].read(data, length, pid)
 
     def forget(self, peer: Hashable) -> None:
-        """Forget a lost peer; existing views stay valid."""
+        """Drop the mappings of a peer's shared memory. Existing views stay valid."""
         self._mappings.pop(peer, None)
 
     def close(self) -> None:

@@ -1,11 +1,11 @@
 """Authenticator: accepts connections by their key, one authenticator for each ZeroMQ context.
 
-pyzmq's authenticator answers ZeroMQ's questions (ZAP) in a thread; this module decides.
+pyzmq's authenticator answers authentication requests (ZAP) in a thread; this module decides.
 
 - A key without a role, or with a role that may not connect here, is refused.
 - Refused connections are counted, and logged at a limited rate with address and remedy.
 - Every message from an accepted connection carries its role as User-Id.
-- No error ends the thread. If a question cannot be answered, the connection is refused, since the
+- No error ends the thread. If a request cannot be answered, the connection is refused, since the
   ZAP domain is enforced.
 """
 
@@ -21,13 +21,13 @@ from gradsum.errors import GradsumError
 from gradsum.log import RateLimited
 from gradsum.proto.transport.keys import ADMITS, Keys
 
-_EVERY: Final = 60.0  # s between two log lines about the same host and key
+_EVERY: Final = 60.0  # seconds between two log lines about the same host and key
 _LOG = logging.getLogger("gradsum.security")
 _QUIET = logging.getLogger("gradsum.security.zap")
 
 
 class _ZapHandler(ThreadAuthenticator):
-    """Answers ZAP questions, and names connections by their role."""
+    """Handles ZeroMQ authentication (ZAP) requests and labels each connection with its role."""
 
     def __init__(self, context: object, keys: Keys, failed: Callable[[Exception], None]) -> None:
         super().__init__(context, log=_QUIET)  # type: ignore[arg-type]
@@ -36,7 +36,10 @@ class _ZapHandler(ThreadAuthenticator):
         self._failed = failed
 
     async def handle_zap_message(self, msg: list[bytes]) -> None:
-        """Answer a question. An error becomes a refusal, since it would end pyzmq's thread."""
+        """Handle an authentication request.
+
+        Reject it on an error, which would kill pyzmq's thread.
+        """
         self.host = msg[3].decode("ascii", "replace") if len(msg) > 3 else ""
         try:
             await super().handle_zap_message(msg)
@@ -46,7 +49,7 @@ class _ZapHandler(ThreadAuthenticator):
                 self._send_zap_reply(msg[1], b"400", b"not now")
 
     def curve_user_id(self, client_public_key: bytes) -> str:
-        """The role of an accepted key."""
+        """Return the role of an accepted key."""
         return self._keys.role_of(_text(client_public_key)) or ""
 
 
@@ -57,7 +60,7 @@ def _text(key: bytes) -> bytes:
 
 
 class Authenticator:
-    """Belongs to the owner of the context, and must be closed before the context."""
+    """Accepts or rejects connections by their public key. Close it before its ZeroMQ context."""
 
     def __init__(self, context: object, keys: Keys) -> None:
         self.keys = keys
@@ -68,7 +71,7 @@ class Authenticator:
         self._zap.configure_curve_callback(keys.role, self)
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Whether a connection with this public key (Z85 text) is accepted."""
+        """Return whether a connection with this public key (Z85 text) is accepted."""
         try:
             role = self.keys.role_of(key)
         except (GradsumError, OSError) as error:

@@ -1,7 +1,7 @@
-"""CoordinatorLink: the connections of a member to its coordinator.
+"""The coordinator client of workers, servers and relays.
 
-One connection carries messages, the other one is the pulse. Both follow the coordinator when its
-host name gets another address, and forked children close their copies.
+One connection carries messages and another answers liveness probes. Both reconnect when the
+coordinator's host name resolves to a new address, and forked children close their copies.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, NOW, Contex
 
 
 class CoordinatorLink:
-    """pulse: routing id of the pulse connection, which Hello tells the coordinator."""
+    """The message and liveness connections to the coordinator.
+
+    ``pulse`` is the routing ID of the liveness connection, as announced in Hello.
+    """
 
     def __init__(
         self,
@@ -37,8 +40,8 @@ class CoordinatorLink:
         heartbeat: float,
         keys: Keys | None,
     ) -> None:
-        """With several addresses this waits up to a second until one accepts the connection, since
-        earlier messages would be lost."""
+        """Connect. With several addresses, wait up to a second for one to accept the connection,
+        since messages sent earlier would be lost."""
         self._pulse = Liveness(pulse, heartbeat, keys)
         self._dealer = Dealer(
             context, addresses, names, max_message=CONTROL_LIMIT, heartbeat=heartbeat, keys=keys
@@ -54,12 +57,14 @@ class CoordinatorLink:
 
     @property
     def missing(self) -> str:
-        """Which host name cannot be resolved, and why."""
+        """The error from resolving the coordinator's host names, or "" if there is none."""
         return self._dealer.missing
 
     def follow(self, *, silent: bool) -> bool:
-        """Connect to the coordinator's current addresses; True if they have changed. silent: the
-        coordinator does not answer."""
+        """Connect to the coordinator's current addresses and return whether a connection is new.
+
+        If ``silent``, resolve its host names again.
+        """
         moved = self._dealer.follow(silent=silent)
         if moved:
             self._moved()
@@ -71,7 +76,7 @@ class CoordinatorLink:
         close_in_forked_children(self, *places)
 
     def close(self, linger: int) -> None:
-        """linger: milliseconds for the last messages to go out."""
+        """Close both connections, allowing ``linger`` milliseconds to send queued messages."""
         self._pulse.close()
         self.socket.close(linger)
 

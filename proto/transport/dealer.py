@@ -14,8 +14,10 @@ from gradsum.proto.transport.sockets import Context, connect, new_dealer
 
 
 class Dealer:
-    """``places``: the numeric addresses that ``socket`` is connected to. While there are none, it
-    accepts no message."""
+    """A DEALER socket that reconnects when DNS results change.
+
+    ``places`` holds the IP addresses that it is connected to; while that is empty, sending fails.
+    """
 
     def __init__(
         self,
@@ -43,8 +45,10 @@ class Dealer:
         self.follow(silent=False)
 
     def follow(self, *, silent: bool) -> bool:
-        """Connect to the current addresses; True if a connection is new. silent: no answer comes,
-        so the names are looked up again."""
+        """Connect to the current addresses and return whether a connection is new.
+
+        If the peer is ``silent``, resolve its host names again.
+        """
         for host, _ in self._addresses:
             if silent or not self._names.where(host):
                 self._names.look_up(host)
@@ -64,13 +68,15 @@ class Dealer:
         return True
 
     def _must_redial(self, silent: bool) -> bool:
-        """ZeroMQ does not reconnect after a CURVE message has failed authentication. Return whether
-        to do so now, at doubling intervals."""
+        """Return whether to force a reconnect, with exponential backoff.
+
+        ZeroMQ does not reconnect after a CURVE message fails authentication.
+        """
         curve = silent and self.socket.mechanism == zmq.CURVE
         self._unusable = self._unusable + 1 if curve and not self.socket.poll(0, zmq.POLLOUT) else 0
         return self._unusable.bit_count() == 1
 
     @property
     def missing(self) -> str:
-        """Which host name cannot be resolved, and why."""
+        """The errors from resolving the host names, or "" if there are none."""
         return "; ".join(filter(None, (self._names.missing(host) for host, _ in self._addresses)))

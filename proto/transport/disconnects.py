@@ -1,5 +1,4 @@
-"""Disconnects: reports the routing ids of a ROUTER whose connections have closed, within
-milliseconds.
+"""Detects a ROUTER's closed connections, within milliseconds, and its failed handshakes.
 
 ZeroMQ does not tell a ROUTER when a peer disconnects. But each received frame has the descriptor of
 its connection (SRCFD), and the socket's monitor reports which descriptor was closed.
@@ -28,13 +27,13 @@ from gradsum.proto.transport.sockets import Socket
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator
 
-_REMEMBERED: Final = 4096  # closed connections whose queued messages are recognised
+_REMEMBERED: Final = 4096  # closed connections whose queued messages are recognized
 
 
 EVENTS: Final = (
     zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
-"""Monitor events that ``saw`` needs, in addition to EVENT_DISCONNECTED."""
+"""The socket monitor events that Handshakes needs, in addition to EVENT_DISCONNECTED."""
 
 _FOREIGN: Final = (
     "with the keys of another service was refused",
@@ -49,7 +48,12 @@ _CLOSED: Final = (
 
 
 class Handshakes:
-    """The handshakes of one ROUTER."""
+    """Logs connections to a ROUTER that fail before they reach the authenticator.
+
+    These come from peers with no keys or with another service's. ZeroMQ reports only the local end,
+    so the peer's address is read on accept. One I/O thread produces the events, so a failed
+    handshake is directly followed by its own disconnect.
+    """
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
@@ -57,7 +61,7 @@ class Handshakes:
         self._failed: tuple[str, str] | None = None
 
     def record_event(self, event: Mapping[str, Any]) -> None:
-        """Take an event of the monitor; they must come in order."""
+        """Process a socket monitor event. Events must be passed in order."""
         kind, value = event["event"], int(event["value"])
         if kind == zmq.EVENT_ACCEPTED:
             self._hosts[value] = _host_of(value)
@@ -74,7 +78,7 @@ class Handshakes:
 
 
 def _host_of(descriptor: int) -> str:
-    """Address of the peer; "" if the connection has ended."""
+    """Return the remote IP address of a connection, or "" if it has closed."""
     try:
         with socket.socket(fileno=os.dup(descriptor)) as copy:
             return str(copy.getpeername()[0]).removeprefix("::ffff:")
@@ -83,8 +87,11 @@ def _host_of(descriptor: int) -> str:
 
 
 class Disconnects:
-    """Watches one ROUTER. ``descriptor`` becomes readable (edge-triggered) when events are pending,
-    and so does the socket ``monitor``."""
+    """Reports the peers that disconnect from a ROUTER.
+
+    ``descriptor`` (edge-triggered) and the ``monitor`` socket become readable when events are
+    pending.
+    """
 
     def __init__(
         self,
@@ -92,8 +99,11 @@ class Disconnects:
         authenticator: Authenticator | None = None,
         accepted: Callable[[int], None] | None = None,
     ) -> None:
-        """authenticator: of a ROUTER with keys; it logs connections that failed. accepted: is
-        called with the descriptor of each new connection."""
+        """Start monitoring ``router``.
+
+        ``authenticator`` logs failed handshakes, and ``accepted`` is called with the file
+        descriptor of each new connection.
+        """
         self._accepted = accepted
         self._router = router
         self._handshakes = None if authenticator is None else Handshakes(authenticator)
@@ -113,7 +123,10 @@ class Disconnects:
         return int(self.monitor.getsockopt(zmq.FD))
 
     def note(self, frame: zmq.Frame, peer: bytes) -> None:
-        """``frame`` came from ``peer``. ProtocolError if it does not tell its connection."""
+        """Associate ``peer`` with the connection on which ``frame`` arrived.
+
+        Raise ProtocolError if the frame has no source descriptor.
+        """
         if peer in self._peers or peer in self._closed:
             return
         self._drain()
@@ -125,13 +138,13 @@ class Disconnects:
         self._fds.setdefault(descriptor, []).append(peer)
 
     def take(self) -> list[bytes]:
-        """The routing ids whose connections have closed since the last call."""
+        """Return the routing ids whose connections have closed since the last call."""
         self._drain()
         closed, self._unreported = self._unreported, []
         return closed
 
     def close(self) -> None:
-        """Stop watching."""
+        """Stop monitoring the ROUTER and close the monitor socket."""
         self._router.disable_monitor()
         self.monitor.close(0)
 
@@ -150,7 +163,8 @@ class Disconnects:
                 self._unreported.append(peer)
 
     def _remember(self, peer: bytes) -> None:
-        """Queued messages of a closed connection must not make it look open again."""
+        """Remember a closed connection, so that its queued messages do not make it look open
+        again."""
         self._closed[peer] = None
         if len(self._closed) > _REMEMBERED:
             self._closed.popitem(last=False)

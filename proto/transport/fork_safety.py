@@ -16,7 +16,7 @@ from gradsum.proto.transport.sockets import resolve
 
 
 def close_in_forked_children(owner: object, *addresses: Address) -> None:
-    """Make later children close connections to these addresses, as long as ``owner`` exists."""
+    """Make forked children close their connections to these addresses, while ``owner`` is alive."""
     peers = {(_number(resolve(address.host)), address.port) for address in addresses}
     alive = weakref.ref(owner)
 
@@ -28,7 +28,7 @@ def close_in_forked_children(owner: object, *addresses: Address) -> None:
 
 
 def _number(host: str) -> str:
-    """The same text for the same host in every kind of socket: ``::ffff:10.0.0.1`` is IPv4."""
+    """Normalize an IP address, so that ``::ffff:10.0.0.1`` equals ``10.0.0.1``."""
     found = ipaddress.ip_address(host.partition("%")[0])
     return str(getattr(found, "ipv4_mapped", None) or found)
 

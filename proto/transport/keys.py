@@ -1,4 +1,4 @@
-"""Keys: the CURVE keys of a service, as files in one folder, which ``gradsum keygen`` creates.
+"""The CURVE keys of a service, stored in a directory that ``gradsum keygen`` creates.
 
 ``ROLE.secret`` is a process's own key. ``allowed/ROLE.public`` and ``allowed/ROLE-NAME.public`` are
 the keys that may connect in that role.
@@ -28,7 +28,7 @@ from gradsum.system import textfile
 ROLES: Final = ("coordinator", "server", "worker", "admin")
 
 RELAY: Final = "relay"
-"""The relay of a machine has the key of the workers there."""
+"""The role of a relay, which uses the same key as the workers on its machine."""
 
 ADMITS: Final = {
     "coordinator": ("server", "worker", "admin"),
@@ -43,10 +43,13 @@ _File: TypeAlias = tuple[Path, int, int, int, int]
 
 
 class Keys:
-    """The keys of one process: its own pair, and the allowed ones."""
+    """A process's own key pair, and the public keys that may connect to it."""
 
     def __init__(self, folder: Path, role: str) -> None:
-        """ConfigError if a file is missing or damaged, or if other users can read the secret."""
+        """Load the key pair of ``role``.
+
+        Raise ConfigError if the secret file is missing, invalid or readable by other users.
+        """
         self.folder = folder
         self.role = role
         self.secret = _read_secret(folder / f"{role}.secret")
@@ -55,19 +58,19 @@ class Keys:
         self._files: list[_File] = []
 
     def pinned(self, role: str) -> bytes:
-        """The public key that a coordinator, server or relay must have."""
+        """Return the public key that a coordinator, server or relay must have."""
         if role == RELAY:
             return self.public
         return _read(self.folder / _ALLOWED / f"{role}.public")
 
     def role_of(self, key: bytes) -> str | None:
-        """The role of a public key, None if it has none. Reads the folder if that has changed."""
+        """Return the role of a public key, or None if the key is not allowed."""
         return self.allowed_keys().get(key)
 
     def allowed_keys(self) -> dict[bytes, str]:
-        """The role of every allowed key."""
+        """Return the role of every allowed public key, reloading the files if they have changed."""
         paths = sorted((self.folder / _ALLOWED).iterdir())
-        # check each file: overwriting one does not change the folder's time
+        # check each file: overwriting one does not change the directory's mtime
         files = [_fingerprint(path) for path in paths if path.suffix == ".public"]
         if files != self._files:
             self._allowed = {_read(path): re.split("[-.]", path.name)[0] for path, *_ in files}
@@ -81,7 +84,7 @@ def _fingerprint(path: Path) -> _File:
 
 
 def keys_of(settings: Settings, role: str) -> Keys | None:
-    """The keys that the settings name, or None.
+    """Load the keys of ``role``, or return None if the ``keys`` setting is unset.
 
     Raises ConfigError if ``keys`` and ``insecure`` are both set, or if libzmq has no CURVE.
     """
@@ -128,14 +131,17 @@ def _read_secret(path: Path) -> bytes:
 
 
 def _is_mounted_secret(info: os.stat_result) -> bool:
-    """Whether root has lent the file to a group of this process, as for mounted secrets. A process
-    of root accepts that only for files without write permission."""
+    """Return whether a file belongs to root and to one of this process's groups, as mounted secrets
+    do.
+
+    When running as root, the file must also be read-only.
+    """
     in_group = info.st_gid in (os.getegid(), *os.getgroups())
     return info.st_uid == 0 and in_group and (os.geteuid() != 0 or not info.st_mode & stat.S_IWUSR)
 
 
 def generate(folder: Path, roles: Sequence[str] = ROLES) -> list[Path]:
-    """Create a key pair for each role; returns the files. ConfigError if a key exists already."""
+    """Write a key pair for each role and return the paths. Raise ConfigError if one exists."""
     allowed = folder / _ALLOWED
     places = [(folder / f"{role}.secret", allowed / f"{role}.public") for role in roles]
     there = [path for pair in places for path in pair if path.exists()]

@@ -1,12 +1,12 @@
 """Liveness: answers the coordinator's probes even if Python is busy.
 
-A call into C that holds the interpreter lock for minutes, such as json.load of a large file, stops
-all Python threads. This connection needs none: a ZeroMQ proxy, in a thread that stays in C, returns
-every message to its sender. The kernel's keepalive would not do: it also answers for a process that
-is stopped. The proxy has a context of its own, because it ends with its context.
+A call into C that holds the GIL for minutes, such as json.load of a large file, stops all Python
+threads. This connection needs none: a ZeroMQ proxy, in a thread that stays in C, returns every
+message to its sender. The kernel's keepalive is not enough: it also answers for a process that is
+stopped. The proxy has a context of its own, because it ends with its context.
 
 A ROUTER ignores a connection whose name it still knows from a broken one. Then there is no answer,
-and the lease decides.
+and the lease timeout applies.
 """
 
 from __future__ import annotations
@@ -34,12 +34,13 @@ log = logging.getLogger("gradsum.pulse")
 
 
 def new_name() -> bytes:
-    """An unguessable routing id: a process that knew it could answer for this one."""
+    """Return a random routing ID, so that no other process can answer this one's liveness
+    probes."""
     return b"pulse" + secrets.token_bytes(16)
 
 
 class Liveness:
-    """The pulse connection, which the coordinator knows by the routing id ``name``."""
+    """A connection with routing ID ``name`` that echoes the coordinator's liveness probes."""
 
     def __init__(self, name: bytes, heartbeat: float, keys: Keys | None) -> None:
         self._name = name
@@ -48,7 +49,7 @@ class Liveness:
         self._context: Context | None = None
 
     def answer(self, places: Sequence[Address]) -> None:
-        """Answer probes from these addresses only."""
+        """Start echoing liveness probes from these addresses, replacing any earlier ones."""
         self.close()
         if not places:
             return
@@ -75,7 +76,7 @@ class Liveness:
         self._context = context
 
     def close(self) -> None:
-        """Stop answering."""
+        """Stop echoing liveness probes."""
         context, self._context = self._context, None
         if context is not None:
             context.term()

@@ -1,6 +1,6 @@
-"""Name lookup: resolves host names in threads of its own, repeatedly.
+"""Resolves host names on background threads.
 
-A look-up may take half a minute, and its result may change: a restarted container has another
+A lookup may take half a minute, and its result may change: a restarted container has another
 address under its old name, and one that is starting has none yet. ZeroMQ could resolve names
 itself, but in the thread that sends and receives all messages of this process.
 """
@@ -17,13 +17,13 @@ from typing import Final
 from gradsum.errors import Unreachable
 from gradsum.proto.transport import sockets
 
-LOOKUP_INTERVAL: Final = 1.0  # s between two look-ups of a name
+LOOKUP_INTERVAL: Final = 1.0  # minimum seconds between lookups of a name
 
 log = logging.getLogger("gradsum.names")
 
 
 class NameLookup:
-    """Returns known addresses at once. wake: called in another thread when one has changed."""
+    """A non-blocking DNS cache. ``wake`` is called on a background thread after each lookup."""
 
     def __init__(self, wake: Callable[[], object] = lambda: None) -> None:
         self._wake: Callable[[], object] | None = wake
@@ -33,15 +33,16 @@ class NameLookup:
         self._due: dict[str, float] = {}  # when it may be looked up again; infinite meanwhile
 
     def where(self, host: str) -> str:
-        """The host's numeric address, "" while it is unknown."""
+        """Return the host's cached IP address, or "" if it has not been resolved yet."""
         return host if _is_number(host) else self._found.get(host, "")
 
     def missing(self, host: str) -> str:
-        """Why the host's address is unknown, "" if there was no error."""
+        """Return the error from resolving a host name, or "" if there was none."""
         return self._missing.get(host, "")
 
     def look_up(self, host: str) -> None:
-        """Start a look-up, unless one is running or has just ended."""
+        """Resolve a host name in the background, unless a lookup is running or has just
+        finished."""
         if _is_number(host) or time.monotonic() < self._due.get(host, 0.0):
             return
         self._due[host] = float("inf")
@@ -71,7 +72,7 @@ class NameLookup:
                 self._wake()
 
     def close(self) -> None:
-        """Do not call ``wake`` again; a look-up may still be running."""
+        """Disable the ``wake`` callback. A lookup may still be running."""
         with self._lock:
             self._wake = None
 

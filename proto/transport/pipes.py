@@ -29,7 +29,7 @@ from gradsum.proto.transport.sockets import (
 )
 
 BATCH: Final = 32  # messages taken from one socket before the others have their turn
-BATCH_BYTES: Final = 1 << 20  # likewise
+BATCH_BYTES: Final = 1 << 20  # the same limit in bytes
 
 NEVER: Final = 1 << 29
 """Milliseconds (six days) until a DEALER reconnects. With -1, libzmq 4.3.5 drops the unread
@@ -46,7 +46,10 @@ _recv: Final[Any] = zmq.backend.Socket.recv
 
 
 class Pipe:
-    """A polled DEALER or ROUTER. address: where a DEALER is about to connect."""
+    """A non-blocking DEALER or ROUTER socket that is registered with a poller.
+
+    ``address`` is a DEALER's destination.
+    """
 
     def __init__(self, socket: Socket, poller: Poller, address: Address | None = None) -> None:
         self.socket = socket
@@ -106,12 +109,16 @@ class Pipe:
         return messages
 
     def find_descriptor(self, route: bytes) -> int:
-        """Return the descriptor of a connection with a bodiless message in the last batch."""
+        """Return the file descriptor of a peer that sent a message without a body in the last
+        batch."""
         return int(self._heads[route].get(zmq.SRCFD))
 
     @property
     def broken(self) -> bool:
-        """Whether the connection of a DEALER has failed. Ask whenever ``receive`` is empty."""
+        """Whether a DEALER's connection has failed.
+
+        Check it whenever ``receive`` returns nothing.
+        """
         if self._monitor is not None:
             self._broken = bool(int(self._monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
         return self._broken
@@ -127,7 +134,7 @@ class Pipe:
 
 
 class Dialer:
-    """Opens the pipes of a worker or relay."""
+    """Opens a worker's or relay's connections to servers."""
 
     def __init__(
         self, context: Context, poller: Poller, keys: Keys | None, names: NameLookup
@@ -139,7 +146,10 @@ class Dialer:
         self._pipes: list[Pipe] = []
 
     def resolve(self, endpoint: str, *, refresh: bool = False) -> Address | None:
-        """Return the numeric address, or None while it is looked up. refresh: look it up again."""
+        """Return an endpoint's IP address and port, or None while DNS is pending.
+
+        With ``refresh``, start a new lookup.
+        """
         host, port = parse_address(endpoint)
         if refresh or not self._names.where(host):
             self._names.look_up(host)
@@ -154,7 +164,7 @@ class Dialer:
         return self._connect(socket, address)
 
     def dial_data(self, address: Address, ticket: bytes) -> Pipe:
-        """Open a data connection, which ``ticket`` admits."""
+        """Open a data connection, authenticated by ``ticket``."""
         socket = new_dealer(self._context, max_message=DATA_LIMIT, heartbeat=0)
         socket.setsockopt(zmq.PLAIN_USERNAME, b"ticket")
         socket.setsockopt(zmq.PLAIN_PASSWORD, ticket)

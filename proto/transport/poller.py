@@ -1,9 +1,9 @@
-"""Poller: waits for sockets and descriptors, with a few system calls however many there are.
+"""An epoll-based poller whose cost does not grow with the number of idle ZeroMQ sockets.
 
-``zmq.Poller`` asks every socket before and after it sleeps, at two system calls each. The kernel
-can watch the descriptors of all sockets at once, but these only tell that there is news; whether
-that is a message has to be asked. Sending takes in a socket's news, too. So ``poll`` asks the
-sockets with news, and those that were used since the last call.
+``zmq.Poller`` queries every socket before and after it sleeps, at two system calls each. epoll
+watches all their descriptors at once, but a descriptor only signals a state change, and sending on
+the socket also clears that signal. So ``poll`` queries the sockets that signaled and those that
+were used since the last call.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import zmq
 
 from gradsum.proto.transport.sockets import NOW
 
-LATEST: Final = 1_000  # ms after which ``poll`` returns
+LATEST: Final = 1_000  # maximum timeout of ``poll`` in ms
 IDLE: Final = 10  # ms without any event after which the next ``poll`` asks all sockets
 
 _EVENTS: Final = int(zmq.EVENTS)
@@ -23,8 +23,10 @@ _IN: Final = int(zmq.POLLIN)
 
 
 class Poller:
-    """The sockets and descriptors that one thread reads. used: sockets to ask at the next ``poll``;
-    who sends on one adds it."""
+    """Waits for sockets and file descriptors to become readable.
+
+    After sending on a socket, add it to ``used`` so that the next ``poll`` checks it.
+    """
 
     def __init__(self, *watched: Any) -> None:
         self._epoll = select.epoll()
@@ -35,8 +37,11 @@ class Poller:
             self.register(source)
 
     def register(self, source: Any, *, monitor: Any = None) -> None:
-        """Watch a ZeroMQ socket, or a descriptor. monitor: also report the socket when this one
-        has news, until the caller has read the monitor's EVENTS."""
+        """Watch a ZeroMQ socket or a file descriptor.
+
+        The socket is also reported when its ``monitor`` signals, until the caller reads the
+        monitor's EVENTS.
+        """
         if monitor is not None:
             number = self._monitors[source] = int(monitor.getsockopt(zmq.FD))
             self._sources[number] = source
@@ -45,7 +50,7 @@ class Poller:
             number = source
         else:
             number = int(source.getsockopt(zmq.FD))
-            self.used.add(source)  # what has arrived before is no news any more
+            self.used.add(source)  # messages that arrived earlier do not signal again
         self._sources[number] = source
         self._epoll.register(number, select.EPOLLIN)
 
@@ -60,7 +65,7 @@ class Poller:
         return len(self._sources) - len(self._monitors)
 
     def take(self, socket: Any) -> list[zmq.Frame] | None:
-        """The frames of the socket's next message, or None if there is none."""
+        """Return the frames of the socket's next message, or None if there is none."""
         try:
             frame = socket.recv(NOW, copy=False)
         except zmq.Again:
@@ -73,8 +78,10 @@ class Poller:
         return frames
 
     def poll(self, timeout: int) -> set[Any]:
-        """Return the readable ones after at most ``timeout`` milliseconds. It may return early
-        with none."""
+        """Wait up to ``timeout`` milliseconds and return the readable sockets and descriptors.
+
+        May return an empty set early.
+        """
         asked, self.used = self.used, set()
         for socket in asked:
             if socket.get(_EVENTS) & _IN:
@@ -95,5 +102,5 @@ class Poller:
         return ready
 
     def close(self) -> None:
-        """Free the descriptor; sockets stay open."""
+        """Close the epoll descriptor. The sockets stay open."""
         self._epoll.close()

@@ -21,9 +21,9 @@ from typing import Any, Final
 from gradsum.log import RateLimited
 
 HANDSHAKE_BYTES: Final = 16 << 10  # that an untrusted connection may send
-TIMEOUT: Final = 10.0  # s for which it may stay open
-INTERVAL: Final = 0.01  # s between two checks
-INTERVAL_EACH: Final = 0.0001  # s more for each connection, which bounds the processor time
+TIMEOUT: Final = 10.0  # seconds for which it may stay open
+INTERVAL: Final = 0.01  # seconds between checks
+INTERVAL_EACH: Final = 0.0001  # extra seconds per connection, which bounds the CPU time
 
 _BYTES_RECEIVED: Final = struct.Struct("=128xQ")  # in Linux's struct tcp_info
 log = logging.getLogger("gradsum.security")
@@ -33,8 +33,10 @@ Ends = tuple[Any, Any]
 
 
 class PortGuard:
-    """Used by one thread. addresses: host and port of the guarded listeners. due: when ``check``
-    has to be called."""
+    """Limits the bytes and lifetime of unauthenticated connections. Not thread-safe.
+
+    ``addresses`` holds the guarded listeners, and ``due`` is when to call ``check``.
+    """
 
     def __init__(self) -> None:
         self.addresses: set[tuple[str, int]] = set()
@@ -84,7 +86,7 @@ class PortGuard:
         self.due = now + INTERVAL + count * INTERVAL_EACH if count else math.inf
 
     def _identify(self, descriptor: int) -> Ends | None:
-        """Return the addresses, or None if the descriptor is no connection to a guarded port."""
+        """Return a connection's local and remote addresses, or None if its port is not guarded."""
         with suppress(OSError), self._duplicate(descriptor) as connection:
             if (ends := _read_ends(connection))[0] in self.addresses:
                 return ends

@@ -1,4 +1,4 @@
-"""Ports and addresses: questions that a short-lived plain socket answers."""
+"""Helpers to find free ports, normalize addresses and test whether a port is reachable."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import socket
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """A free TCP port, for other programs to bind. gradsum's own daemons bind port 0 instead.
+    """Return a free TCP port, for other programs to bind. gradsum's own daemons bind port 0
+    instead.
 
     Raises OSError if the host is not an address of this machine.
     """
@@ -17,7 +18,10 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 def numeric(host: str) -> str:
-    """The full form of a numeric address: 0.0.0.0 for ``0``. Names are returned unchanged."""
+    """Return the full form of a numeric address: 0.0.0.0 for ``0``.
+
+    Names are returned unchanged.
+    """
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except OSError:
@@ -26,7 +30,7 @@ def numeric(host: str) -> str:
 
 
 def reachable(host: str, port: int, timeout: float) -> str | None:
-    """None if the address accepts TCP connections, else the reason."""
+    """Try to open a TCP connection. Return None on success, otherwise the error message."""
     try:
         socket.create_connection((host, port), timeout).close()
     except OSError as error:

@@ -44,23 +44,28 @@ _SEND_BUFFER: Final = 256 << 10
 twice the time.
 
 On a link the kernel chooses the size: the buffer holds what is not acknowledged, so a fixed one
-would limit a connection to one buffer per round trip. An urgent slice does not wait longer for
-that, since the bytes in flight are bounded before they reach a socket."""
+would limit a connection to one buffer per round trip. A high-priority slice does not wait longer
+for that, since the bytes in flight are bounded before they reach a socket.
+"""
 
 _COPY_THRESHOLD: Final = 128 << 10
-"""Bytes up to which payloads are copied for ZeroMQ. Lending them costs more: when they have left, a
-thread of Python's is woken to take them back."""
+"""Payloads up to this size in bytes are copied into ZeroMQ.
+
+Zero-copy costs more for them, since it wakes a Python thread to release each buffer.
+"""
 
 NOW: Final = int(zmq.NOBLOCK)
 MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
-"""Flags as numbers: combining zmq's takes as long as sending."""
+"""Send flags as plain integers, since combining zmq's enums takes as long as a send."""
 
 FIRST_MS: Final = 1_000  # ms for the first of several addresses to accept the connection
 
 
 def new_context(io_threads: int | None = 1) -> Context:
-    """Create a context with the largest number of sockets. io_threads None: one for every four
-    cores, at most four."""
+    """Create a ZeroMQ context with the highest socket limit.
+
+    If ``io_threads`` is None, use one per four cores, up to four.
+    """
     context: Context = zmq.Context(io_threads or min(max(int(cores()) // 4, 1), 4))
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
     return context
@@ -77,19 +82,20 @@ def _set_limits(socket: Any, max_message: int) -> None:
 
 
 def _set_send_buffer(socket: Any, host: str) -> None:
-    """Set the send buffer for further connections, all to this host; -1: the kernel chooses."""
+    """Set the send buffer size of new connections: fixed on loopback, otherwise the kernel's
+    default."""
     socket.setsockopt(zmq.SNDBUF, _SEND_BUFFER if is_loopback(host) else -1)
 
 
 def _enable_heartbeat(socket: Any, heartbeat: float) -> None:
-    """Make ZeroMQ detect a dead peer."""
+    """Enable ZeroMQ heartbeats, which drop a dead peer after 20 intervals."""
     if heartbeat > 0:
         socket.setsockopt(zmq.HEARTBEAT_IVL, int(heartbeat * 1000))
         socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(heartbeat * 20_000))
 
 
 def _enable_keepalive(socket: Any, heartbeat: float) -> None:
-    """Make the kernel detect a dead peer, in the same time."""
+    """Enable TCP keepalive, which drops a dead peer after 20 heartbeat intervals."""
     if heartbeat > 0:
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
         socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, max(1, round(heartbeat)))
@@ -98,13 +104,13 @@ def _enable_keepalive(socket: Any, heartbeat: float) -> None:
 
 
 def resolve(host: str) -> str:
-    """A numeric address of the host, IPv4 if there is one, since servers bind a single address.
+    """Resolve a host name to one IP address, preferring IPv4, since servers bind a single address.
 
-    Raises Unreachable if the name cannot be resolved.
+    Raise Unreachable on failure.
     """
     try:
         found = bsd.getaddrinfo(host, None, type=bsd.SOCK_STREAM)
-    except (OSError, UnicodeError) as error:  # UnicodeError: the text cannot be a host name
+    except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
         why = getattr(error, "strerror", None) or error
         raise Unreachable(
             f"host {host!r} cannot be resolved: {why}", peer=host, hint="check the address"
@@ -124,11 +130,13 @@ def bind_router(
     authenticator: Authenticator | None = None,
     tickets: bool = False,
 ) -> tuple[Socket, Address]:
-    """A ROUTER bound to host:port (port 0: any free one), and its real address.
+    """Bind a ROUTER socket and return it with its address. Port 0 selects a free port.
 
-    authenticator: the one of this context, which accepts connections by their key. ConfigError if
-    the port is taken, if the host is a wildcard, or if it is not loopback and there is neither an
-    authenticator nor ``insecure``. tickets: the TicketGate of this context admits connections.
+    ``authenticator`` admits connections by key; with ``tickets``, the context's TicketGate does.
+
+    Raises:
+        ConfigError: The port is in use, the host is a wildcard, or the host is not loopback and
+            neither an authenticator nor ``insecure`` is given.
     """
     try:
         literal = "0.0.0.0" if host == "*" else resolve(host)
@@ -172,12 +180,11 @@ def new_dealer(
     several: bool = False,
     name: bytes = b"",
 ) -> Socket:
-    """A DEALER that is not connected yet; until then it accepts no message.
+    """Create an unconnected DEALER socket. Sending fails until it is connected.
 
-    several: it will have several addresses and uses the one that accepts the connection, now and
-    after a change. Messages do not queue for the others, and are dropped while none accepts.
-    keys: of this process; the other side must have the key that is pinned for the role ``to``.
-    name: its routing id; by default the ROUTER generates one per connection.
+    With ``several`` addresses, messages go to whichever is connected, and are dropped while none
+    is. With ``keys``, the peer must have the pinned key of role ``to``. ``name`` is the routing ID;
+    by default the ROUTER generates one per connection.
     """
     try:
         socket = context.socket(zmq.DEALER)
@@ -217,9 +224,10 @@ def connect_dealer(
     keys: Keys | None = None,
     to: str = "coordinator",
 ) -> Socket:
-    """A DEALER for a few messages: names are resolved once. Unreachable if one cannot be.
+    """Connect a short-lived DEALER socket, resolving host names once. Raise Unreachable if that
+    fails.
 
-    With several addresses it returns when one is connected, or after a second.
+    With several addresses, wait up to a second for one of them to connect.
     """
     places = [Address(resolve(address.host), address.port) for address in addresses]
     socket = new_dealer(

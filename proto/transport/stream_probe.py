@@ -1,7 +1,7 @@
-"""Stream probe: measures the rate of a plain TCP stream between two processes.
+"""Measures the throughput of a plain TCP stream between two processes.
 
-It uses one connection with the kernel's defaults and keeps no payload. Every wait has a limit: if a
-sender does not connect or sends nothing, that is Unreachable.
+It uses one connection with the kernel's defaults and discards the data. If the sender does not
+connect or send within the timeout, the receiver raises Unreachable.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Final, Self
 
 from gradsum.errors import Unreachable
 
-LIMIT: Final = 20.0  # s for the sender to start and connect, and for any silence
+LIMIT: Final = 20.0  # seconds for the sender to start and connect, and for any silence
 
 _CHUNK: Final = 1 << 20  # bytes written or read at once
 
 
 class StreamProbe:
-    """The receiving end, on a free port of ``host``."""
+    """The receiver of a TCP throughput test, listening on a free port of ``host``."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -55,7 +55,7 @@ class StreamProbe:
 
 
 def send_stream(port: int, seconds: float, host: str = "127.0.0.1") -> None:
-    """The sending end: send as much as possible for ``seconds``."""
+    """Send data to a StreamProbe as fast as possible for ``seconds``."""
     chunk = bytes(_CHUNK)
     with socket.create_connection((host, port), LIMIT) as stream:
         deadline = time.perf_counter() + seconds

@@ -3,8 +3,8 @@
 Received messages become entries of ``events`` for the engine; messages to send go to ``outbox``.
 
 - A job continues without its coordinator: while workers are connected, its silence is only logged.
-- Without workers a server of one job (``once``) exits. Any other server says hello again and waits
-  for the next coordinator, without a time limit.
+- Without workers a server of one job (``once``) exits. Any other server resends Hello and waits
+  for the next coordinator, indefinitely.
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
 """
@@ -33,11 +33,15 @@ IDLE_SHARD: Final = (
 WAITS: Final = "waits for a job"
 SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
-"""What a server tells the agent that has started it."""
+"""The states that a server reports to the agent that started it."""
 
 
 class ServerProtocol(MemberProtocol):
-    """hello: this server's first message; connect: seconds until it must be answered."""
+    """Turns the coordinator's messages into events for a server's engine.
+
+    ``connect`` is the connect timeout in seconds. With ``once``, the server exits when it loses its
+    coordinator instead of waiting for another one.
+    """
 
     FETCH_INTERVAL = 0.2
 
@@ -54,11 +58,11 @@ class ServerProtocol(MemberProtocol):
         self.events: list[Event] = []
         self.over: control.JobEnd | None = None
         self.dump = ""  # why a flight record was requested
-        self.state = ""  # what an agent is told
+        self.state = ""  # reported to the agent
         self._once = once
         self._served = float("-inf")
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
-        self._noted = ""  # topic of the last note about a silent or foreign coordinator
+        self._noted = ""  # topic of the last ``_log_once``
         self._reminder = Reminder()
         self.start(now)
 
@@ -68,7 +72,7 @@ class ServerProtocol(MemberProtocol):
         self.outbox[:] = [self.hello]
 
     def record_activity(self, now: float) -> None:
-        """A worker of the plan has sent a message."""
+        """Record the time of the latest message from a worker of the current job."""
         self._served = now
 
     def leave(self) -> None:
@@ -102,7 +106,7 @@ class ServerProtocol(MemberProtocol):
         self._forget_coordinator()
 
     def _log_once(self, topic: str, text: str) -> None:
-        """Log a text, once until the topic changes."""
+        """Log a message unless the previous one had the same topic."""
         if self._noted != topic:
             self._noted = topic
             self.notes.append(text)
@@ -115,9 +119,9 @@ class ServerProtocol(MemberProtocol):
         self.events.append(Reset())
 
     def receive(self, message: Any, epoch: int, table: int, now: float) -> None:
-        """Take a message from the coordinator; epoch and table: the engine's current ones.
+        """Handle a coordinator message, given the engine's plan version and tensor table length.
 
-        Raises Refused if the coordinator does not accept this server.
+        Raises Refused if the coordinator rejects this server.
         """
         if not self._accept_message(message, now):
             return
@@ -166,7 +170,7 @@ class ServerProtocol(MemberProtocol):
         if welcome is None or message.coordinator != welcome.coordinator:
             return
         if self._members and self._members.isdisjoint(message.members):
-            self.events.append(Reset())  # the end of the last job was missed
+            self.events.append(Reset())  # the previous job's JobEnd was lost
         self._members = frozenset(message.members)
         event = place_in(message, welcome.incarnation)
         if event is None:
@@ -175,7 +179,7 @@ class ServerProtocol(MemberProtocol):
                 text = IDLE_SHARD if self.hello.rank else IDLE
                 self._log_once(f"idle in {message.job}", text.format(message.job))
             return
-        if event.above is None:  # the new number of a server may have been missed
+        if event.above is None:  # the Welcome that renumbered this server may have been lost
             number = message.servers[event.index].number
             self.welcome = welcome._replace(rank=number)
         self.events.append(event)
@@ -183,7 +187,7 @@ class ServerProtocol(MemberProtocol):
 
 
 def place_in(message: plans.PlanMessage, incarnation: int) -> Adopt | None:
-    """The plan as a server or relay sees it; None if it is not in it."""
+    """Return the Adopt event for a server or relay, or None if the plan does not include it."""
     for place, info in enumerate(message.servers):
         if info.incarnation == incarnation:
             return Adopt(Plan.of(message), place)

@@ -1,8 +1,9 @@
-"""Connection: the sockets between this worker and one server, one generation after another.
+"""The connections between a worker and one server, including handshake and reconnection.
 
-A generation begins with a handshake (C3): Attach on a new control connection, the server's Accept
-with tickets, then proofs in both directions on each data connection. It ends with any fault, and
-the next one has new sockets (F6). The core is told of both, and sees only ordered messages.
+Each connection attempt is a generation. It begins with a handshake (C3): Attach on a new control
+connection, the server's Accept with tickets, then proofs in both directions on each data
+connection. Any fault ends it, and the next generation uses new sockets (F6). The core is notified
+of both events and sees only ordered messages.
 """
 
 from __future__ import annotations
@@ -27,17 +28,19 @@ from gradsum.settings.table import Settings
 from gradsum.system.allocator import raise_dynamic_thresholds
 from gradsum.worker.protocol.events import Connected, Disconnected, Records
 
-RETRY: Final = 0.02  # s until the next generation; doubles with each one that fails early
+RETRY: Final = 0.02  # seconds before reconnecting; doubles after each early failure
 RETRY_LATEST: Final = 0.5
-HANDSHAKE: Final = 1.0  # s for a step of the handshake; grows with each timeout
+HANDSHAKE: Final = 1.0  # seconds per handshake step; grows with each timeout
 
-_generations: Final = itertools.count(1)  # of all servers, since one may return in another place
+_generations: Final = itertools.count(1)  # global, since a server may return under another index
 log = logging.getLogger("gradsum.worker")
 
 
 class Connection:
-    """Used by one thread. heard: the server's last sign of life. due: when
-    ``expire`` has to be called."""
+    """The control and data sockets to one server. Not thread-safe.
+
+    ``heard`` is the time of the server's last message, and ``due`` is when to call ``expire``.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,10 @@ class Connection:
         now: float,
         spent: SpentBuffers | None = None,
     ) -> None:
-        """role: of the server's key. feed: gives an event to the core."""
+        """Prepare to connect to a server that has the key of ``role``.
+
+        ``feed`` passes events to the protocol core.
+        """
         self.info = info
         self.open = False
         self.local = False
@@ -78,7 +84,7 @@ class Connection:
     # -- generations ---------------------------------------------------------------------------
 
     def expire(self, now: float) -> None:
-        """Start the next generation, or end one in which the server does not answer."""
+        """Start a connection attempt, or close the current connection because it timed out."""
         if self._control is not None:
             self._timeouts += not self.open
             self.reset(now)
@@ -95,13 +101,16 @@ class Connection:
             self.reset(now)
 
     def _extend_handshake(self, now: float) -> None:
-        """Set the deadline of the next step. At first all workers connect at once, and starting
-        again would only add to the server's load."""
+        """Set the deadline of the next handshake step.
+
+        The first connection gets longer: all workers connect at once, and retrying would only add
+        to the server's load.
+        """
         limit = math.inf if self._opened is None else HANDSHAKE * (1 + self._timeouts / 2)
         self.due = now + min(limit, self._silence)
 
     def reset(self, now: float, error: ProtocolError | None = None) -> None:
-        """End this generation. error: the fault to log."""
+        """Close the connection and schedule a reconnect with backoff. Log ``error`` if given."""
         if isinstance(error, UnreadableMemory):
             self._attach = self._attach._replace(home="", probe=b"")
             log.warning(
@@ -174,7 +183,7 @@ class Connection:
     # -- receiving -----------------------------------------------------------------------------
 
     def receive(self, events: Container[Any], now: float) -> None:
-        """Process the messages of those sockets that are among ``events``."""
+        """Process incoming messages on the sockets that ``events`` lists as readable."""
         if self._control is not None and self._control.socket in events:
             self._receive_control(self._control, now)
         for index, pipe in enumerate(self._data):
@@ -236,7 +245,7 @@ class Connection:
     # -- sending -------------------------------------------------------------------------------
 
     def send_frame(self, frame: Frame, now: float) -> None:
-        """Send a push, or a returned sum."""
+        """Send a data frame to the server, and reset the connection if that fails."""
         if self._channel is not None:
             place = self._share(frame) if self.local and frame.origin and frame.payload else None
             index, head, body = self._channel.encode(frame, place)
@@ -244,14 +253,17 @@ class Connection:
                 self.reset(now)
 
     def send_records(self, epoch: int, records: Sequence[Any], now: float) -> None:
-        """Send records in one envelope."""
+        """Send control records to the server in a single message."""
         if self._channel is not None and self._control is not None:
             if not self._control.send(self._channel.encode_records(epoch, records)):
                 self.reset(now)
 
     def _share(self, frame: Frame) -> bytes | None:
-        """Return the place of a payload in shared memory, where it is copied if necessary; None if
-        there is no room. The slice keeps the copy until its sum has arrived."""
+        """Return a shared-memory reference to a payload, copying it there if necessary, or None if
+        shared memory is full.
+
+        The copy is kept until the slice's sum arrives.
+        """
         flight = frame.origin
         place = self._memory.locate(frame.payload if flight.kept is None else flight.kept)
         if place is None and (copied := self._memory.copy(frame.payload)) is not None:

@@ -1,8 +1,7 @@
-"""CoordinatorHandler: the connection to the coordinator, and the effects of its messages.
+"""Applies the coordinator's messages to a worker. Used only by the I/O thread.
 
-WorkerProtocol decides what to send and what a message means. This class owns the socket and
-carries out the resulting events: it passes plans and fences to ServerIO and the training threads,
-and records in JobState what these need to know. Used by the I/O thread only.
+WorkerProtocol filters the messages and queues events. This module passes plans and fences on to
+ServerIO and the training threads, and updates JobState.
 """
 
 from __future__ import annotations
@@ -27,15 +26,18 @@ from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.fence import FenceProgress
 
 STARTUP_GRACE: Final = 1.5
-"""Seconds after the start in which missing members are logged as information, not as a warning:
-members of a job never start at exactly the same time."""
+"""Seconds after startup during which missing members are logged at INFO rather than WARNING level,
+since processes never start at exactly the same time."""
 
 
 log = logging.getLogger("gradsum.worker")
 
 
 class CoordinatorHandler:
-    """``socket`` is None until ``connect``."""
+    """Drives WorkerProtocol and applies its events.
+
+    ``refresh_address(now)`` is called periodically to follow a coordinator that has moved.
+    """
 
     def __init__(
         self,
@@ -56,15 +58,15 @@ class CoordinatorHandler:
 
     @property
     def at_fence(self) -> bool:
-        """Whether ``tick`` has something to do after each message."""
+        """Whether a fence is in progress, in which case ``tick`` must run after every message."""
         return self._fence_progress.begun or self._job.step_gate.halted
 
     def next_deadline(self) -> float:
-        """When ``tick`` is due otherwise."""
+        """Return the time of the next heartbeat or retry."""
         return min(self._coordinator_protocol.next_deadline(), self._fence_progress.due)
 
     def tick(self, now: float) -> None:
-        """Send a heartbeat, repeat unanswered messages, and report progress at a fence."""
+        """Send a heartbeat, retry unanswered requests, and report progress at a fence."""
         if now >= self._coordinator_protocol.next_deadline():
             job, core = self._job, self._server_io.core
             table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
@@ -83,7 +85,7 @@ class CoordinatorHandler:
             self._advance_fence(now)
 
     def receive(self, client: CoordinatorClient, now: float) -> None:
-        """Process all messages that have arrived."""
+        """Process all pending messages from the coordinator."""
         while (message := client.receive()) is not None:
             core, fence = self._server_io.core, self._job.step_gate.fence
             table = 0 if core is None else len(core.table)
@@ -93,7 +95,7 @@ class CoordinatorHandler:
     # -- events -------------------------------------------------------------------------------
 
     def handle_events(self, now: float) -> None:
-        """Carry out the events that the protocol has collected."""
+        """Log the protocol's queued notes and apply its queued events."""
         job, server_io = self._job, self._server_io
         notes, self._coordinator_protocol.notes = self._coordinator_protocol.notes, []
         for note in notes:
@@ -131,7 +133,7 @@ class CoordinatorHandler:
                     self._watchdog.fail(event)
 
     def _log_wait(self, text: str, now: float) -> None:
-        """The coordinator waits for members, and this process with it."""
+        """Log which members the coordinator is waiting for, and report a stall if it persists."""
         self._job.set_wait_reason(text)
         if self._reminder.due(self._job.called, now):
             early = now - self._started_at < STARTUP_GRACE
@@ -153,8 +155,7 @@ class CoordinatorHandler:
     # -- fences -------------------------------------------------------------------------------
 
     def _acknowledge_fence(self, fence: Fence, now: float) -> None:
-        """Answer the announcement. A later fence replaces the one at which this rank waits, and
-        releases it (E1)."""
+        """Acknowledge a fence. A newer fence cancels the one at which this rank is blocked (E1)."""
         gate = self._job.step_gate
         known, ok = gate.fence, gate.announce(fence)
         self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))

@@ -2,8 +2,8 @@
 
 It sleeps in poll until a socket, the wake-up descriptor or a timer is ready, then lets
 CoordinatorHandler and ServerIO process their messages. Other threads pass work to it with ``post``
-and never use a socket, since ZeroMQ's sockets belong to one thread. However this thread ends, all
-pending operations end with an error, so that no thread waits forever.
+and never use a socket, since ZeroMQ's sockets belong to one thread. However this thread exits, all
+pending operations fail, so that no thread waits indefinitely.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ STALL_CHECK_INTERVAL: Final = 0.5
 """Seconds between checks for stalled operations and silent servers."""
 
 PAUSE_THRESHOLD: Final = 1.5
-"""Seconds between two turns after which this thread counts as blocked: poll returns each second."""
+"""Seconds between loop iterations that indicate a pause, since poll returns every second."""
 
 Condition = Callable[[Core], bool]
 
@@ -57,7 +57,10 @@ log = logging.getLogger("gradsum.worker")
 
 
 class IOThread(threading.Thread):
-    """Runs until ``stop``. It is a daemon thread, so a script without ``shutdown()`` can end."""
+    """The worker's network event loop.
+
+    It is a daemon thread, so a script can exit without calling ``shutdown()``.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class IOThread(threading.Thread):
         memory: SharedMemory,
         timeline: Timeline | None,
     ) -> None:
-        """addresses: the coordinator's."""
+        """Prepare the thread, which connects to the coordinator at ``addresses`` when started."""
         super().__init__(name=IO_THREAD, daemon=True)
         self.recorder = recorder = Recorder("worker", settings.flight)
         self._settings = settings
@@ -104,7 +107,7 @@ class IOThread(threading.Thread):
 
     @property
     def core(self) -> Core | None:
-        """The protocol's state, once there is a job."""
+        """The protocol core, or None until this worker has joined a job."""
         return self.server_io.core
 
     # -- for other threads --------------------------------------------------------------------
@@ -119,7 +122,7 @@ class IOThread(threading.Thread):
                     os.eventfd_write(self._wake, 1)
 
     def submit(self, op: Op) -> None:
-        """Pass an operation to the core. Its handle ends even if this thread fails."""
+        """Pass an operation to the core. If this thread fails, so does the operation's handle."""
         self._job.handles.add(op.handle)
         self.post(op)
 
@@ -130,7 +133,7 @@ class IOThread(threading.Thread):
         return plan is not None and plan.relayed
 
     def transports(self) -> dict[int, str]:
-        """The transport to each server: "shm" or "tcp"."""
+        """Return the transport to each server: "shm" or "tcp"."""
         servers = self.server_io.servers
         return {} if servers is None else servers.transports()
 
@@ -139,7 +142,7 @@ class IOThread(threading.Thread):
         self.post(lambda now: self._watches.append((condition, future)))
 
     def stop(self) -> None:
-        """End the thread after all work posted so far."""
+        """Stop the thread after it has run all work posted so far."""
         self.post(self._halt)
 
     def _halt(self, now: float) -> None:
@@ -173,8 +176,8 @@ class IOThread(threading.Thread):
             self._close()
 
     def _discount_pause(self, seconds: float) -> None:
-        """Do not count as the peers' silence the time for which this thread was blocked, by a call
-        that holds the GIL or because the process was stopped."""
+        """Extend peer timeouts by the time for which this thread was blocked, for example by a call
+        that held the GIL or by SIGSTOP."""
         self._coordinator_protocol.discount_pause(seconds)
         if self.server_io.servers is not None:
             self.server_io.servers.discount_pause(seconds)
@@ -212,7 +215,7 @@ class IOThread(threading.Thread):
             self._check_watches()
 
     def _flush(self, now: float) -> float:
-        """Send all pending messages. Returns when the servers' connections are due."""
+        """Send all pending messages and return the next deadline of the server connections."""
         servers = self.server_io.servers
         due = math.inf if servers is None else servers.flush(now)
         if self._coordinator_protocol.outbox and self._client is not None:
@@ -242,14 +245,14 @@ class IOThread(threading.Thread):
             servers.follow_addresses(now)
 
     def _follow(self, now: float) -> None:
-        """A host name has been resolved, or resolves to another address."""
+        """Reconnect to the coordinator if its host name resolves to a new address."""
         if self._client is not None:
             self._client.follow(now)
 
-    # -- ends ---------------------------------------------------------------------------------
+    # -- shutdown -----------------------------------------------------------------------------
 
     def abort(self, message: str, now: float) -> None:
-        """The script has failed with an error of its own: report it to the job."""
+        """Write the flight record and report an error in the user's script to the coordinator."""
         self._watchdog.write(message, now)
         self._coordinator_protocol.outbox.append(Abort(message))
 

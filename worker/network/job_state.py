@@ -1,8 +1,7 @@
-"""JobState: what this process knows about its job, and everything that its threads wait for.
+"""The job state that a worker's I/O thread shares with its training threads.
 
-The I/O thread writes what the coordinator has sent, and training threads read it. When the job ends
-for this process, for any reason, all waits end with the same error: for tensors (handles), for
-answers (tickets), for events, and at the step gate.
+The I/O thread records what the coordinator sends, and training threads read it. When the job ends
+for this process, all waits fail with the same error: on handles, futures, events and the step gate.
 """
 
 from __future__ import annotations
@@ -20,8 +19,11 @@ from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
 
 
 class JobState:
-    """ready: all members have joined, or the job is already running. entered: this rank takes part
-    in the job."""
+    """The job's membership and this worker's pending waits.
+
+    ``ready`` is set when all members have joined or the job is already running. ``entered`` is set
+    when this rank has been admitted.
+    """
 
     def __init__(self, coordinator_protocol: WorkerProtocol) -> None:
         self.rank = -1
@@ -46,7 +48,7 @@ class JobState:
 
     @property
     def least(self) -> int:
-        """The number of workers down to which the job continues after losses; 0 if it does not."""
+        """The minimum number of workers of an elastic job, or 0 if the job is not elastic."""
         welcome = self._coordinator_protocol.welcome
         return 0 if welcome is None else welcome.least
 
@@ -61,10 +63,10 @@ class JobState:
         welcome = self._coordinator_protocol.welcome
         return welcome is not None and welcome.late and not self.entered.is_set()
 
-    # -- what the coordinator says ------------------------------------------------------------
+    # -- updates from the coordinator ---------------------------------------------------------
 
     def adopt(self, plan: PlanMessage) -> None:
-        """A plan has taken effect."""
+        """Update rank and membership from a new plan, and wake threads that wait for admission."""
         if self._coordinator_protocol.welcome is not None:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
@@ -80,49 +82,47 @@ class JobState:
         self.entered.set()
 
     def record_late_join(self, rank: int, size: int = 1) -> None:
-        """The job is already running. With this process it will have ``size`` workers.
+        """Set a provisional rank and world size while waiting for admission to a running job.
 
-        Until it is admitted the script may build its model, which may need a rank below the size.
+        The script may build its model in the meantime, which can require ``rank < size``.
         """
         self.rank, self.ranks, self.size = rank, (rank,), max(size, rank + 1)
         self.ready.set()
 
     def mark_left(self) -> None:
-        """This rank has left, or the job has ended before it was admitted."""
+        """Wake waiting threads because this rank has left, or the job ended before admitting it."""
         self.entered.set()
         self.step_gate.release()
         for future in () if self.closed else list(self._futures):
             future.reject(_over())
 
     def set_wait_reason(self, text: str) -> None:
-        """The coordinator has named the members that it waits for. The errors of timeouts repeat
-        it."""
+        """Record which members the coordinator is waiting for, to include in timeout errors."""
         for future in list(self._futures):
             future.awaited = text
 
     def refuse(self, name: str, error: GradsumError) -> None:
-        """From now on operations on this tensor fail, because ranks disagree about it (I1)."""
+        """Make later operations on a tensor fail because ranks registered it differently (I1)."""
         self.refusals[name] = error
 
     def refused(self, name: str) -> GradsumError | None:
-        """The error with which operations on this tensor fail, if any."""
+        """Return the error with which operations on this tensor fail, if any."""
         return self.failure or self.refusals.get(name)
 
     def idle_for(self, now: float) -> float:
-        """Seconds since a training thread last called gradsum."""
+        """Return seconds since a training thread last called gradsum."""
         return max(now - self.called, 0.0)
 
     # -- waits --------------------------------------------------------------------------------
 
     def create_future(self, what: str) -> Future:
-        """A future for one answer, to pass to ``wait``."""
+        """Create a future that is rejected if the job fails. ``what`` describes it in errors."""
         future = Future(what)
         self._futures.add(future)
         return future
 
     def wait(self, future: Future, limit: float) -> Any:
-        """Wait for the answer. Raises the error that ended the wait, or StallTimeout after
-        ``limit`` seconds."""
+        """Return a future's result. Raise its error, or StallTimeout after ``limit`` seconds."""
         if self.failure is not None:  # the failure happened before the future was made
             future.reject(self.failure)
         elif self._coordinator_protocol.gone and not self.closed:
@@ -134,18 +134,18 @@ class JobState:
                 self._futures.discard(future)
 
     def finish(self, handle: Handle, error: GradsumError | None = None) -> None:
-        """The sum of a tensor has arrived, or ``error`` says why it will not."""
+        """Complete a handle, or fail it with ``error``, and stop tracking it."""
         self.handles.discard(handle)
         handle.finish(error)
 
     def fail(self, error: GradsumError) -> None:
-        """The job has failed for this process. Only the first error is kept."""
+        """Mark the job as failed and wake all waiting threads. Only the first error is kept."""
         if self.failure is None:
             self.failure = error
         self.abort_waits(error)
 
     def abort_waits(self, error: GradsumError) -> None:
-        """End all waits with an error."""
+        """Fail all pending handles and futures with ``error``, and wake all waiting threads."""
         for handle in list(self.handles):
             self.finish(handle, error)
         for future in list(self._futures):

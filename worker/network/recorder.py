@@ -37,11 +37,11 @@ PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}
 QUIET: Final = frozenset({Staged, Extend})
 
 SHOWN: Final = 4096
-"""Most open operations to list in a record, the oldest first."""
+"""Maximum number of pending operations in a flight record, oldest first."""
 
 
 class Recorder(FlightRecorder):
-    """Used by the I/O thread only."""
+    """Keeps a worker's recent protocol events for diagnosis. Used only by the I/O thread."""
 
     def record_event(self, event: Any, actions: Sequence[Action]) -> None:
         """Log an event and the core's actions. It compares types, which is faster than ``match``:
@@ -90,8 +90,11 @@ class Recorder(FlightRecorder):
                 self.note(type(event).__name__.lower())
 
     def dump(self, reason: str, core: Core, idle: float, step: int) -> None:
-        """Write the record. idle: seconds since a training thread last called gradsum. step: number
-        of fence points passed."""
+        """Write the flight record to a file.
+
+        ``idle`` is the seconds since a training thread last called gradsum, and ``step`` the number
+        of fence points passed.
+        """
         plan = core.plan
         if plan is None:  # not in a job yet, so there is nothing that a record could explain
             return

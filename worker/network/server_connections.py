@@ -31,8 +31,11 @@ FLOWS: Final = 4  # data connections to all servers together: clouds limit each 
 
 
 class ServerConnections:
-    """feed: gives an event to the core and carries out its actions. record: is called with the
-    frames that are sent."""
+    """Maintains one Connection per server of the plan.
+
+    ``feed`` passes an event to the core and executes its actions. ``record`` is called with the
+    frames that are sent.
+    """
 
     def __init__(
         self,
@@ -58,7 +61,8 @@ class ServerConnections:
         self._spent = SpentBuffers()
 
     def turn(self, events: Container[Any], now: float) -> None:
-        """Process the messages on these sockets, and the connections' timeouts."""
+        """Process messages on the readable sockets in ``events``, and handle connection
+        timeouts."""
         if self._epoch != self._core.operations.epoch:
             self._follow_plan(now)
         for connection in self.by_server.values():
@@ -67,7 +71,7 @@ class ServerConnections:
                 connection.expire(now)
 
     def flush(self, now: float) -> float:
-        """Send the core's frames and records. Returns when ``turn`` and this are due again."""
+        """Send the core's pending frames and control records, and return the next deadline."""
         core = self._core
         if self._epoch != core.operations.epoch:
             self._follow_plan(now)
@@ -86,7 +90,7 @@ class ServerConnections:
         return due
 
     def reconnect(self, action: Reconnect, now: float) -> None:
-        """End the generation in which the core has found a fault."""
+        """Reset the connection to a server on which the core has detected a protocol error."""
         self._follow_plan(now)
         if action.server in self.by_server:
             self.by_server[action.server].reset(now, action.error)
@@ -142,7 +146,7 @@ class ServerConnections:
             connection.follow_address(now)
 
     def discount_pause(self, seconds: float) -> None:
-        """Do not count as silence the time for which this thread was blocked."""
+        """Extend the servers' timeouts by the time for which this thread was blocked."""
         for connection in self.by_server.values():
             connection.heard += seconds
             connection.due += seconds if connection.open else 0.0

@@ -1,6 +1,6 @@
 """ServerIO: connects the protocol's core with the training threads and the servers.
 
-It passes tensors to the core, writes sums to them, and settles their handles. The core and
+It passes tensors to the core, writes sums to them, and completes their handles. The core and
 its connections are created at the first event, which follows the coordinator's welcome. Used
 by the I/O thread only.
 """
@@ -30,7 +30,7 @@ from gradsum.worker.protocol.rounds import Op
 
 
 class StagedOps:
-    """Operations whose bytes are not ready yet.
+    """Operations whose input is still being copied from a device.
 
     ``Ready`` objects whose ``stream`` is the same object complete in order, so only the first
     pending one is queried. Those without that attribute are queried individually.
@@ -59,7 +59,10 @@ class StagedOps:
 
 
 class ServerIO:
-    """staged: operations whose bytes are still being copied from a device."""
+    """Passes events to the protocol core and executes the resulting actions.
+
+    ``staged`` holds the operations whose input is still being copied from a device.
+    """
 
     def __init__(
         self,
@@ -88,7 +91,7 @@ class ServerIO:
         return None if self.core is None else self.core.plan
 
     def submit(self, op: Op, now: float) -> None:
-        """A training thread has submitted a tensor."""
+        """Pass an operation to the core, or fail it if the job or its tensor has failed."""
         error = self._job.refused(op.name)
         if error is None:
             self.feed(protocol.Submit(op), now)
@@ -98,7 +101,7 @@ class ServerIO:
             self._job.finish(op.handle, error)
 
     def turn(self, events: Collection[Any], now: float) -> None:
-        """Process finished copies from devices, and the messages on these sockets."""
+        """Process completed device copies, and messages on the readable sockets in ``events``."""
         if self.staged:
             for op in self.staged.pop_ready():
                 self.feed(protocol.Staged(op), now)
@@ -112,7 +115,7 @@ class ServerIO:
         return fresh
 
     def describe(self, now: float) -> dict[str, Any]:
-        """For ``gradsum status``."""
+        """Return connection statistics and the longest pending wait, for ``gradsum status``."""
         found = {"links": {}} if self.servers is None else self.servers.describe(now)
         wait = None if self.core is None else self.core.operations.longest_wait(now)
         return found if wait is None else found | {WAITS: tuple(wait)}

@@ -19,13 +19,16 @@ from gradsum.scheduler.members.reachability import LEAVES, LOOPS
 from gradsum.worker.protocol.fence import Gate
 
 LEAVE_TIMEOUT: Final = 5.0
-"""Seconds that a process which was asked to leave waits for a fence. Leaving there does not disturb
-the other workers, since all of them expect it."""
+"""Seconds that a process which was asked to leave waits for a fence, where it can leave without
+disturbing the other workers."""
 
 
 class StepGate:
-    """loops: the training loop has fence points of its own. told: the coordinator knows that this
-    process was asked to leave."""
+    """Blocks training threads at the step where the job switches to a new plan.
+
+    ``loops`` is set if the training loop marks its own fence points. ``told`` is set once the
+    coordinator has been notified that this process wants to leave.
+    """
 
     def __init__(self) -> None:
         self.loops = False
@@ -40,10 +43,11 @@ class StepGate:
     # -- for training threads -----------------------------------------------------------------
 
     def is_fence_point(self, call: bool) -> bool:
-        """Whether the end of a step, or a blocking call of all ranks, is a fence point.
+        """Return whether the end of a step, or with ``call`` a blocking collective, is a fence
+        point.
 
-        Ranks stop at a fence by counting such points, so calls count only until the first step, and
-        only in the main thread, where all ranks make them in the same order.
+        Ranks find a fence by counting these points. Collectives therefore count only before the
+        first step, and only on the main thread, where all ranks call them in the same order.
         """
         if call:
             if self._marked or self.loops:
@@ -53,7 +57,8 @@ class StepGate:
         return not self.loops
 
     def arrive(self, now: float) -> threading.Event | None:
-        """Pass a fence point. Returns an event to wait for if there is a fence here, else None."""
+        """Count a fence point. Return an event to wait on if the plan changes here, otherwise
+        None."""
         with self._lock:
             waiting = self._gate.waiting
             held = self._gate.arrive()
@@ -67,7 +72,7 @@ class StepGate:
         self._leaving = time.monotonic() + LEAVE_TIMEOUT
 
     def must_leave(self, now: float) -> bool:
-        """Whether this process must leave now, without a fence."""
+        """Return whether a request to leave the job has timed out waiting for a fence."""
         return now > self._leaving
 
     # -- for the I/O thread -------------------------------------------------------------------
@@ -83,11 +88,11 @@ class StepGate:
         return self._gate.number
 
     def begin(self, step: int) -> None:
-        """This rank joins a running job whose other ranks have passed ``step`` fence points."""
+        """Set the step counter to that of the running job which this rank is joining."""
         self._gate.step = step
 
     def announce(self, fence: Fence) -> bool:
-        """A fence was announced. False if this rank has already passed its step."""
+        """Schedule a pause at a fence's step. Return False if this rank has already passed it."""
         with self._lock:
             ok, release = self._gate.announce(fence)
             if release:
@@ -96,18 +101,21 @@ class StepGate:
 
     @property
     def halted(self) -> bool:
-        """Whether the training thread waits at a fence. It takes no lock: this is asked at every
-        message."""
+        """Whether the training thread is blocked at a fence.
+
+        Lock-free, as it is read per message.
+        """
         return self._gate.waiting
 
     def blocking_fence(self) -> int:
-        """The number of the fence at which the training thread waits, or 0."""
+        """Return the number of the fence at which the training thread waits, or 0."""
         with self._lock:
             fence = self._gate.fence
             return fence.number if self._gate.waiting and fence is not None else 0
 
     def open(self, number: int) -> None:
-        """The fence has ended, with a new plan or without one: training continues."""
+        """Resume the training threads blocked at fence ``number``, which completed or was
+        aborted."""
         with self._lock:
             if self._gate.open(number):
                 self._release.set()
@@ -117,6 +125,6 @@ class StepGate:
         self._release.set()
 
     def describe(self) -> dict[str, Any]:
-        """The gate's state, for the next heartbeat to the coordinator."""
+        """Return the gate's state, for the next heartbeat to the coordinator."""
         self.told = self._leaving < math.inf
         return {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}

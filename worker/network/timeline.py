@@ -40,7 +40,7 @@ class _Push(NamedTuple):
 
 
 class Timeline:
-    """Used by the I/O thread only, except for ``waited``."""
+    """Records a worker's trace spans. Only ``waited`` may be called outside the I/O thread."""
 
     def __init__(self, trace: Trace, clock: Callable[[], float] = time.monotonic) -> None:
         self.trace = trace
@@ -120,7 +120,7 @@ class Timeline:
         self.trace.add(Span("push", push.name, push.left, now, push.args, flow))
 
     def waited(self, op: Op, start: float) -> None:
-        """A training thread has waited for an operation since ``start``. Any thread may call it."""
+        """Record a trace span for a wait on ``op`` that began at ``start``. Thread-safe."""
         args = WaitArgs(op.key, op.version, op.nbytes, op.priority)
         self.trace.add(Span("wait", op.name, start, self._clock(), args))
 
@@ -148,7 +148,7 @@ class TracedHandle(Handle):
 
 
 def make_handle(op: Op, timeout: float, timeline: Timeline | None, waited: WaitTimer) -> Handle:
-    """The handle of an operation. timeline: None if there is no trace."""
+    """Create a handle for an operation, which traces its waits if ``timeline`` is given."""
     if timeline is None:
         return Handle(op, timeout, waited)
     return TracedHandle(op, timeout, timeline, waited)

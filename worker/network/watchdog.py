@@ -31,7 +31,7 @@ log = logging.getLogger("gradsum.worker")
 
 
 class Watchdog:
-    """stall: seconds without progress before the first warning. Used by the I/O thread only."""
+    """Warns about operations pending for ``stall`` seconds. Used only by the I/O thread."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Watchdog:
         self._moved = 0.0
 
     def last_progress(self, core: Core, now: float) -> float:
-        """The last time at which there was progress, or no thread was waiting."""
+        """Return the last time at which transfers made progress or nothing was pending."""
         waiting = core.operations.waiting()
         counters = core.counters
         mark: tuple[float, ...] = (
@@ -64,8 +64,10 @@ class Watchdog:
         return self._moved
 
     def check_stalls(self, core: Core, now: float) -> None:
-        """Warn about operations that take too long, and end those that have timed out. No thread
-        may be waiting for them, so a timeout in ``Handle.wait`` is not enough."""
+        """Warn about slow operations and fail those that timed out.
+
+        The timeout in ``Handle.wait`` does not cover operations that only have a callback.
+        """
         waiting = core.operations.waiting()
         late = waiting and now - waiting[0].since >= self._stall
         if late and self._reminder.due(waiting[0].since, now):
@@ -82,18 +84,19 @@ class Watchdog:
                 self._job.finish(op.handle, error)
 
     def report_stall(self, since: float, text: str, now: float) -> None:
-        """This process waits: have all processes of the job write their records."""
+        """Ask all processes of the job to write flight records if the wait since ``since`` is
+        long."""
         if self._server_io.plan is not None and self._recorder.stalled(since, now):
             self._coordinator_protocol.outbox.append(Dump(text[:MAX_REASON_CHARS]))
             self.write(text, now)
 
     def handle_dump_request(self, reason: str, now: float) -> None:
-        """Another process waits, and asks for this one's record."""
+        """Write the flight record at the request of another, stalled process, at a limited rate."""
         if self._recorder.told(now):
             self.write(reason, now)
 
     def fail(self, error: GradsumError) -> None:
-        """The job has failed for this process. Only the first failure writes a record."""
+        """Fail the job on this process, writing a flight record if this is the first failure."""
         if self._job.failure is None:
             self.write(error.message, time.monotonic())
         self._job.fail(error)

@@ -1,8 +1,8 @@
-"""WorkerProtocol: the worker's side of the conversation with the coordinator. No I/O.
+"""The worker's side of the coordinator protocol. No I/O.
 
-Messages and calls of the session go in; messages to send, and news for the core and the session
-come out of ``outbox`` and ``news``. Requests are repeated until they are answered, and the answer
-to a heartbeat tells what has been missed, so any message may be lost.
+Inputs are coordinator messages and session calls. Outputs are ``outbox``, the messages to send, and
+``events``: messages to apply, events for the core, and errors that fail the job. Requests are
+retried until answered and heartbeat replies reveal missed updates, so any message may be lost.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from gradsum.worker.protocol.requests import RETRY_INTERVAL, Requests, error_of
 LEAVE: Final = control.Leave("shutdown")
 
 ALLOWED_BEFORE_WELCOME: Final = (control.Welcome, control.Refusal, control.Waiting, control.Failed)
-"""What is heard before the welcome."""
+"""The only message types that are processed before Welcome arrives."""
 
 
 class WorkerProtocol(MemberProtocol):
-    """hello: what this process says of itself; connect: seconds until the first answer is due.
+    """Adds a worker's requests, fences, joining and leaving to the shared member protocol.
 
-    suspect: seconds of silence until a word about it; patience: seconds that whatever needs the
-    coordinator waits for a silent one. Training does not need it.
+    Calls that need the coordinator fail once it has been silent for ``request_timeout`` seconds.
+    Training itself continues without it.
     """
 
     FETCH_INTERVAL = RETRY_INTERVAL
@@ -55,26 +55,27 @@ class WorkerProtocol(MemberProtocol):
         self._awaiting_plan = False
 
     def ask(self, message: Any, future: Future, now: float) -> None:
-        """Send a request whose first field is ``req``; the future gets the answer."""
+        """Queue a request to the coordinator. Its reply resolves ``future``."""
         self.outbox.append(self._requests.ask(message, future, now))
 
     def report(self, message: control.WindowReport, now: float) -> None:
-        """Tell what the first window showed, now and again until the merged report is here."""
+        """Send an optimizer's gradient hook counts, retrying until the merged counts arrive."""
         self._requests.report(message, now)
         self.outbox.append(message)
 
     def leave(self, now: float) -> None:
-        """Say goodbye, again with each heartbeat until ``gone``: a lost one looks like a death."""
+        """Send Leave with every heartbeat until confirmed: a lost one would look like a crash."""
         self._leaving = True
         self.outbox.append(LEAVE)
 
     def enter(self, now: float) -> None:
-        """Ask to take part in a job that runs, again with each heartbeat until a plan names us."""
+        """Request admission to a running job with every heartbeat, until a plan includes this
+        rank."""
         self._entering = True
         self._heartbeat_due = now
 
     def next_deadline(self) -> float:
-        """When tick is due; never again once the job has ended here."""
+        """Return the time at which ``tick`` is next due, or infinity if the job has failed."""
         if self.ended:
             return float("inf")
         fetch_due = self._fetch_due if self._awaiting_plan else float("inf")
@@ -83,7 +84,8 @@ class WorkerProtocol(MemberProtocol):
     def tick(
         self, now: float, step: int, table: int, digest: bytes, idle: float, info: dict[str, Any]
     ) -> None:
-        """Repeat what is unanswered, beat, and end what a silent coordinator keeps waiting."""
+        """Retry unanswered requests, fail those that timed out, and send a heartbeat if one is
+        due."""
         if self.ended:
             return
         for future in self._requests.overdue(self.last_heard, now, self._request_timeout):
@@ -120,8 +122,12 @@ class WorkerProtocol(MemberProtocol):
         return False
 
     def check_stall(self, since: float, now: float) -> None:
-        """Training has stood still since then. A lost rank would look like this, and only the
-        coordinator could tell or replace it: the end, if it has been silent as long."""
+        """Fail the job if training has been stalled and the coordinator silent for the request
+        timeout.
+
+        ``since`` is the time of the last progress. A lost rank causes such a stall, and only the
+        coordinator can report or replace it.
+        """
         if now - max(self.last_heard, since) > self._request_timeout:
             self._fail_unreachable(now)
 
@@ -136,24 +142,25 @@ class WorkerProtocol(MemberProtocol):
         self.events.append(FailTensor(tensor, error) if tensor else error)
 
     def fetch(self, table: int, now: float) -> None:
-        """Ask for the plan and the table from ``table`` on, at most once a second."""
+        """Request the plan and the tensor table from index ``table`` on, until the plan arrives."""
         self._awaiting_plan = True
         super().fetch(table, now)
 
     def receive(self, message: Any, table: int, fence: int, now: float) -> None:
-        """A message of the coordinator; ``table`` and ``fence``: how far this worker is."""
+        """Handle a coordinator message, given this worker's table length and latest fence
+        number."""
         if not self._accept_message(message, now):
             return
         self.unreachable = False
         if self.welcome is None and not isinstance(message, ALLOWED_BEFORE_WELCOME):
-            return  # the welcome was lost: the next hello brings it, and this again
+            return  # Welcome was lost: the reply to the next Hello resends both
         match message:
             case control.Welcome():
                 self._handle_welcome(message, now)
             case control.Refusal() if self._leaving:
-                self.gone = True  # a goodbye was heard, its answer lost, and we are forgotten
+                self.gone = True  # Leave was processed, but its reply was lost
             case control.Refusal() if self.gone:
-                pass  # the job is over, or goes on without us
+                pass  # the job has ended, or continues without this rank
             case control.Refusal() if self._is_eviction(message):
                 text = "the job has given this process up: it was silent for too long or cut off"
                 hint = "the coordinator's log says which; gradsum.run comes back by itself"
@@ -163,7 +170,7 @@ class WorkerProtocol(MemberProtocol):
             case plans.PlanMessage() | plans.Go():
                 self._handle_plan(message)
             case plans.Fence() if message.epoch > self.epoch:
-                self.fetch(table, now)  # the GO of the fence before it was lost
+                self.fetch(table, now)  # the previous fence's Go was lost
             case plans.Fence() | plans.Consume() | control.Waiting() | control.Dump():
                 self.events.append(message)
             case control.TableMessage():
@@ -182,7 +189,7 @@ class WorkerProtocol(MemberProtocol):
                 self._requests.resolve(message)
 
     def _is_eviction(self, message: control.Refusal) -> bool:
-        """Whether our own coordinator no longer knows us, in a job that goes on without some."""
+        """Return whether a refusal means that this worker was evicted from an elastic job."""
         welcome = self.welcome
         ours = welcome is not None and message.coordinator == welcome.coordinator
         return ours and welcome is not None and welcome.least > 0
@@ -196,7 +203,7 @@ class WorkerProtocol(MemberProtocol):
         self.hello = self.hello._replace(rank=message.rank)
 
     def _handle_plan(self, message: PlanMessage | plans.Go) -> None:
-        """A process accepts plans of one coordinator id only (E9), and only those that name it."""
+        """Queue a plan if it comes from this worker's coordinator (E9) and includes this worker."""
         self._awaiting_plan, self._fetch_due = False, 0.0
         welcome = self.welcome
         plan = message.plan if isinstance(message, plans.Go) else message

@@ -4,10 +4,10 @@
 of events, ``transmit`` returns the pushes to send and ``drain`` the control records. The core
 handles plans, connections and the epoch of records. Its parts:
 
-- Operations: what this rank has submitted
+- Operations: pending operations
 - Sender: open rounds and their pushes
-- Receiver: sums, and what servers say about slices
-- Failover and Spares: what other processes need after the loss of a member
+- Receiver: sums, and the servers' control records
+- Failover and Spares: recovery after the loss of a member
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from gradsum.worker.protocol.spares import Spares
 
 
 class Core:
-    """All that is in flight between this rank and the servers."""
+    """The state machine for all transfers between this rank and the servers."""
 
     def __init__(
         self,
@@ -63,8 +63,11 @@ class Core:
         schedule: Schedule = DEFAULT_SCHEDULE,
         delivery: Delivery | None = None,
     ) -> None:
-        """bounds: what each server may have in flight to this worker; heartbeat: in seconds;
-        allocate: memory of packed buffers."""
+        """Create a core without a plan.
+
+        ``bounds`` limits the bytes in flight from each server, ``heartbeat`` is the ping interval
+        in seconds, and ``allocate`` provides memory for packed buffers.
+        """
         self.rank = rank
         self.counters = dict.fromkeys(
             ("pushed", "pulled", "pushes", "resends", "pulls", "ignored"), 0
@@ -86,9 +89,7 @@ class Core:
         )
         self._heartbeat = heartbeat
         self._ping_due = self._pull_due = 0.0
-        self._pending_plan: Adopt | None = (
-            None  # a plan that names tensors which are not known here yet
-        )
+        self._pending_plan: Adopt | None = None  # waits for missing entries of the tensor table
         self._early: list[Records] = []  # requests of servers that have a newer plan
         self._standing: peer.Standing | None = None
         self._confirmed: set[int] = set()  # servers that have confirmed it
@@ -110,23 +111,23 @@ class Core:
 
     @property
     def plan(self) -> Plan | None:
-        """The plan in force."""
+        """The current plan, or None before the first one arrives."""
         return self.operations.plan
 
     @property
     def table(self) -> Table:
-        """The tensors that this worker knows."""
+        """This worker's copy of the table of registered tensors."""
         return self.operations.table
 
     def step(self, event: Any, now: float) -> list[Action]:
-        """Take one event; the actions are to be carried out in order."""
+        """Process one event and return the actions that the caller must execute, in order."""
         self._handlers[type(event)](event, now)
         actions = self._actions[:]
         self._actions.clear()
         return actions
 
     def describe(self, worked: float) -> dict[str, float]:
-        """The counters for heartbeats; worked: processor time of this thread."""
+        """Return the transfer statistics for heartbeats. ``worked`` is this thread's CPU time."""
         return self.counters | self.links.describe(worked)
 
     def transmit(self, now: float) -> list[Frame]:
@@ -155,7 +156,7 @@ class Core:
         return self._standing is not None and self._confirmed >= self.links.by_peer.keys()
 
     def is_drained(self) -> bool:
-        """Whether no other member depends on this rank any more."""
+        """Return whether this rank can leave: nothing is pending, and no peer needs its data."""
         return not self._failover.unanswered and self.operations.is_drained()
 
     # -- operations ---------------------------------------------------------------------------
@@ -190,15 +191,17 @@ class Core:
             self._receiver.replay(stream.unit.key, now)
 
     def _open_all(self, now: float) -> None:
-        """Start the rounds that can start, and try all parked sums again."""
+        """Start every round whose inputs are ready, and retry the sums that arrived early."""
         for key in self.operations.keys():
             self._open_round(key, now)
         for key in list(self._receiver.parked):
             self._receiver.replay(key, now)
 
     def _fail_if_root_lost(self, op: Op) -> bool:
-        """Fail a broadcast whose root is gone (E3), unless its turn is now: the servers may have
-        what the root has pushed before."""
+        """Fail a broadcast whose root has left (E3), and return whether it was failed.
+
+        The next version due is exempt, since the servers may already have the root's data.
+        """
         plan, stream = self.plan, self.operations.stream(op.key)
         if plan is None or stream is None or stream.unit.policy.kind == SUM:
             return False
@@ -216,10 +219,11 @@ class Core:
     # -- plan and table -----------------------------------------------------------------------
 
     def _adopt(self, event: Adopt, now: float) -> None:
-        """Put a plan in force. Open rounds continue in a forced epoch, and restart at a fence."""
+        """Switch to a new plan. Open rounds continue if a lost member forced the change, and
+        restart if it was scheduled at a fence."""
         plan, operations, before = event.plan, self.operations, self.operations.plan
         if plan.epoch <= operations.epoch:
-            return  # repeated; an aborted fence ends by Resume
+            return  # a duplicate; Resume ends an aborted fence
         if plan.message.packed > len(operations.table):  # its packing names keys not known here
             self._pending_plan = event
             self._actions.append(FetchPlan(len(operations.table)))
@@ -291,8 +295,8 @@ class Core:
         self.links.restart(event.server, connected=False)
 
     def _recover(self, servers: set[int]) -> None:
-        """Repeat everything that these servers have not answered, on a new connection or in a new
-        epoch (C5)."""
+        """Retransmit everything that these servers have not answered, after a reconnect or a plan
+        change (C5)."""
         self._sender.recover(servers)
         self._failover.recover(servers)
         self._spares.request(servers)
@@ -321,8 +325,11 @@ class Core:
             self._actions.append(Reconnect(frame.peer, error))
 
     def _receive_records(self, event: Records, now: float) -> None:
-        """Handle a control message. Answers of another epoch are dropped, since this worker asks
-        again in the next one (C5); only Fetch is a server's own request."""
+        """Handle a server's control message.
+
+        Replies for another plan version are dropped, since requests are resent after a plan change
+        (C5). An early Fetch is kept for later.
+        """
         server, epoch = event.server, self.operations.epoch
         try:
             for record in event.records:

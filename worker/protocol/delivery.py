@@ -1,5 +1,8 @@
-"""Delivery: what becomes of the news of a round. For a worker, sums go to its tensors; a relay
-passes them on (server/relay/core.py)."""
+"""Callbacks for the progress of a round.
+
+A worker writes sums to its tensors; a relay overrides the callbacks to forward them
+(server/relay/core.py).
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ from gradsum.worker.protocol.rounds import Flight
 
 
 class Delivery:
-    """A worker's."""
+    """Delivers received sums to a worker's output tensors."""
 
     immediate = True
-    """Whether a sum has been used once it is delivered."""
+    """Whether a sum can be acknowledged as soon as it is delivered."""
 
     def sum(self, flight: Flight, header: Header, payload: memoryview | None) -> Iterable[Action]:
-        """A slice of a sum is here."""
+        """Return the actions that write a received slice of a sum to its output tensors."""
         if len(flight.round.stream.unit.members) > 1:
             return scatter(flight, header, payload)
         op = flight.round.ops[0]
@@ -30,26 +33,30 @@ class Delivery:
         return (Deliver(op.sink, flight.slice.offset, payload, header.members, header.exponent),)
 
     def stable(self, flight: Flight) -> Iterable[Action]:
-        """All readers have a slice of the sum."""
+        """Return the actions to take once all ranks have received a slice's sum.
+
+        A worker has none.
+        """
         return ()
 
     def missing(self, flight: Flight, ranks: tuple[int, ...]) -> Iterable[Action]:
-        """The servers still wait for these ranks."""
+        """Record which ranks have not pushed a slice yet, for stall warnings and errors."""
         for op in flight.round.ops:
             op.missing = ranks
             op.unseeded = flight.round.stream.unit.policy.op == STATE and bool(ranks)
         return ()
 
     def gone(self, flight: Flight) -> Iterable[Action]:
-        """A broadcast will not come, since its root is lost."""
+        """Return the actions to take when a broadcast's root is lost. A worker has none."""
         return ()
 
     def handle_unrequested_sum(self, header: Header) -> None:
-        """A sum has come while no round is open."""
+        """Handle a sum that arrives before its round is open. A worker does nothing."""
 
 
 def scatter(flight: Flight, header: Header, payload: memoryview | None) -> Iterator[Deliver]:
-    """Cut a slice of a packed buffer into its tensors' pieces; note divisor and presence (V5)."""
+    """Yield one write per tensor in a slice of a packed buffer, and record each tensor's divisor
+    and whether any rank pushed it (V5)."""
     round_, slice_ = flight.round, flight.slice
     op = round_.ops[0]
     if isinstance(op, PackedOp):

@@ -1,4 +1,4 @@
-"""What goes into a Core and what comes out of it."""
+"""The input events and output actions of the worker's protocol core."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from gradsum.worker.protocol.rounds import Op, Sink
 
 @dataclass(slots=True)
 class Submit:
-    """Event: the training thread hands over a tensor."""
+    """Event: a training thread submits a tensor."""
 
     op: Op
 
 
 @dataclass(slots=True)
 class Staged:
-    """Event: what an operation pushes is in host memory now."""
+    """Event: an operation's input has been copied from the device to host memory."""
 
     op: Op
 
@@ -36,7 +36,7 @@ class Records:
 
 @dataclass(slots=True)
 class Connected:
-    """Event: a new generation of the connections to a server is open. local: it shares memory."""
+    """Event: the handshake with a server has completed. ``local`` means it uses shared memory."""
 
     server: int
     local: bool = False
@@ -44,21 +44,21 @@ class Connected:
 
 @dataclass(slots=True)
 class Disconnected:
-    """Event: the current generation of the connections to a server has ended."""
+    """Event: the connection to a server has closed."""
 
     server: int
 
 
 @dataclass(slots=True)
 class Adopt:
-    """Event: a plan is in force here."""
+    """Event: switch to a new plan."""
 
     plan: Plan
 
 
 @dataclass(slots=True)
 class Extend:
-    """Event: table entries from ``start`` on."""
+    """Event: add entries to the tensor table, starting at index ``start``."""
 
     start: int
     specs: tuple[TensorSpec, ...]
@@ -66,8 +66,10 @@ class Extend:
 
 @dataclass(slots=True)
 class Departed:
-    """Event: ranks that have left the job; rounds that miss them will never complete. least: the
-    members that a job needs which may go on without some; it has fewer."""
+    """Event: ranks have left the job, so rounds that wait for them cannot complete.
+
+    ``least`` is the minimum worker count that an elastic job has fallen below, or 0.
+    """
 
     ranks: frozenset[int]
     least: int = 0
@@ -83,22 +85,22 @@ class FailTensor:
 
 @dataclass(slots=True)
 class Pause:
-    """Event: at a fence; what is submitted from now on waits for the next plan, or for Resume."""
+    """Event: defer new operations at a fence, until the next plan or Resume."""
 
 
 @dataclass(slots=True)
 class Resume:
-    """Event: the fence was aborted."""
+    """Event: start the operations that were deferred at a fence."""
 
 
 @dataclass(slots=True)
 class Join:
-    """Event: ABSENT from here on (E7); legal when nothing is in flight."""
+    """Event: this rank's data is exhausted and it stops pushing (E7). Nothing may be in flight."""
 
 
 @dataclass(slots=True)
 class Deliver:
-    """Action: write a piece of a sum; before the Complete of its op."""
+    """Action: write a slice of a sum to its sink. Precedes the operation's Complete."""
 
     sink: Sink
     offset: int
@@ -109,14 +111,14 @@ class Deliver:
 
 @dataclass(slots=True)
 class Complete:
-    """Action: the op is done; its outcome is in the op."""
+    """Action: complete an operation's handle. The result is in ``op.outcome``."""
 
     op: Op
 
 
 @dataclass(slots=True)
 class Fail:
-    """Action: the op will not be done."""
+    """Action: fail an operation's handle with ``error``."""
 
     op: Op
     error: GradsumError
@@ -124,7 +126,7 @@ class Fail:
 
 @dataclass(slots=True)
 class Reconnect:
-    """Action: end the generation of a server's connections, and open the next one (F6)."""
+    """Action: close and reopen the connections to a server after a protocol error (F6)."""
 
     server: int
     error: ProtocolError

@@ -1,7 +1,8 @@
-"""Failover: helps the new owners of a lost server's slices to open them (E4, E5).
+"""The worker's part in moving a lost server's slices to other servers (E4, E5).
 
-The new owner is told how far this rank is, and gets back a sum that other ranks lack, as it was
-received. Of a running value, that is the newest one that any rank has (R3).
+The worker reports its latest version of each slice to the new owner. On request it returns,
+unchanged, a sum that other ranks are missing. For a running value, the new owner requests the
+newest copy that any rank has (R3).
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from gradsum.worker.protocol.spares import newest
 
 
 class Failover:
-    """unanswered: the reports that no server has confirmed, by slice."""
+    """Reports this rank's progress to the servers that take over from a lost one.
+
+    ``unanswered`` holds the unconfirmed reports, by slice.
+    """
 
     def __init__(self, operations: Operations, sender: Sender) -> None:
         self.unanswered: dict[tuple[int, int], peer.Report] = {}
@@ -27,12 +31,13 @@ class Failover:
         self._owners: dict[tuple[int, int], int] = {}  # by slice: the new owner that was told
 
     def clear(self) -> None:
-        """Forget all reports, as a plan begins at a fence."""
+        """Discard all failover reports when a new plan starts at a fence."""
         self.unanswered.clear()
         self._owners.clear()
 
     def redirect(self) -> None:
-        """Give all streams the slices of the current layout, after the loss of a server."""
+        """Point all open and retained rounds at their slices' new servers, after a server is
+        lost."""
         layout = self._operations.layout
         if layout is None:
             return
@@ -43,7 +48,7 @@ class Failover:
                     flight.slice = slice_
 
     def report_all(self) -> None:
-        """Report every moved slice that its owner has not been told about."""
+        """Report this rank's version of every reassigned slice to its new server, once."""
         plan, layout = self._operations.plan, self._operations.layout
         if plan is None or layout is None or not plan.message.lost:
             return
@@ -53,7 +58,8 @@ class Failover:
                     self.report(unit, slice_.number)
 
     def report(self, unit: Unit, index: int) -> None:
-        """Report one slice, if it has moved and this process knows how far it is."""
+        """Report this rank's version of a slice to its new server, if it moved and the version is
+        known."""
         operations, slice_, place = self._operations, unit.slices[index], (unit.key, index)
         if not slice_.moved or self._owners.get(place) == slice_.server:
             return
@@ -73,7 +79,7 @@ class Failover:
         self._sender.links.tell(slice_.server, self.unanswered[place])
 
     def recover(self, servers: Container[int]) -> None:
-        """Repeat the reports that these servers have not confirmed (C5)."""
+        """Retransmit the failover reports that these servers have not confirmed (C5)."""
         for place, report in self.unanswered.items():
             if self._owners[place] in servers:
                 self._sender.links.tell(self._owners[place], report)
@@ -84,7 +90,8 @@ class Failover:
             self.unanswered.pop((record.key, record.slice), None)
 
     def answer_fetch(self, server: int, record: peer.Fetch) -> None:
-        """Return a sum that other ranks lack; it is kept until all have it (E5)."""
+        """Send a retained sum to the replacement server, for ranks that have not received it
+        (E5)."""
         key, index, version = record
         stream = self._operations.stream(key)
         if stream is None or self._owners.get((key, index)) != server:

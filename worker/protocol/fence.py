@@ -1,13 +1,13 @@
-"""A fence as one worker comes to it, where a planned epoch begins (E1). No I/O.
+"""The worker's side of a fence: a step at which all ranks pause to switch plans (E1). No I/O.
 
-Gate: where the training thread stops. That counts fence points; the I/O thread hears of fences.
-Both hold the same lock around these calls, so a fence is accepted only while its step lies ahead.
-Several threads may take steps: while one stands at the fence the others stop there too, and their
-steps count after it.
+Gate decides where training stops. The training thread counts fence points and the I/O thread
+announces fences. Both hold the same lock, so a fence is accepted only if its step is still ahead.
+While one thread is blocked at the fence, other training threads block too, and their steps are
+counted afterward.
 
-FenceProgress: what the worker says. First what it has submitted, once no broadcast of its own
-is still owed to a reader; then, when the coordinator has said what can complete, that these sums
-are in. Each is said again until GO comes.
+FenceProgress produces the reports to the coordinator. AtFence lists the submitted versions, once
+this rank's broadcasts are delivered. Consumed follows when the sums that the coordinator selected
+have arrived. Each is retried until Go arrives.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ NEVER: Final = float("inf")
 
 
 class Gate:
-    """This worker's step and the fence that lies ahead, if any."""
+    """Counts this worker's steps and decides whether it must pause for a plan change."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -32,7 +32,7 @@ class Gate:
         self._later = 0
 
     def arrive(self) -> bool:
-        """The training thread passed a fence point; True: it must wait for the release."""
+        """Count a fence point and return whether the training thread must block there."""
         if self.waiting:
             self._later += 1
             return True
@@ -41,9 +41,9 @@ class Gate:
         return self.waiting
 
     def announce(self, fence: Fence) -> tuple[bool, bool]:
-        """A fence is announced: (acceptable, release the training thread).
+        """Schedule a fence. Return whether it is accepted, and whether to wake the training thread.
 
-        A later number replaces an earlier one, so a thread that waits at the old step goes on.
+        A newer fence replaces an older one, which releases a thread blocked at the old step.
         """
         if fence.number < self.number or (fence.number == self.number and self.fence is None):
             return False, False
@@ -56,7 +56,7 @@ class Gate:
         return ahead, release
 
     def open(self, number: int) -> bool:
-        """GO or its abort for this fence or a later one; True: release the training thread."""
+        """Clear fences up to ``number``, and return whether to wake the training thread."""
         if number < self.number:
             return False
         self.number = number
@@ -71,7 +71,7 @@ class Gate:
 
 
 class FenceProgress:
-    """``due``: when the next repetition is; news of sums come by themselves."""
+    """Reports a worker's progress through a fence. ``due`` is the time of the next retry."""
 
     def __init__(self) -> None:
         self._phase = ""
@@ -84,11 +84,12 @@ class FenceProgress:
         return self._phase != ""
 
     def reset(self) -> None:
-        """The fence is over, or another has taken its place."""
+        """Clear the progress when a fence completes or is replaced."""
         self._phase, self.due = "", NEVER
 
     def next_message(self, number: int, core: Core, now: float) -> AtFence | Consumed | None:
-        """The message for this moment at fence ``number``, if any."""
+        """Return the progress report to send to the coordinator for fence ``number``, if one is
+        due."""
         target = self.target
         aimed = target is not None and target.number == number
         phase = f"consumed {number}" if aimed else f"at {number}"
@@ -98,10 +99,10 @@ class FenceProgress:
         message: AtFence | Consumed
         if target is not None and aimed:
             if not core.operations.consumed(target.versions):
-                return None  # a sum will wake us
+                return None  # called again when a sum arrives
             message = Consumed(number)
         elif not core.operations.broadcasts_delivered():
-            return None  # an acknowledgement will
+            return None  # called again when an acknowledgment arrives
         else:
             message = AtFence(number, core.operations.submitted())
         self.due = now + RETRY_INTERVAL

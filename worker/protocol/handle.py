@@ -1,4 +1,4 @@
-"""Handles: what the training thread waits on. Settled once; later attempts change nothing."""
+"""Futures and handles on which training threads wait. Each completes at most once."""
 
 from __future__ import annotations
 
@@ -20,31 +20,34 @@ class Future:
 
     def __init__(self, what: str) -> None:
         self.what = what
-        self.awaited = ""  # what the coordinator last said of whom it waits for
+        self.awaited = ""  # the members that the coordinator last reported as missing
         self.value: Any = None
         self.error: GradsumError | None = None
         self._done = threading.Event()
 
     def resolve(self, value: Any) -> None:
-        """Settle with a value, unless it is settled."""
+        """Set the result and wake waiting threads, unless the future is already done."""
         if self._done.is_set():
             return
         self.value = value
         self._done.set()
 
     def reject(self, error: GradsumError) -> None:
-        """Settle with an error, unless it is settled."""
+        """Set the error and wake waiting threads, unless the future is already done."""
         if self._done.is_set():
             return
         self.error = error
         self._done.set()
 
     def done(self) -> bool:
-        """Whether it is settled."""
+        """Return whether a result or an error has been set."""
         return self._done.is_set()
 
     def wait(self, timeout: float) -> Any:
-        """The value. Raises the error that ended it, or StallTimeout after ``timeout`` seconds."""
+        """Wait for the result and return it.
+
+        Raise the request's error if it failed, or StallTimeout after ``timeout`` seconds.
+        """
         if not self._done.wait(timeout):
             raise StallTimeout(
                 f"{self.what}: not done in {timeout:g} s" + (self.awaited and f"; {self.awaited}"),
@@ -57,7 +60,7 @@ class Future:
 
 
 class WaitTimer:
-    """Seconds that training threads have waited for sums, all together."""
+    """Accumulates the seconds that training threads spend waiting for sums."""
 
     __slots__ = ("clock", "seconds")
 
@@ -70,7 +73,11 @@ NULL_TIMER: Final = WaitTimer()
 
 
 class Handle:
-    """A submitted tensor on its way. A bare lock is its event: thousands are made in a step."""
+    """A handle to a pending tensor operation.
+
+    It waits on a plain lock, which is cheaper than an Event, because a step creates thousands of
+    handles.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -84,7 +91,7 @@ class Handle:
     )
 
     def __init__(self, op: Op, timeout: float, waited: WaitTimer = NULL_TIMER) -> None:
-        """waited: counts the time for which ``wait`` blocks."""
+        """Create a pending handle. Time spent blocked in ``wait`` is added to ``waited``."""
         self.op = op
         self._waited = waited
         self._timeout = timeout
@@ -101,11 +108,14 @@ class Handle:
 
     @property
     def summed(self) -> int:
-        """After ``wait``: a bit for each tensor of the operation that any rank has pushed."""
+        """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i."""
         return self.op.summed if isinstance(self.op, PackedOp) else int(self.op.present)
 
     def finish(self, error: GradsumError | None = None) -> None:
-        """Settle, unless it is settled; called by the I/O thread or after its end."""
+        """Complete the handle, or fail it with ``error``, unless it is already done.
+
+        Called on the I/O thread, or after that thread has exited.
+        """
         if self._done:
             return
         self._error = error
@@ -115,20 +125,22 @@ class Handle:
             self._run_callbacks()
 
     def tell(self, call: Callable[[], None]) -> None:
-        """Have ``call()`` run once it is settled: by the thread that settles it, or now. Such a
-        handle is ended by the I/O thread after its timeout, since nobody waits on it here."""
+        """Register a completion callback, or run it now if the handle is done.
+
+        The I/O thread then enforces the timeout, since no thread may be waiting.
+        """
         self._callbacks = deque([call])
         if self._done:
             self._run_callbacks()
 
     def _run_callbacks(self) -> None:
-        """Both threads may come here; a deque hands each call to one of them."""
+        """Run each callback exactly once, even if two threads call this concurrently."""
         while self._callbacks:
             with contextlib.suppress(IndexError):
                 self._callbacks.popleft()()
 
     def overdue(self, now: float) -> GradsumError | None:
-        """The error that ends it if it is to tell somebody and its time is over."""
+        """Return a StallTimeout if this handle has a callback and has timed out, otherwise None."""
         late = self._callbacks is not None and now - self.op.since > self._timeout
         return self._timeout_error(self._timeout) if late else None
 
@@ -155,18 +167,18 @@ class Handle:
     def _wake_waiters(self) -> None:
         try:
             self._open.release()
-        except RuntimeError:  # open already: two threads ended it at once
+        except RuntimeError:  # another thread released it concurrently
             return
 
     def done(self) -> bool:
-        """Whether the result is there, or an error."""
+        """Return whether the operation has completed or failed."""
         return self._done
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """Block until the sum is in.
+        """Block until the sum has arrived.
 
-        Raises what ended the round, or StallTimeout after ``timeout`` seconds (default: the
-        setting stall_timeout), naming the tensor and the ranks that are missing.
+        Raises the operation's error, or StallTimeout after ``timeout`` seconds (default: the
+        setting ``stall_timeout``), naming the tensor and the missing ranks.
         """
         limit = self._timeout if timeout is None else timeout
         if not self._done:
@@ -183,7 +195,7 @@ class Handle:
 
 
 def describe_missing(op: Op) -> str:
-    """Who an operation waits for, as far as the servers have said."""
+    """Describe which ranks an operation is waiting for, as last reported by the servers."""
     if op.missing is None:
         return "no server has said yet who is missing"
     if not op.missing:

@@ -1,7 +1,6 @@
-"""Operations: what this rank has handed over, and how far each of them is.
+"""Tracks the operations that this rank has submitted, and their progress.
 
-The other parts of the core read this state. Fences (E1), a worker that leaves (E6) and the flight
-record ask their questions here.
+The rest of the core reads this state, as do fences (E1), shutdown (E6) and the flight recorder.
 """
 
 from __future__ import annotations
@@ -29,8 +28,8 @@ MAX_LISTED_RANKS: Final = 16
 
 
 class LongestWait(NamedTuple):
-    """What this rank waits for. ranks: those that have not pushed the tensor, as far as the servers
-    have said."""
+    """This rank's oldest pending operation: its age, its tensor, and the ranks that the servers
+    report as missing."""
 
     seconds: float
     tensor: str
@@ -38,15 +37,16 @@ class LongestWait(NamedTuple):
 
 
 class Operations:
-    """Operations by key and version, and the streams of their units."""
+    """Pending operations by tensor key and version, and the transfer state of each buffer."""
 
     def __init__(self, rank: int, actions: list[Action]) -> None:
-        """actions: where results and errors go."""
+        """Create an empty set of operations that appends completions and failures to
+        ``actions``."""
         self.rank = rank
-        self.ranks: tuple[int, ...] = (rank,)  # that this process speaks for; a relay: several
-        self.lost: tuple[int, ...] = ()  # of these
+        self.ranks: tuple[int, ...] = (rank,)  # a relay represents several ranks
+        self.lost: tuple[int, ...] = ()  # those of ``ranks`` that were lost
         self.unsure: Container[tuple[int, int]] = ()
-        """Slices of which a relay does not know yet how far its ranks are."""
+        """Slices for which a relay does not know its ranks' current version yet."""
         self.table = Table()
         self.plan: Plan | None = None
         self.epoch = 0  # of the plan
@@ -54,27 +54,33 @@ class Operations:
         self.streams: dict[int, Stream] = {}  # by the key of the unit
         self._ops: dict[int, dict[int, Op]] = {}
         self._paused = False
-        self._held: list[Op] = []  # submitted at a fence, for after it
+        self._held: list[Op] = []  # deferred until the fence completes
         self._actions = actions
 
     # -- begin and end ------------------------------------------------------------------------
 
     def take(self, op: Op) -> None:
-        """An operation begins, as soon as its unit's other tensors are handed over."""
+        """Add a pending operation. It starts once all tensors in its buffer have been submitted."""
         self._ops.setdefault(op.key, {})[op.version] = op
 
     def hold(self, op: Op) -> bool:
-        """Whether a fence puts the operation off (E1)."""
+        """Defer an operation if this rank is paused at a fence (E1).
+
+        Return whether it was deferred.
+        """
         if self._paused:
             self._held.append(op)
         return self._paused
 
     def pause(self) -> None:
-        """This rank waits at a fence: what is submitted from now on belongs to the next plan."""
+        """Defer all new operations until the next plan takes effect."""
         self._paused = True
 
     def resume(self) -> list[Op]:
-        """The fence is passed; what was submitted meanwhile, and what the plan packs anew."""
+        """Stop deferring operations.
+
+        Return those to resubmit: the deferred ones, and those that the new plan packs differently.
+        """
         self._paused = False
         held, self._held = self._held, []
         stale = [o for o in self.waiting() if isinstance(o, PackedOp) and not o.fits(self.layout)]
@@ -92,7 +98,7 @@ class Operations:
         return True
 
     def complete(self, op: Op) -> None:
-        """The sum is in."""
+        """Remove a pending operation and queue its Complete action."""
         if not self._remove(op):
             return
         if not isinstance(op, PartOp):
@@ -101,7 +107,7 @@ class Operations:
             self._actions.append(Complete(op.parent))
 
     def fail(self, op: Op, error: GradsumError) -> None:
-        """The operation ends with an error."""
+        """Remove a pending or deferred operation and queue its Fail action."""
         if not self._remove(op):
             if op not in self._held:
                 return
@@ -109,37 +115,42 @@ class Operations:
         self._actions.append(Fail(op.parent if isinstance(op, PartOp) else op, error))
 
     def fail_round(self, round_: UnitRound, error: Callable[[Op], GradsumError]) -> None:
-        """The round stays open towards the servers, but no operation waits for it any more, nor
-        for a later version, which cannot begin before this one is done (V2)."""
+        """Fail a round's operations and all later versions, which depend on it (V2).
+
+        The round stays open on the servers.
+        """
         round_.error = error
         for member in round_.stream.unit.members:
             for op in list(self._ops.get(member.key, {}).values()):
                 self.fail(op, error(op))
 
     def abandon(self, round_: UnitRound, error: Callable[[Op], GradsumError]) -> None:
-        """The round will never be complete: it is not asked for any more."""
+        """Fail a round that can never complete, and stop sending or requesting its slices."""
         self.fail_round(round_, error)
         round_.abandoned = True
         for flight in round_.flights:
             flight.advance(Trigger.FAIL)
 
-    # -- questions ---------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------
 
     def idle(self) -> bool:
-        """Whether no round is open, nothing submitted waits for one, and no fence is open."""
+        """Return whether no operation, round or fence is pending."""
         resting = not self._ops and not self._held and not self._paused
         rounds = (s.round for s in self.streams.values())
         return resting and all(r is None or r.abandoned for r in rounds)
 
     def is_drained(self) -> bool:
-        """Whether this rank is idle, and all that it has read is stable."""
+        """Return whether this rank is idle and retains no sum that another rank may still need."""
         return self.idle() and all(
             stream.last is None or stream.unit.policy.op == STATE
             for stream in self.streams.values()
         )
 
     def broadcasts_delivered(self) -> bool:
-        """Whether no broadcast of ours is still owed to a reader: nobody would push it again."""
+        """Return whether all broadcasts from this rank have reached their receivers.
+
+        They would not be resent after a plan change.
+        """
         return all(
             stream.round is None
             for stream in self.streams.values()
@@ -147,7 +158,8 @@ class Operations:
         )
 
     def submitted(self) -> dict[int, int]:
-        """The highest version that this rank will begin of itself, of every tensor in use (E1)."""
+        """Return, by tensor key, the highest version that can start without further submissions
+        (E1)."""
         found: dict[int, int] = {}
         for key in [*self.streams, *self._ops]:
             unit = None if self.layout is None else self.layout.unit_of.get(key)
@@ -159,7 +171,7 @@ class Operations:
         return found
 
     def consumed(self, target: Mapping[int, int]) -> bool:
-        """Whether the sums up to these versions are in, of the tensors that concern us."""
+        """Return whether this rank has received its sums up to the versions in ``target``."""
         return all(
             self.base(key) >= version or not self._concerned(key) for key, version in target.items()
         )
@@ -169,19 +181,19 @@ class Operations:
         return spec is None or self.concerns(spec.policy)
 
     def concerns(self, policy: Policy) -> bool:
-        """Whether this process takes part in rounds of the policy."""
+        """Return whether this process participates in operations with this policy."""
         return any(policy.concerns(rank) for rank in self.ranks if rank not in self.lost)
 
     def writes(self, policy: Policy) -> bool:
-        """Whether it contributes to them."""
+        """Return whether this process pushes data in operations with this policy."""
         return any(map(policy.writes, self.ranks))
 
     def reads(self, policy: Policy) -> bool:
-        """Whether it gets their sums."""
+        """Return whether this process receives the results of operations with this policy."""
         return self.concerns(policy) and (policy.kind == SUM or policy.root not in self.ranks)
 
     def _begun(self, key: int) -> Stream | None:
-        """The stream of a tensor's unit, if it has had a round."""
+        """Return the transfer state of a tensor's buffer, or None if it has not been used yet."""
         unit = None if self.layout is None else self.layout.unit_of.get(key)
         return None if unit is None else self.streams.get(unit.key)
 
@@ -192,7 +204,7 @@ class Operations:
         return max(begun, *self._ops.get(key, ()), self.base(key))
 
     def base(self, key: int) -> int:
-        """The last version of a tensor whose sum is in."""
+        """Return the latest version of a tensor whose sum has arrived."""
         stream = self._begun(key)
         if stream is not None:
             return stream.base
@@ -201,12 +213,13 @@ class Operations:
         return self.plan.base(key, self.table)
 
     def waiting(self) -> list[Op]:
-        """Operations that are not complete, oldest first."""
+        """Return the pending operations, oldest first."""
         begun = [op for ops in self._ops.values() for op in ops.values()]
         return sorted([*begun, *self._held], key=lambda op: op.since)
 
     def longest_wait(self, now: float) -> LongestWait | None:
-        """The oldest operation, if it has been open for LONG seconds."""
+        """Describe the oldest pending operation, or return None if it is younger than LONG
+        seconds."""
         begun = (op for ops in self._ops.values() for op in ops.values())
         oldest = min(begun, key=lambda op: op.since, default=None)
         if oldest is None or now - oldest.since < LONG:
@@ -215,7 +228,7 @@ class Operations:
         return LongestWait(now - oldest.since, oldest.name[:MAX_NAME_CHARS], ranks)
 
     def progress(self, op: Op) -> Progress:
-        """How far an operation is that waits."""
+        """Return the progress of a pending operation, for the flight record."""
         stream = self._begun(op.key)
         if stream is None:
             return Progress(op.key, {}, ())
@@ -234,11 +247,12 @@ class Operations:
     # -- for the other parts of the core -------------------------------------------------------
 
     def keys(self) -> list[int]:
-        """Tensors of which an operation waits."""
+        """Return the keys of the tensors that have pending operations."""
         return list(self._ops)
 
     def stream(self, key: int) -> Stream | None:
-        """The versions of the unit that a tensor belongs to; None before the plan knows it."""
+        """Return the transfer state of a tensor's buffer, creating it on first use, or None if the
+        plan does not include the tensor yet."""
         if self.plan is None or self.layout is None:
             return None
         unit = self.layout.unit_of.get(key)
@@ -256,7 +270,8 @@ class Operations:
         return stream
 
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
-        """The operations of a unit's version; none before all of its tensors are handed over."""
+        """Return the operations for one version of a buffer, or () until all its tensors are
+        ready."""
         first = self._ops.get(stream.unit.key, {}).get(version)
         if first is None:
             return ()
@@ -274,8 +289,10 @@ class Operations:
 def gone_error(
     op: Op, ranks: Iterable[int], policy: Policy | None = None, least: int = 0
 ) -> PeerLost:
-    """An operation waits for ranks that have left. policy: of its tensor. least: the workers
-    without which the job does not continue, where it continues without some."""
+    """Build the error for an operation that waits for ranks that have left the job.
+
+    ``least`` is the minimum worker count of an elastic job, or 0.
+    """
     who = ", ".join(f"rank {rank}" for rank in sorted(ranks))
     text = f"tensor {op.name!r} version {op.version}: {who} has left the job"
     hint = (
@@ -292,7 +309,7 @@ def gone_error(
 
 
 def refusal_error(op: Op, server: int, record: peer.Nack) -> ProtocolError:
-    """A server does not accept an operation's push."""
+    """Build the error for a push that a server rejected."""
     why = "a version was skipped" if record.reason == "gap" else record.reason
     return ProtocolError(
         f"server {server} refused tensor {op.name!r} version {record.version}: {why}",

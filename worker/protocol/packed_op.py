@@ -13,11 +13,13 @@ from gradsum.worker.protocol.rounds import Op, Ready, Sink
 
 
 class PackedOp(Op):
-    """One version of several tensors. It has the key and the name of the first one.
+    """An operation on several tensors that share a buffer, with the key and name of the first.
 
-    tensors: their places in ``source`` and in the sink. pushed: bit i is set if this rank pushes
-    tensor i; the bytes of the others are zero. summed: the same for any rank (V5). parts: those
-    that are not complete, after ``split``.
+    Attributes:
+        tensors: Their offsets in ``source`` and in the sink.
+        pushed: Bit i is set if this rank pushes tensor i. The bytes of the others are zero.
+        summed: Bit i is set if any rank pushed tensor i (V5).
+        parts: The per-tensor operations that are still pending after ``split``.
     """
 
     __slots__ = ("mask", "parts", "pushed", "summed", "tensors")
@@ -40,7 +42,7 @@ class PackedOp(Op):
         self.parts: list[PartOp] = []
 
     def fits(self, layout: Layout | None) -> bool:
-        """Return whether the tensors are exactly one packed unit of the layout."""
+        """Return whether the layout packs exactly these tensors into one buffer."""
         unit = None if layout is None else layout.unit_of.get(self.key)
         if unit is None or not unit.packed or unit.members != self.tensors:
             return False
@@ -91,7 +93,7 @@ class PartOp(Op):
 
 
 class _OffsetSink:
-    """Writes the sum of one tensor to its place in the sink of a buffer."""
+    """Writes the sum of one tensor at its offset in the sink of a packed buffer."""
 
     def __init__(self, sink: Sink, offset: int) -> None:
         self.average = sink.average

@@ -21,7 +21,7 @@ class Phase(enum.IntEnum):
 
 
 class Trigger(enum.IntEnum):
-    """What can happen to a slice."""
+    """The events that move a slice from one phase to the next."""
 
     PUSH = 0  # its payload is ready
     READ = 1  # a reader asks for a broadcast
@@ -31,7 +31,7 @@ class Trigger(enum.IntEnum):
     SUM = 5  # its sum has arrived
     USE = 6  # all ranks here have used the sum
     STABLE = 7  # a reader is told that the sum is stable
-    DELIVERED = 8  # the root of a broadcast is told so
+    DELIVERED = 8  # the root of a broadcast is told that all readers have it
     FAIL = 9
 
 
@@ -51,4 +51,4 @@ TRANSITIONS: Final[dict[Trigger, tuple[tuple[Phase, ...], Phase]]] = {
     Trigger.FAIL: ((*_WAITING, Phase.STORED), Phase.FAILED),
 }
 """By trigger: the phases in which it applies, and the next phase. In any other phase it is a
-repetition or out of date, and is ignored."""
+duplicate or out of date, and is ignored."""

@@ -1,7 +1,7 @@
-"""Receiver: handles sums, and what servers say about slices (I5, S4, S5).
+"""Handles incoming sums and the servers' control records about slices (I5, S4, S5).
 
-A server sends a sum once for each connection and epoch. So a sum is dropped only if it is a
-duplicate or of an older epoch; one that cannot be used yet is parked (C4).
+A server sends a sum once per connection and plan version. A sum is therefore dropped only if it is
+a duplicate or belongs to an older plan. One that arrives early is buffered, or "parked" (C4).
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ _EMPTY: Final = memoryview(b"")
 
 
 class Receiver:
-    """The receiving half of a worker. parked: sums by key, then by epoch, version and slice."""
+    """Receives a worker's sums.
+
+    ``parked`` buffers those that arrived early, by key and then by plan version, tensor version and
+    slice.
+    """
 
     def __init__(
         self,
@@ -45,10 +49,11 @@ class Receiver:
         self._actions = actions
         self._delivery = delivery
         self._left: frozenset[int] = frozenset()  # ranks that have left the job
-        self._least = 0  # workers without which the job does not continue
+        self._least = 0  # minimum worker count of an elastic job
 
     def record_departures(self, event: Departed, now: float) -> None:
-        """Ask about every open round soon: those that lack a rank that has left will fail."""
+        """Record that ranks have left, and query all open rounds so that those waiting for them
+        fail."""
         self._spares.guard(event.ranks - self._left, event.ranks)
         self._left, self._least = event.ranks, event.least
         for stream in self._operations.streams.values():
@@ -125,7 +130,7 @@ class Receiver:
         self.parked.setdefault(header.key, {})[header.epoch, header.version, header.slice] = frame
 
     def replay(self, key: int, now: float) -> None:
-        """Try the parked sums of a unit again."""
+        """Process the buffered sums of a tensor that arrived too early."""
         for _, frame in sorted(self.parked.pop(key, {}).items()):
             try:
                 self.receive_sum(frame, now)
@@ -149,7 +154,7 @@ class Receiver:
     # -- stable sums --------------------------------------------------------------------------
 
     def mark_stable(self, entries: bytes, now: float) -> None:
-        """Drop the sums in these RELEASE entries, which all readers have used."""
+        """Free the retained sums listed in these RELEASE entries, which all ranks have received."""
         streams = self._operations.streams
         for key, index, version in RELEASE.iter_unpack(entries):
             stream = streams.get(key)
@@ -183,7 +188,7 @@ class Receiver:
         return True
 
     def _complete_broadcast(self, round_: UnitRound) -> None:
-        """Complete the root's operations once the servers have counted all slices."""
+        """Complete a broadcast on its root once the servers have stored all slices."""
         if (
             round_.ops
             and not round_.copied
@@ -200,7 +205,8 @@ class Receiver:
     def receive_record(
         self, server: int, record: peer.Stored | peer.Open | peer.Resend | peer.Nack
     ) -> None:
-        """Handle a record about a slice of an open round, if it comes from the owner (I5)."""
+        """Handle a control record about a pending slice, if it comes from that slice's server
+        (I5)."""
         stream = self._operations.streams.get(record.key)
         round_ = None if stream is None else stream.round
         if (
@@ -228,7 +234,7 @@ class Receiver:
 
     def _record_missing(self, flight: Flight, missing: tuple[int, ...]) -> None:
         plan = self._operations.plan
-        if plan is None or self._operations.rank in missing:  # the question has overtaken the push
+        if plan is None or self._operations.rank in missing:  # the Pull overtook this rank's push
             return
         ranks = [speaks_for(plan.message, peer_) for peer_ in missing]
         self._actions += self._delivery.missing(flight, tuple(chain.from_iterable(ranks)))

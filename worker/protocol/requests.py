@@ -1,7 +1,8 @@
-"""Requests: what a worker has asked the coordinator, until it is answered. No I/O.
+"""A worker's pending requests to the coordinator. No I/O.
 
-Each is said again until its answer comes, so both may be lost. A request has a future, on which a
-thread waits; a report of a first window has none: its answer comes when all ranks have reported.
+Each is retried until its reply arrives, so either may be lost. A request has a future on which a
+thread waits. A report of gradient hook counts has none: it is answered when all ranks have
+reported.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ RETRY_INTERVAL: Final = 1.0
 """Seconds until an unanswered request is sent again."""
 
 REPORT_RETRY_INTERVAL: Final = 5.0
-"""The same for a report that others may answer much later."""
+"""Seconds between retries of a hook count report, whose reply waits for all ranks."""
 
 
 @dataclass(slots=True)
@@ -30,7 +31,7 @@ class _Request:
 
 
 class Requests:
-    """By their number, and reports by their group."""
+    """Tracks unanswered requests by ID, and unanswered hook count reports by optimizer."""
 
     def __init__(self) -> None:
         self._asked: dict[int, _Request] = {}
@@ -39,27 +40,27 @@ class Requests:
         self._reports_due = 0.0
 
     def ask(self, message: Any, future: Future, now: float) -> Any:
-        """The message to send, with its number in ``req``; the future gets the answer."""
+        """Track a request whose reply resolves ``future``. Return the message with its ID set."""
         message = message._replace(req=self._next)
         self._next += 1
         self._asked[message.req] = _Request(message, future, now, now + RETRY_INTERVAL)
         return message
 
     def report(self, message: control.WindowReport, now: float) -> None:
-        """This has been told; it is repeated until the merged report is here."""
+        """Track a hook count report, to retry it until the merged counts arrive."""
         self._reports[message.group] = message
         self._reports_due = now + REPORT_RETRY_INTERVAL
 
     def confirm_report(self, group: str) -> None:
-        """The merged report is here."""
+        """Stop retrying the hook count report of ``group``."""
         self._reports.pop(group, None)
 
     def next_deadline(self) -> float:
-        """When a request is to be repeated; reports go with whatever is due."""
+        """Return the time of the next request retry. Reports have no timer of their own."""
         return min((request.due for request in self._asked.values()), default=float("inf"))
 
     def due_retries(self, now: float) -> list[Any]:
-        """What is to be said again now."""
+        """Return the messages that are due for a retry, and restart their timers."""
         due = [request for request in self._asked.values() if now >= request.due]
         for request in due:
             request.due = now + RETRY_INTERVAL
@@ -70,7 +71,8 @@ class Requests:
         return again
 
     def overdue(self, heard: float, now: float, timeout: float) -> list[Future]:
-        """Forget what has waited for so long while nothing was heard; who waits for it."""
+        """Remove the requests that have waited ``timeout`` seconds since the coordinator was last
+        ``heard``, and return their futures."""
         late = [
             number
             for number, request in self._asked.items()
@@ -79,7 +81,7 @@ class Requests:
         return [self._asked.pop(number).future for number in late]
 
     def resolve(self, message: Any) -> None:
-        """An answer settles its request; a second one finds none."""
+        """Complete the future of the request that a reply belongs to. Ignore duplicate replies."""
         request = self._asked.pop(message.req, None)
         if request is None:
             return
@@ -91,14 +93,14 @@ class Requests:
             request.future.resolve(message.values)
 
     def reject(self, error: GradsumError) -> None:
-        """No answer will come."""
+        """Fail all pending requests with ``error``."""
         asked, self._asked = self._asked, {}
         for request in asked.values():
             request.future.reject(error)
 
 
 def error_of(message: control.Failed) -> GradsumError:
-    """The error that a Failed message stands for."""
+    """Convert the coordinator's Failed message to an exception."""
     kind = getattr(errors, message.kind, GradsumError)
     if not (isinstance(kind, type) and issubclass(kind, GradsumError)):
         kind = GradsumError

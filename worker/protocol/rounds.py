@@ -1,8 +1,8 @@
-"""What the worker's core keeps of a transfer: operations, streams, rounds and flights.
+"""The worker's per-transfer state: operations, streams, rounds and slices in flight.
 
-An Op is one tensor's part in one version, as the training thread submitted it. A Stream is the
-sequence of versions of one unit; it has at most one open round, so version v + 1 waits until sum(v)
-is in (V2). A Flight is one slice of the open round on its way.
+An Op is one version of one tensor, as submitted by a training thread. A unit is a tensor or a
+buffer of packed tensors, and a Stream is the sequence of its versions. A stream has at most one
+open round, so version v + 1 waits for the sum of v (V2). A Flight is one slice of a round.
 """
 
 from __future__ import annotations
@@ -19,25 +19,29 @@ from gradsum.scheduler.plan.slicing import Slice, Unit
 from gradsum.worker.protocol.phases import TRANSITIONS, Phase, Trigger
 
 Allocate = Callable[[int], memoryview]
-"""Writable memory of so many bytes."""
+"""A function that allocates the given number of writable bytes."""
 
 
 def private(nbytes: int) -> memoryview:
-    """Memory that only this process sees."""
+    """Allocate memory that is not shared with other processes."""
     return memoryview(bytearray(nbytes))
 
 
 class Outcome(NamedTuple):
-    """How a round ended: whether anybody pushed (V5), and the divisor."""
+    """The result of a sum: whether any rank contributed (V5), and the divisor for the mean."""
 
     present: bool
     members: int
 
 
 class Progress(NamedTuple):
-    """How far an operation is: the key of its unit; the unit's slices by phase, "held" while an
-    earlier version or a fence is in the way; tensors of its buffer that this rank has not handed
-    over, so that its round has not begun."""
+    """The progress of a pending operation.
+
+    Attributes:
+        unit: The key of its buffer.
+        slices: Slice counts by phase; "held" if blocked by an earlier version or a fence.
+        lacks: Tensors in the same buffer that this rank must submit before the round can start.
+    """
 
     unit: int
     slices: dict[str, int]
@@ -48,29 +52,34 @@ class Ready(Protocol):
     """A device event, such as a CUDA event."""
 
     def done(self) -> bool:
-        """Whether it has passed it."""
+        """Return whether the device has reached this event."""
 
     def wait(self) -> None:
-        """Block until it has."""
+        """Block until the device has reached this event."""
 
 
 class Sink(Protocol):
-    """Takes the sum of one tensor, piece by piece, on the I/O thread."""
+    """Receives the sum of one tensor, slice by slice, on the I/O thread."""
 
     average: bool
-    """Whether the mean will do: servers then divide what they would otherwise round first."""
+    """Whether the caller wants the mean, which lets servers divide before they round."""
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        """Wire bytes of the sum at byte ``offset`` of the tensor, of which the mean is the part of
-        ``members``; must not keep ``payload``."""
+        """Write a slice of the sum, in wire format, at byte ``offset`` of the tensor.
+
+        ``members`` is the divisor for the mean. Must not keep a reference to ``payload``.
+        """
 
     def whole(self) -> None:
-        """All pieces are in: begin what is left to do."""
+        """Start any post-processing, once all slices of the sum have been written."""
 
 
 class Op:
-    """One tensor in one version. source None: ABSENT, or a reader of a broadcast. ready: until it
-    is done, the bytes of ``source`` are still on their way from a device; None: they are there."""
+    """A submitted sum or broadcast of one version of a tensor.
+
+    ``source`` is None if this rank contributes nothing (ABSENT) or receives a broadcast. ``ready``
+    is the event to wait for while ``source`` is being copied from a device, otherwise None.
+    """
 
     __slots__ = (
         "handle",
@@ -90,7 +99,7 @@ class Op:
     )
 
     mask = b""
-    """Empty except in a PackedOp: the mask of its pushes."""
+    """The bitmask of pushed tensors in a PackedOp; otherwise empty."""
 
     def __init__(
         self,
@@ -124,14 +133,19 @@ class Op:
         return Outcome(self.present, self.members)
 
     def release_references(self) -> None:
-        """It is complete: handles that somebody keeps do not keep tensors alive, nor does a cycle
-        of references, which would stay until Python collects garbage."""
+        """Drop a completed operation's references, so that neither a retained handle nor a
+        reference cycle keeps its tensors alive."""
         self.handle = self.sink = self.source = None
 
 
 class Flight:
-    """One slice of a round. pushed: it has been sent before. kept: its copy in shared memory. sum:
-    as it was received, until it is stable."""
+    """The transfer state of one slice in one round.
+
+    Attributes:
+        pushed: Whether it has been sent at least once.
+        kept: Its copy in shared memory, if any.
+        sum: The received sum, retained until all ranks have it.
+    """
 
     __slots__ = ("kept", "phase", "pushed", "round", "slice", "sum")
 
@@ -144,7 +158,10 @@ class Flight:
         self.sum: tuple[Header, memoryview | None] | None = None
 
     def advance(self, trigger: Trigger) -> bool:
-        """Make the transition for ``trigger``. Returns False if this phase has none."""
+        """Move the slice to its next phase.
+
+        Return False if ``trigger`` does not apply in this one.
+        """
         sources, target = TRANSITIONS[trigger]
         if self.phase not in sources:
             return False
@@ -162,10 +179,13 @@ class ReturnedSum:
 
 
 class UnitRound:
-    """The open version of a unit, or the last one while its sum is retained (E5).
+    """The transfer of one version of a tensor or packed buffer, kept while its sum is retained
+    (E5).
 
-    left: slices whose sum has not arrived; unstable: those that are not stable. pull_due: when to
-    ask which ranks are missing.
+    Attributes:
+        left: The number of slices whose sum has not arrived.
+        unstable: The number of slices whose sum other ranks may still need.
+        pull_due: When to ask the servers which ranks are missing.
     """
 
     __slots__ = (
@@ -203,7 +223,7 @@ class UnitRound:
         self.error: Callable[[Op], GradsumError] | None = None
         self.abandoned = False
         self.copied = False
-        self.dense = False  # a coded tensor is pushed as float32: a relay codes the machine's sum
+        self.dense = False  # pushed as float32, because the relay compresses the machine's sum
         self.pull_due = self.pull_wait = 0.0
 
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
@@ -241,13 +261,15 @@ class UnitRound:
         self.source = None
 
     def keep_source(self) -> None:
-        """The caller may write to a broadcast's memory now, but if a server is lost before all have
-        read it, it must be pushed again: keep a copy."""
+        """Copy a broadcast's input so that the caller can reuse it.
+
+        The copy is resent if a server is lost before all ranks have received it.
+        """
         if self.source is not None and not self.copied:
             self.source, self.copied = memoryview(bytes(self.source)), True
 
     def pack(self, allocate: Allocate) -> None:
-        """Collect the members' bytes: one tensor as it lies, several in the stream's buffer."""
+        """Set the bytes to push: a single tensor in place, or several copied into one buffer."""
         unit = self.stream.unit
         if not unit.packed:
             self.source = self.ops[0].source
@@ -271,8 +293,10 @@ class UnitRound:
 
 
 class Stream:
-    """The versions of one unit, and what the plan says about it. writes, reads: whether this
-    process pushes it, and receives its sums."""
+    """The transfer state of a tensor or packed buffer across versions.
+
+    ``writes`` and ``reads`` tell whether this process pushes it and receives its sums.
+    """
 
     __slots__ = (
         "_buffer",
@@ -304,7 +328,10 @@ class Stream:
         self._given = 0
 
     def gather(self, given: Callable[[int], bool]) -> bool:
-        """Whether all members' keys are given; those seen are not asked for again at each call."""
+        """Return whether ``given(key)`` holds for every tensor in the buffer.
+
+        Each call resumes where the previous one stopped.
+        """
         members = self.unit.members
         while self._given < len(members) and given(members[self._given].key):
             self._given += 1
@@ -314,7 +341,8 @@ class Stream:
         return all(given(member.key) for member in members)
 
     def buffer(self, allocate: Allocate) -> memoryview:
-        """The unit's own memory, reused each round: the previous sum is in by then."""
+        """Return the buffer for packing, allocated on first use and reused since rounds never
+        overlap."""
         if self._buffer is None:
             self._buffer = allocate(self.unit.nbytes)
         return self._buffer

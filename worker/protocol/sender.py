@@ -1,6 +1,6 @@
 """Sender: opens rounds, pushes their slices and acknowledges their sums (V2, S4, S5, C5).
 
-Nothing is repeated after a timeout. ``recover`` is the only path that repairs a loss.
+Nothing is retransmitted after a timeout. ``recover`` is the only path that repairs a loss.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Allocate, Flight, ReturnedSum, Stream, UnitRound
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
-PULL_FIRST: Final = 0.25  # s without progress until a round asks which ranks are missing (S5)
-PULL_LATEST: Final = 2.0  # s: that interval doubles up to here
+PULL_FIRST: Final = 0.25  # seconds without progress before asking who is missing (S5)
+PULL_LATEST: Final = 2.0  # upper bound of that interval, which doubles
 
 
 class Sender:
-    """The sending half of a worker, and ``links``, on which it sends."""
+    """Queues a worker's pushes and acknowledgments on its per-server ``links``."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Sender:
         bounds: Bounds,
         schedule: Schedule,
     ) -> None:
-        """allocate: memory of packed buffers."""
+        """Create the send queues. ``allocate`` provides memory for packed buffers."""
         self._operations = operations
         self._counters = counters
         self._allocate = allocate
@@ -42,7 +42,10 @@ class Sender:
         )
 
     def open_round(self, stream: Stream, now: float) -> bool:
-        """Start the next version of a unit if all its tensors have been submitted (E8)."""
+        """Start a buffer's next round if all its tensors are ready (E8).
+
+        Return whether it started.
+        """
         ops = () if stream.round else self._operations.gathered(stream, stream.base + 1)
         if not ops:
             return False
@@ -73,8 +76,8 @@ class Sender:
         self.links.release((flight.slice.server,), entry, stream.broadcast)
 
     def recover(self, servers: Container[int]) -> None:
-        """Push again every slice of these servers that lacks its sum, and repeat the
-        acknowledgements of sums that are not stable (C5)."""
+        """Retransmit to these servers every push whose sum is missing, and every acknowledgment
+        that they have not confirmed (C5)."""
         for stream in self._operations.streams.values():
             for round_ in filter(None, (stream.last, stream.round)):
                 round_.pull_due = round_.pull_wait = 0.0
@@ -87,7 +90,8 @@ class Sender:
                         self.enqueue(flight, Trigger.RECOVER)
 
     def pull_stalled(self, now: float) -> None:
-        """Ask each server about one slice of every awaited sum that makes no progress (S5)."""
+        """Ask the servers which ranks each stalled sum is waiting for, one slice per server
+        (S5)."""
         for stream in self._operations.streams.values():
             round_ = stream.round
             if round_ is None or not stream.reads or now < round_.pull_due:

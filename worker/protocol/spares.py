@@ -1,8 +1,8 @@
-"""Spares: running values that this rank keeps for others (R3). No I/O.
+"""Backup copies of running values, which are accumulators held by the servers (R3). No I/O.
 
-Each rank keeps the last answer that it has had. With a rank goes its answer, which may have been
-the only one with what it pushed last. So the lowest rank that is left asks the servers for the
-values as they are now. If a server is lost later, no push is.
+Each rank keeps the last value that it received. A departing rank may hold the only copy that
+includes its last push, so the lowest remaining rank fetches the current values. No push is then
+lost if a server fails later.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
 class Spares:
-    """The values that this rank still has to get."""
+    """Fetches backup copies of the servers' running values after a rank leaves."""
 
     def __init__(self, operations: Operations, links: Links[Any]) -> None:
         self._operations = operations
@@ -27,7 +27,11 @@ class Spares:
         self._wanted: dict[tuple[int, int], None] = {}  # by slice, in order
 
     def guard(self, gone: Set[int], left: Set[int]) -> None:
-        """Ranks are gone. left: all that the plan names although they have left."""
+        """Request backups of the running values used by the ranks in ``gone``, if this is the
+        lowest remaining rank.
+
+        ``left`` holds the departed ranks that are still in the plan.
+        """
         plan, layout = self._operations.plan, self._operations.layout
         if not gone or plan is None or layout is None or not self._operations.table.running:
             return
@@ -40,14 +44,14 @@ class Spares:
         self.request(plan.alive)
 
     def request(self, servers: Container[int]) -> None:
-        """Ask these servers for the values that have not arrived."""
+        """Request the outstanding backups of running values from these servers."""
         for key, number in self._wanted:
             stream = self._operations.stream(key)
             if stream is not None and (server := stream.unit.slices[number].server) in servers:
                 self._links.tell(server, peer.Spare(key, number, newest(stream, number)[1]))
 
     def keep(self, stream: Stream, header: Header, payload: memoryview | None) -> None:
-        """Keep a requested value, unless this rank has a newer one."""
+        """Store a backup of a running value, unless this rank has a newer copy."""
         self._wanted.pop((header.key, header.slice), None)
         if header.present > newest(stream, header.slice)[1]:
             stream.spare = stream.spare or UnitRound(stream, 0, ())
@@ -55,7 +59,8 @@ class Spares:
 
 
 def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
-    """The newest running value that this rank has of a slice, and the number of pushes in it."""
+    """Return this rank's newest copy of a slice of a running value, and how many pushes it
+    includes."""
     found: tuple[Flight | None, int] = None, 0
     for round_ in (stream.round, stream.last, stream.spare) if stream is not None else ():
         flight = None if round_ is None else round_.flights[number]
@@ -65,7 +70,7 @@ def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
 
 
 def drop_stale_spares(stream: Stream) -> None:
-    """This rank has had answers: drop the spare values that are no newer."""
+    """Free the backups of a running value that newer results have superseded."""
     for flight in () if stream.spare is None else stream.spare.flights:
         if newest(stream, flight.slice.number)[0] is not flight:
             flight.sum = None

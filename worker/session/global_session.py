@@ -1,8 +1,8 @@
-"""The one membership of this process, which the functions of the public face are bound to.
+"""The process-wide session that the public API uses.
 
-Rules: this is the only module state of the front end; a script that dies of an exception is
-reported as failed, never as a clean leave, also where another excepthook has taken the place of
-ours. What the process had before, hooks and handlers, goes on.
+This is the front end's only module-level state. An uncaught exception is reported to the job as a
+failure, never as a clean exit, even if another excepthook has replaced ours. Previously installed
+hooks and handlers keep working.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from gradsum.worker.session.record_signal import RecordSignal
 
 
 class GlobalSession:
-    """This process's membership, and what was done to the interpreter for it."""
+    """Owns the process-wide session and its exit, exception and signal hooks."""
 
     def __init__(self) -> None:
         self.client: Client | None = None
         self.settings: Settings | None = None
         self.suspended: Client | None = None
         self._record_signal = RecordSignal()
-        self._previous = sys.excepthook  # while there is no membership
+        self._previous = sys.excepthook  # the hook that ours chains to
         self._hooked = False
 
     def open(self, settings: Settings) -> None:
-        """Become a member. The same settings again change nothing."""
+        """Join the job. Do nothing if already initialized with the same settings."""
         if self.client is not None and not self.client.session.closed:
             self.client.session.check()
             if settings != self.settings:
@@ -51,9 +51,9 @@ class GlobalSession:
         who = "[w]" if settings.rank is None else f"[w{settings.rank}]"
         logger = log.setup(settings.log_level, settings.log_format, who)
         if self.settings is None and settings.launcher is None and not settings.rank:
-            for doubt in settings.doubts():  # the launcher has said them, or rank 0 does
+            for doubt in settings.doubts():  # otherwise the launcher or rank 0 logs them
                 logger.warning("%s", doubt)
-        restarts = settings.restart_count if self.settings is None else 0  # else by its own will
+        restarts = settings.restart_count if self.settings is None else 0  # a rejoin is no restart
         session = self._session(dataclasses.replace(settings, restart_count=restarts))
         log.setup(settings.log_level, settings.log_format, f"[w{session.rank}]")
         self.client, self.settings = Client(session), settings
@@ -65,31 +65,32 @@ class GlobalSession:
     def _failed(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        """The excepthook: others are told at once, and then the one before has its turn."""
+        """Report an uncaught exception to the job, then call the previous ``sys.excepthook``."""
         self._abort(error)
         self._previous(kind, error, trace)
 
     def _abort(self, error: BaseException) -> None:
-        typed = hasattr(sys, "ps1")  # at a prompt, where a mistake is not the end
+        typed = hasattr(sys, "ps1")  # errors at an interactive prompt are not fatal
         if self.client is not None and not typed and not isinstance(error, SystemExit):
-            text, _, _ = str(error).partition("\n\nAt:\n")  # the stack of a callback of C++
+            text, _, _ = str(error).partition("\n\nAt:\n")  # drop the stack of a C++ callback
             self.client.session.abort(f"{type(error).__name__}: {text}")
 
     def _end(self) -> None:
-        """The interpreter ends: by an exception, if it has kept one that we have not seen."""
+        """Leave the job at interpreter exit, reporting any uncaught exception that our hook
+        missed."""
         error = getattr(sys, "last_value", None)
         if error is not None and sys.excepthook != self._failed:
             self._abort(error)
         self.close()
 
     def get(self) -> Client:
-        """The membership; UsageError without one."""
+        """Return the process-wide client. Raise UsageError if ``init()`` has not been called."""
         if self.client is None:
             raise not_initialized_error()
         return self.client
 
     def close(self) -> None:
-        """Leave; nothing if there is nothing to leave."""
+        """Leave the job, if this process has joined one."""
         if self.client is not None:
             client, self.client = self.client, None
             client.close()

@@ -1,7 +1,7 @@
-"""What keeps a process from joining a job, in the words of whoever has started it.
+"""Errors that prevent a process from joining a job, with hints specific to its launcher.
 
-Rules: who has typed ``torchrun`` knows no RANK. Ranks end in that variable, whatever has started a
-worker, and the coordinator's hints name it; here it becomes what this user has typed.
+The coordinator's hints mention RANK, which a user of torchrun or Slurm never sets. This module
+substitutes the options of the launcher in use.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gradsum.settings.table import Settings
 
 
 class _LauncherHints(NamedTuple):
-    """What takes the place of OWN_RANK, and of IN_ALL."""
+    """Launcher-specific replacements for the OWN_RANK and IN_ALL phrases in error hints."""
 
     own_rank: str
     in_all: str = IN_ALL
@@ -42,15 +42,18 @@ def _launcher_hints(settings: Settings) -> _LauncherHints:
 
 
 def with_launcher_hint(error: Refused, settings: Settings) -> Refused:
-    """The same, to be raised where the script has called."""
+    """Return a copy of the coordinator's refusal whose hint names the current launcher's
+    options."""
     words = _launcher_hints(settings)
     hint = (error.hint or "").replace(OWN_RANK, words.own_rank).replace(IN_ALL, words.in_all)
     return Refused(error.message, peer=error.peer, hint=hint)
 
 
 def require_rank(settings: Settings) -> None:
-    """ConfigError for a worker that was told how many there are, and not which one it is. Without
-    both it gets a free rank. The hint has no options: a script has none."""
+    """Raise ConfigError if the world size is set but the rank is not.
+
+    If neither is set, the coordinator assigns a rank.
+    """
     if settings.world_size is not None and settings.rank is None:
         raise ConfigError(
             "not set: rank", hint="set RANK, or start the workers by gradsum launch, which does"
@@ -58,8 +61,10 @@ def require_rank(settings: Settings) -> None:
 
 
 def check_not_bootstrapping() -> None:
-    """UsageError in a child that multiprocessing has started by spawn or forkserver, while it only
-    imports the script: known by the mark that has Python itself refuse to start processes there."""
+    """Raise UsageError if a spawn or forkserver child is still importing the main script.
+
+    This reads the same flag as multiprocessing's own check.
+    """
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise UsageError(
             "gradsum.init() was called while a child process of multiprocessing, such as a worker "
@@ -70,7 +75,7 @@ def check_not_bootstrapping() -> None:
 
 
 def not_initialized_error() -> UsageError:
-    """What a call before ``init()`` raises: a child of multiprocessing was never to make one."""
+    """Build the error for a call before ``init()``, with a hint for DataLoader workers."""
     if multiprocessing.parent_process() is None:
         return UsageError("not initialised: call gradsum.init()")
     return UsageError(

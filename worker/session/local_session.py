@@ -1,8 +1,8 @@
-"""A session of one rank without any process, socket or thread: ``init()`` on a laptop.
+"""A single-rank session that needs no other process, socket or thread (C101).
 
-It checks what a real session checks, names, shapes and versions, so that a script which runs alone
-runs in a job too. A round is over when ``submit`` returns. That of a device's tensor is over when
-somebody waits for it, so that the device does not stand still before.
+It validates names, shapes and versions like a networked session, so a script that runs alone also
+runs in a job. Operations on CPU tensors complete in ``submit``. Those on device tensors complete in
+``wait``, to avoid synchronizing the device early.
 """
 
 from __future__ import annotations
@@ -28,10 +28,9 @@ from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 
 class _LocalHandle:
-    """A round that nobody else takes part in.
+    """The handle of an operation in a single-process job.
 
-    write: passes the sum to its sink. ready: tells when the bytes of the sum are there, if they are
-    still being copied from a device.
+    ``write`` passes the result to its sink, after the device event ``ready`` if there is one.
     """
 
     def __init__(
@@ -45,11 +44,11 @@ class _LocalHandle:
             write()
 
     def done(self) -> bool:
-        """Whether ``wait`` would return at once."""
+        """Return whether ``wait`` would return at once."""
         return self._ready is None or self._ready.done()
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """What came of it."""
+        """Wait for any pending device copy, write the result, and return the outcome."""
         ready, self._ready = self._ready, None
         if ready is not None:
             ready.wait()
@@ -57,13 +56,13 @@ class _LocalHandle:
         return self._outcome
 
     def tell(self, call: Callable[[], None]) -> None:
-        """At once."""
+        """Finish the operation and run the callback on the calling thread."""
         self.wait()
         call()
 
 
 class LocalSession:
-    """Rank 0 of 1."""
+    """The session of a process that trains alone, as rank 0 with world size 1."""
 
     rank = 0
     size = 1
@@ -93,17 +92,20 @@ class LocalSession:
     ranks = (0,)
 
     def buffer(self, nbytes: int) -> memoryview:
-        """Plain memory."""
+        """Allocate ordinary, unshared memory."""
         return memoryview(bytearray(nbytes))
 
     def transports(self) -> dict[int, str]:
-        """There is no server."""
+        """Return an empty mapping, since a local session has no servers."""
         return {}
 
     def register(
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
     ) -> list[int]:
-        """Keys of the names; MismatchError for a name with another spec."""
+        """Register tensors and return their keys.
+
+        Raise MismatchError if a name is already registered with a different shape, dtype or policy.
+        """
         self.check()
         keys = []
         for spec in specs:
@@ -129,7 +131,7 @@ class LocalSession:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        """The sum of one rank is what it gives."""
+        """Pass the input to the sink, since the sum over one rank is the input itself."""
         self.check()
         spec = self._table[key]
         if version != self._versions[key] + 1:
@@ -164,42 +166,42 @@ class LocalSession:
         raise ProtocolError("a process that trains alone has no packed units")
 
     def _add(self, key: int, wire: str, source: memoryview) -> memoryview:
-        """A running value after this push."""
+        """Add ``source`` to a running value and return the new total."""
         pushed = np.frombuffer(source, wire) if source.nbytes else np.empty(0, wire)
         with np.errstate(all="ignore"):
             self._values[key] = pushed + self._values.get(key, 0)
         return self._values[key].view(np.uint8).data
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
-        """This rank's value."""
+        """Return ``{0: value}``, enforcing the same size limit as a networked gather."""
         self.check()
         if len(pack(value)) > MAX_GATHER:
             raise UsageError(f"gather of {tag!r}: more than {MAX_GATHER} bytes")
         return {0: value}
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
-        """The same."""
+        """Gather immediately and return a function that returns the result."""
         found = self.gather(tag, value)
         return lambda limit: found
 
     def barrier(self) -> None:
-        """Nobody to wait for."""
+        """Return immediately, since there are no other ranks to wait for."""
         self.check()
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
-        """Kept for ``firings``."""
+        """Store an optimizer's gradient hook counts for ``firings``."""
         self._firings[group] = dict(counts)
 
     def firings(self, group: str) -> dict[int, int] | None:
-        """What was reported."""
+        """Return the gradient hook counts stored by ``report_window``, or None."""
         return self._firings.get(group)
 
     def mark_step(self, *, call: bool = False) -> None:
-        """No fence is ever up."""
+        """Only check that the session is open, since a local session never changes plans."""
         self.check()
 
     def loop(self) -> None:
-        """Nobody can come."""
+        """Only check that the session is open, since no rank can join a local session."""
         self.check()
 
     pass_point = enter = loop
@@ -207,42 +209,42 @@ class LocalSession:
 
     @property
     def era(self) -> Era:
-        """The same for ever."""
+        """The job's membership, which is always rank 0 alone."""
         return Era(0, self.ranks, ())
 
     def begun(self, key: int) -> int:
-        """None."""
+        """Return 0, since no tensor was summed before this rank started."""
         return 0
 
     def join(self) -> int:
-        """This rank is the last."""
+        """Return 0, since the only rank is also the last to exhaust its data."""
         self.check()
         return 0
 
     def next_group(self, kind: str = "opt") -> str:
-        """ "opt0", "opt1", ..."""
+        """Return a name for the next optimizer or model: "opt0", "opt1" and so on."""
         self._groups += 1
         return f"{kind}{self._groups - 1}"
 
     def speed(self) -> tuple[int, float]:
-        """(time in ms, MB/s since the last call)."""
+        """Return the Unix time in ms and the push rate in MB/s since the previous call."""
         now = time.monotonic()
         rate = self._bytes / 1e6 / max(now - self._since, 1e-9)
         self._bytes, self._since = 0, now
         return time.time_ns() // 1_000_000, rate
 
     def abort(self, message: str) -> None:
-        """Nobody to tell."""
+        """Do nothing, since there are no other ranks to notify of a failure."""
 
     def fail(self, error: GradsumError) -> None:
-        """One rank agrees with itself."""
+        """Do nothing, since job-wide errors come from mismatches between ranks."""
 
     def close(self) -> None:
-        """Calls raise from now on."""
+        """Close the session, so that later calls raise UsageError."""
         self.closed = True
 
     def check(self) -> None:
-        """UsageError when closed or in a forked child."""
+        """Raise UsageError if the session is closed or this process is a forked child."""
         if self.closed:
             raise UsageError("the session is closed", hint="call gradsum.init() again")
         if os.getpid() != self._process:

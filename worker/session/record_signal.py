@@ -1,10 +1,10 @@
-"""RecordSignal: SIGUSR1 asks a worker for its flight record, and stays free for whoever wants it.
+"""Writes a worker's flight record on SIGUSR1, without claiming the signal in Python.
 
-Frameworks take this signal only where ``signal.getsignal`` says that nobody has: Lightning does, to
-have Slurm queue a job again. So it is heard below Python's handlers, by faulthandler, which writes
-into a pipe, also while the script is in C code. Rules: a handler of the program's own, set before
-or after, replaces ours; when the default comes back, so does ours within a second, since the
-default would end the process. Forked children hear nothing.
+Frameworks install a handler only if ``signal.getsignal`` reports none, as Lightning does to requeue
+Slurm jobs. So faulthandler catches the signal below Python and writes to a pipe, even while the
+script is in C code. A handler that the program installs, earlier or later, takes precedence. If the
+default action is restored, ours is reinstalled within a second, since the default terminates the
+process. Forked children ignore the signal.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from collections.abc import Callable
 from typing import Final
 
 POLL_INTERVAL: Final = 1.0
-"""Seconds between looks whether the default has come back."""
+"""Seconds between checks for whether the default signal action has been restored."""
 
 WRITE_DELAY: Final = 0.05
-"""Seconds in which faulthandler has written all pieces of its text."""
+"""Seconds to wait for faulthandler to finish writing to the pipe."""
 
 _DEFAULT: Final = bytes(8)  # a struct sigaction begins with the handler
 
 
 class RecordSignal:
-    """One a process. ``answer`` says who answers."""
+    """Runs a callback on SIGUSR1. Create only one instance per process."""
 
     def __init__(self) -> None:
         self._callback: Callable[[str], None] = lambda reason: None
@@ -38,7 +38,7 @@ class RecordSignal:
         self._writer = -1
 
     def install(self, record: Callable[[str], None]) -> None:
-        """From now on the signal calls ``record``, by a thread of its own."""
+        """Call ``record`` on a background thread whenever SIGUSR1 arrives."""
         self._callback = record
         if self._process != os.getpid() and _action() in (_DEFAULT, self._ours[:8]):
             self._listen()
@@ -64,23 +64,25 @@ class RecordSignal:
                 self._callback("SIGUSR1")
             if _action() == _DEFAULT:
                 former = _replace(self._ours)
-                if former[:8] != _DEFAULT:  # somebody has taken it at this very moment
+                if former[:8] != _DEFAULT:  # another handler was installed concurrently
                     _replace(former)
 
     def _detach_pipe(self) -> None:
-        """In a forked child: the pipe is the parent's."""
+        """Redirect a forked child's signal pipe to /dev/null, so that it cannot trigger the
+        parent."""
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, self._writer, inheritable=False)
         os.close(nowhere)
 
 
 def _action() -> bytes:
-    """What the kernel calls at the signal, whoever has set it."""
+    """Return the address of the C-level SIGUSR1 handler."""
     return _replace(None)[:8]
 
 
 def _replace(action: bytes | None) -> bytes:
-    """The struct sigaction that was in force; ``action`` takes its place."""
-    former = ctypes.create_string_buffer(256)  # larger than any
+    """Install ``action`` for SIGUSR1, unless it is None, and return the previous struct
+    sigaction."""
+    former = ctypes.create_string_buffer(256)  # larger than struct sigaction on any platform
     ctypes.CDLL(None).sigaction(int(signal.SIGUSR1), action, former)
     return former.raw

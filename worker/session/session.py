@@ -1,6 +1,7 @@
-"""Session: one process's membership of one job, as the training threads see it.
+"""The networked session: joins a job, submits tensors, queries the coordinator and leaves.
 
-Any thread may call any method. The I/O thread has the sockets. Every wait has a deadline.
+All methods are thread-safe; the I/O thread owns the sockets. Every wait has a timeout, and if the
+job fails, every call raises the same error.
 """
 
 from __future__ import annotations
@@ -42,12 +43,16 @@ from gradsum.worker.session.run_id import resolve_run_id
 log = logging.getLogger("gradsum.worker")
 
 DRAIN_TIMEOUT: Final = 2.0
-"""Seconds that a leaver waits for its last sums to become stable (E6)."""
+"""Seconds that a leaving rank waits for all other ranks to receive its last sums (E6)."""
 REGISTER_BATCH: Final = 2_000  # tensors in a request, which has to fit a control message
 
 
 class Session:
-    """Open with ``Session.open``. What has no description here is described in interfaces.py."""
+    """A worker's connection to a job.
+
+    Create it with ``Session.open``. See worker/interfaces.py for the methods that are not
+    documented here.
+    """
 
     alone = False
 
@@ -104,22 +109,22 @@ class Session:
         )
         self.notes = self.job.notes
         self._lock = threading.Lock()
-        self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with sizes of a push
+        self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
         self._speed = PushSpeed()
 
     @classmethod
     def open(cls, settings: Settings) -> Self:
-        """Join the job: blocks until all members are there. Raises what ``Member.join`` does."""
+        """Join the job, blocking until all members have joined.
+
+        Raises Unreachable, Refused or StallTimeout, naming the address or the missing members.
+        """
         session = cls(settings)
         session._connect()
         return session
 
     def _connect(self) -> None:
-        """Join the job: blocks until all members are there.
-
-        Raises Unreachable, Refused or StallTimeout, each naming the address or who is missing.
-        """
+        """Start the I/O thread and block until all members have joined the job."""
         self.io_thread.start()
         if not self.job.ready.wait(self.settings.start_timeout + 10.0):
             self.io_thread.stop()
@@ -133,22 +138,30 @@ class Session:
 
     @property
     def closed(self) -> bool:
-        """Whether this process has left, or is leaving."""
+        """Whether this process has left the job or is leaving it."""
         return self.job.closed
 
     def request_flight_record(self, reason: str) -> None:
-        """Have the flight record written within a second; may be called from a signal handler."""
+        """Ask the I/O thread to write the flight record within a second.
+
+        Safe in signal handlers.
+        """
         self.io_thread.recorder.ask(reason)
 
     def leave_soon(self) -> None:
-        """End this process in peace at the next fence, which the coordinator opens for it."""
+        """Request a graceful exit at the next fence, which the coordinator schedules for it."""
         self.job.step_gate.leave_soon()
 
-    # -- ends ---------------------------------------------------------------------------------
+    # -- failure and shutdown -----------------------------------------------------------------
 
     def check(self) -> None:
-        """Raise the job's failure, or UsageError after shutdown or in a forked child; SystemExit
-        when the job goes on without this rank in peace, or is over."""
+        """Raise an exception if the session can no longer be used.
+
+        Raises:
+            GradsumError: The job has failed.
+            UsageError: The session was shut down, or this process is a forked child.
+            SystemExit: This rank has left gracefully, or the job has finished.
+        """
         if self.job.closed:
             raise UsageError("gradsum has been shut down", hint="call gradsum.init() again")
         if self.job.failure is not None:
@@ -164,7 +177,7 @@ class Session:
             )
 
     def abort(self, message: str) -> None:
-        """Tell the others that this process ends by an error of its own, and stop."""
+        """Report to the job that this process has failed, and close the session."""
         if self.closed or os.getpid() != self._pid:
             return
         self.job.closed = True
@@ -173,7 +186,7 @@ class Session:
         self._stop()
 
     def fail(self, error: GradsumError) -> None:
-        """End the job by this error, whatever other threads are doing."""
+        """Fail the job with ``error``, which is also raised in waiting threads."""
 
         def end(now: float) -> None:
             raise error
@@ -181,7 +194,7 @@ class Session:
         self.io_thread.post(end)
 
     def close(self) -> None:
-        """Leave in peace (E6); a second call does nothing."""
+        """Leave the job gracefully (E6). Later calls do nothing."""
         if self.closed or os.getpid() != self._pid:
             return
         self.job.closed = True
@@ -190,7 +203,7 @@ class Session:
         self._stop()
 
     def _leave(self) -> None:
-        if self.protocol.gone:  # at a fence, with all sums in
+        if self.protocol.gone:  # already left at a fence, with all sums received
             return
         try:
             self.wait_until(lambda core: core.is_drained(), DRAIN_TIMEOUT, "the last sums")
@@ -217,18 +230,21 @@ class Session:
     # -- waiting ------------------------------------------------------------------------------
 
     def _call(self, message: Any, what: str) -> Any:
-        """The coordinator's answer to a request; blocking."""
+        """Send a request to the coordinator, wait for the reply and return it."""
         return self._wait_for_reply(self._send_request(message, what), self.settings.stall_timeout)
 
     def _send_request(self, message: Any, what: str) -> Future:
-        """Send a request; ``answer`` waits for what it brings."""
+        """Send a request to the coordinator and return a future for the reply."""
         require_sendable(message, what)
         future = self.job.create_future(what)
         self.io_thread.post(lambda now: self.protocol.ask(message, future, now))
         return future
 
     def _wait_for_reply(self, future: Future, limit: float) -> Any:
-        """What a request has brought, within so many seconds; else the error of the job."""
+        """Wait up to ``limit`` seconds for the coordinator's reply.
+
+        Raise the job's error if it failed.
+        """
         try:
             return self.job.wait(future, limit)
         except GradsumError:
@@ -276,9 +292,9 @@ class Session:
     def register(
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
     ) -> list[int]:
-        """The keys of tensors by name; blocking, one round trip.
+        """Register tensors with the coordinator and return their keys. Blocks for the reply.
 
-        Raises MismatchError with both sides when ranks disagree, NotBuilt for a policy of later.
+        Raises MismatchError if ranks disagree, or NotBuilt if a policy is unsupported.
         """
         self.check()
         core = self.io_thread.core
@@ -304,11 +320,10 @@ class Session:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        """Push and pull one version of a tensor; returns at once.
+        """Start an asynchronous sum or broadcast of a tensor and return its handle.
 
-        source: flat bytes that stay valid and unchanged until the handle is done; None is ABSENT,
-        or for a broadcast a reader. priority: smaller is more urgent. ready: when the bytes are
-        there, if they are still on their way from a device.
+        ``source`` must stay valid and unchanged until the handle is done. Raises UsageError if its
+        size differs from the registered one.
         """
         spec, sizes = self._specs[key]
         if source is not None and source.nbytes not in sizes:
@@ -354,18 +369,20 @@ class Session:
         handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
         job.called = time.monotonic()
         self.io_thread.submit(op)
-        if job.failure is not None:  # it came meanwhile: nobody will settle this one
+        if job.failure is not None:  # the I/O thread may have exited before seeing this handle
             handle.finish(job.failure)
         return handle
 
-    # -- all ranks together -------------------------------------------------------------------
+    # -- collectives --------------------------------------------------------------------------
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
-        """Every rank's value by rank (msgpack types, at most 64 KiB); blocking."""
+        """Collect a value (msgpack types, at most 64 KiB) from every rank and return them by
+        rank."""
         return self.gather_async(tag, value)(self.settings.stall_timeout)
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
-        """``gather`` without the wait: that is what it returns."""
+        """Start a ``gather`` and return a function that takes a timeout and waits for the
+        result."""
         self.check()
         self._require_admitted(f"gather {tag!r}")
         packed = pack(value)
@@ -381,37 +398,44 @@ class Session:
         return answer
 
     def barrier(self) -> None:
-        """Wait until every rank is here. Who comes late passes those before the loop alone."""
+        """Block until all ranks have reached the barrier. Do nothing on a rank not yet admitted."""
         self.check()
         if not self.outside:
             self.gather("barrier", None)
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
-        """Tell the coordinator what window 1 of an optimizer showed (V4, E8)."""
+        """Send the gradient hook counts and order of an optimizer's first step to the coordinator
+        (V4, E8)."""
         self.check()
         message = control.WindowReport(group, counts, tuple(order))
         self.io_thread.post(lambda now: self.protocol.report(message, now))
 
     def firings(self, group: str) -> dict[int, int] | None:
-        """Hook firings a window, merged over the ranks; None until all have reported."""
+        """Return the gradient hook calls per step, merged over ranks, or None until all have
+        reported."""
         self.check()
         return self.job.firings.get(group)
 
     def mark_step(self, *, call: bool = False) -> None:
-        """A fence point, if steps or blocking calls are. Elastic jobs have theirs in the loop."""
+        """Allow a plan change at the end of a step or, with ``call``, at a blocking collective.
+
+        Collectives do not count in elastic jobs.
+        """
         if self.job.step_gate.is_fence_point(call) and not (call and self.job.least):
             self.pass_point()
         else:
             self.check()
 
     def loop(self) -> None:
-        """From now on only ``pass_point`` is a fence point: there others may come."""
+        """Restrict plan changes and the admission of new ranks to calls of ``pass_point``."""
         self.check()
         self.job.step_gate.loops = True
 
     def enter(self) -> None:
-        """Take part in the running job from its next fence on; blocks until then. SystemExit when
-        the job ends before."""
+        """Block until this rank is admitted to the running job.
+
+        Raise SystemExit if the job ends first.
+        """
         self.loop()
         self.io_thread.post(self.protocol.enter)
         limit = self.settings.start_timeout
@@ -421,26 +445,28 @@ class Session:
         self.check()
 
     def begun(self, key: int) -> int:
-        """Versions of a tensor that were over when this rank began."""
+        """Return how many versions of a tensor were complete when this rank joined the job."""
         return self.job.clocks.get(key, 0)
 
     def pass_point(self) -> None:
-        """A fence point; blocks while a planned epoch begins here (E1). SystemExit if this process
-        was asked to leave: all of its sums are in, and it begins no more (E6)."""
+        """Mark a point where the plan may change, and block while it does (E1).
+
+        Raises SystemExit if this process was asked to leave, since all its sums have arrived (E6).
+        """
         self.check()
         step_gate, now = self.job.step_gate, time.monotonic()
         self.job.called, told, before = now, step_gate.told, self.job.era.fence
         release = step_gate.arrive(now)
         if release is not None:
             self._wait_at_fence(release)
-        # After an abandoned fence the others go on with a share for this rank.
+        # After an aborted fence, the other ranks still expect this one to contribute.
         if (told and self.job.era.fence != before) or step_gate.must_leave(now):
             log.info("leaving the job as asked")
             raise SystemExit(0)
 
     def _wait_at_fence(self, release: threading.Event) -> None:
-        """Wait at a fence until the planned epoch begins."""
-        self.check()  # a failure that came before has set an older event
+        """Block at a fence until the new plan takes effect, or raise StallTimeout."""
+        self.check()  # an earlier failure set a previous event, not this one
         self.io_thread.post(lambda now: None)
         limit = self.settings.stall_timeout
         if not release.wait(limit):
@@ -451,9 +477,10 @@ class Session:
         self.check()
 
     def join(self) -> int:
-        """This rank has no more data (E7); blocks until all ranks have joined.
+        """Mark this rank's data as exhausted (E7), wait for all ranks to do so, and return the last
+        one.
 
-        The others go on meanwhile, dividing by the world size. Returns the last rank to join.
+        The other ranks continue in the meantime, still dividing by the world size.
         """
         self.check()
         limit = self.settings.stall_timeout
@@ -471,7 +498,7 @@ class Session:
             return f"{kind}{self._groups - 1}"
 
     def speed(self) -> tuple[int, float]:
-        """Wall time in ms and MB/s of pushed bytes since the last call."""
+        """Return the Unix time in ms and the push rate in MB/s since the previous call."""
         core = self.io_thread.core
         return self._speed.since(0 if core is None else core.counters["pushed"])
 
@@ -498,8 +525,10 @@ class Session:
 
 
 def require_sendable(message: Any, what: str) -> None:
-    """UsageError for a value that no message can hold: here it ends a call, in the I/O thread it
-    would end the job."""
+    """Raise UsageError if a message cannot be serialized.
+
+    Checking here fails only the call; on the I/O thread it would fail the job.
+    """
     try:
         control.CONTROL.encode(message)
     except (TypeError, ValueError, OverflowError) as error:
@@ -507,8 +536,11 @@ def require_sendable(message: Any, what: str) -> None:
 
 
 def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
-    """Raise NotBuilt for a policy of later, and UsageError for a name that cannot be sent, or for a
-    compression that this job's plan rules out."""
+    """Validate a tensor before registration.
+
+    Raise NotBuilt for an unsupported policy, and UsageError for an invalid name or for compression
+    that cannot be used with relays.
+    """
     validate_policy(spec.policy, spec.name)
     wrong = name_error(spec.name)
     if wrong:
@@ -526,14 +558,15 @@ def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
 
 
 class PushSpeed:
-    """Measures from call to call."""
+    """Measures the push throughput between consecutive calls."""
 
     def __init__(self) -> None:
         self._then = 0.0
         self._before = 0
 
     def since(self, pushed: int) -> tuple[int, float]:
-        """Wall time in ms and MB/s since the last call. pushed: bytes so far."""
+        """Return the Unix time in ms and the MB/s since the previous call, given total bytes
+        pushed."""
         now = time.monotonic()
         seconds = max(now - self._then, 1e-9) if self._then else float("inf")
         rate = (pushed - self._before) / seconds / 1e6

@@ -1,11 +1,10 @@
-"""SIGTERM to a worker. In a job that may shrink this process leaves and the others go on (E6); in
-one that writes a trace it ends, and the trace is written first.
+"""SIGTERM handling for workers: leave an elastic job gracefully (E6), or write the trace and exit.
 
-Rules: a program that handles the signal itself is left alone; one that calls our handler from its
-own decides how it ends. The first SIGTERM lets the training thread come to its next step, where it
-ends with exit code 0 and its sums in; the second ends it at once, as does whoever waits no longer.
-The newest session of a process has the signal. Forked children (loaders of data, pools) are no
-workers: SIGTERM ends them as it ends any process.
+In an elastic job, the first SIGTERM lets training reach the next step, where the process exits with
+code 0 and all its sums received. A second one terminates it immediately.
+
+A program's own handler is never replaced; if it calls ours, it decides how to exit. The newest
+session receives the signal. Forked children, such as DataLoader workers, terminate as usual.
 """
 
 from __future__ import annotations
@@ -21,7 +20,10 @@ from gradsum.worker.session.session import Session
 
 
 class _SigtermHandler:
-    """A worker does ``act``, which says whether it goes on. The next signal ends it."""
+    """Runs ``act`` on SIGTERM, then terminates the process unless it returned True.
+
+    A second signal always terminates it.
+    """
 
     def __init__(self, act: Callable[[], bool]) -> None:
         self._act = act
@@ -32,17 +34,17 @@ class _SigtermHandler:
         in_force: object = signal.getsignal(number)
         if in_force is not self:
             return
-        if goes_on and os.getpid() == 1:  # the kernel spares process 1 of a container the default
+        if goes_on and os.getpid() == 1:  # the default action does not apply to PID 1
             self._act = lambda: False
             return
         signal.signal(number, signal.SIG_DFL)
         if not goes_on:
             os.kill(os.getpid(), number)
-            os._exit(128 + number)  # process 1 is still here
+            os._exit(128 + number)  # reached only as PID 1
 
 
 def leave_on_sigterm(session: Session) -> None:
-    """Leave in peace at the first SIGTERM; from the main thread only."""
+    """Make the first SIGTERM leave the job gracefully. Has no effect outside the main thread."""
 
     def leave() -> bool:
         if session.closed:
@@ -54,8 +56,10 @@ def leave_on_sigterm(session: Session) -> None:
 
 
 def write_on_sigterm(trace: Trace) -> None:
-    """Let SIGTERM end this process as before, after the file is written; from the main thread only.
-    A program that handles the signal itself ends in its own way, and Python's exit writes it."""
+    """Make SIGTERM write the trace before terminating. Has no effect outside the main thread.
+
+    If the program has its own handler, the trace is written at interpreter exit instead.
+    """
 
     def write() -> bool:
         trace.write()
@@ -65,7 +69,7 @@ def write_on_sigterm(trace: Trace) -> None:
 
 
 def _handle(handler: _SigtermHandler) -> None:
-    """In the place of an earlier session's, unless the program handles the signal itself."""
+    """Install a SIGTERM handler, replacing an earlier session's but never the program's own."""
     if threading.current_thread() is not threading.main_thread():
         return
     former = signal.getsignal(signal.SIGTERM)
