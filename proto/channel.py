@@ -77,7 +77,7 @@ class Channel:
     def verify_proof(self, index: int, proof: bytes) -> None:
         """Authenticate data connection ``index`` by its first message, or raise ProtocolError."""
         if index not in self.unproven or not hmac.compare_digest(self.unproven[index], proof):
-            raise ProtocolError("a data connection has not proved its key")
+            raise ProtocolError("a data connection has failed authentication")
         del self.unproven[index]
 
     def encode_records(self, epoch: int, records: Sequence[Any]) -> bytes:

@@ -140,7 +140,7 @@ class HttpServer:
             status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
             return encode(say(status, f"a request has at most {MAX_REQUEST_BYTES} bytes"))
         if request is None:
-            return encode(say(HTTPStatus.BAD_REQUEST, "this is no valid request"))
+            return encode(say(HTTPStatus.BAD_REQUEST, "malformed HTTP request"))
         answer = check_access(request, self._token)
         if answer is None:
             answer = await self._answer(request.path)
@@ -149,7 +149,7 @@ class HttpServer:
     async def _answer(self, path: str) -> Answer:
         route = self._routes.get(path)
         if route is None:
-            return say(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._routes)}")
+            return say(HTTPStatus.NOT_FOUND, f"available paths: {', '.join(self._routes)}")
         async with self._locks[path]:
             since = time.monotonic()
             until, answer = self._cache.get(path, (0.0, None))
@@ -191,7 +191,7 @@ def _listen(host: str, port: int, *, safe: bool) -> socket.socket:
         raise ConfigError(f"--http {host}: {error.message}", hint=error.hint) from None
     if not safe and not is_loopback(literal):
         raise ConfigError(
-            f"--http: refusing to show the job on {host} to everyone",
+            f"--http: refusing to listen on {host} without authentication",
             hint="set GRADSUM_HTTP_TOKEN, which every request then needs; or use 127.0.0.1; or add "
             "--insecure if every machine on that network is trusted",
         )
@@ -205,7 +205,7 @@ def _listen(host: str, port: int, *, safe: bool) -> socket.socket:
         listener.close()
         raise ConfigError(
             f"--http: cannot listen on {Address(host, port)}: {os.strerror(error.errno or 0)}",
-            hint="another process holds the port, or the address is not of this machine; port 0 "
+            hint="the port is in use, or the address does not belong to this machine; port 0 "
             "takes any free one",
         ) from None
     return listener

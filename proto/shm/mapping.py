@@ -50,7 +50,7 @@ class Mappings:
                 return memory[offset : offset + length]
         place = decode_reference(data)
         if pid is not None and place.pid != pid:
-            raise ProtocolError(f"a place of process {place.pid}, not of {pid}")
+            raise ProtocolError(f"shared memory belongs to process {place.pid}, expected {pid}")
         return self.view(place, length)
 
     def view(self, place: MemoryRef, length: int) -> memoryview:
@@ -68,7 +68,7 @@ class Mappings:
             self._prefixes[encode_prefix(place)] = place.pid, found
         if place.offset + length > len(found):
             raise ProtocolError(
-                f"{length} bytes at {place.offset} of a segment of {len(found)}",
+                f"cannot read {length} bytes at {place.offset} of a segment of {len(found)} bytes",
                 peer=f"process {place.pid}",
             )
         return found[place.offset : place.offset + length]

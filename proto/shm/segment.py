@@ -171,7 +171,7 @@ class Arena:
                 room = [_Segment(max(size, self._segment_bytes))]
             except (OSError, ValueError) as error:
                 if not self._refused:
-                    log.warning("no more shared memory: %s; further payloads go by TCP", error)
+                    log.warning("no more shared memory: %s; falling back to TCP", error)
                 self._refused = True
                 return None
             self._segments += room

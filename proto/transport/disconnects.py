@@ -37,7 +37,7 @@ EVENTS: Final = (
 
 _FOREIGN: Final = (
     "with the keys of another service was refused",
-    "copy this service's key folder to it",
+    "copy this service's key directory to it",
 )
 _NONE: Final = "without keys was refused", "if it belongs to gradsum, start it with --keys DIR"
 _CLOSED: Final = (
@@ -133,7 +133,7 @@ class Disconnects:
         try:
             descriptor = int(frame.get(zmq.SRCFD))
         except zmq.ZMQError:
-            raise ProtocolError("a peer with an old ZMTP version") from None
+            raise ProtocolError("a peer uses an old ZMTP version, which is not supported") from None
         self._peers.add(peer)
         self._fds.setdefault(descriptor, []).append(peer)
 

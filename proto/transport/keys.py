@@ -107,7 +107,7 @@ def _read(path: Path) -> bytes:
     except OSError as error:
         raise ConfigError(
             f"key file {path}: {error.strerror}",
-            hint="is the folder right? gradsum keygen DIR makes one, for a new service",
+            hint="check the key directory; for a new service, create one with gradsum keygen DIR",
         ) from None
     except ValueError as error:
         raise ConfigError(f"key file {path}: {error}") from None
@@ -125,7 +125,7 @@ def _read_secret(path: Path) -> bytes:
             f"key file {path} can be read by others (mode {mode:04o})",
             hint=f"chmod 600 {path}; where it is mounted read-only, have it belong to root and to "
             "a group of this process with mode 0440 (Kubernetes: defaultMode and fsGroup), or copy "
-            "the folder first",
+            "the directory first",
         )
     return found
 
@@ -147,7 +147,7 @@ def generate(folder: Path, roles: Sequence[str] = ROLES) -> list[Path]:
     there = [path for pair in places for path in pair if path.exists()]
     if there:
         raise ConfigError(
-            f"{there[0]} exists", hint="use another folder; keys are never replaced in place"
+            f"{there[0]} exists", hint="use another directory; keys are never overwritten"
         )
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -70,7 +70,9 @@ class Liveness:
             )
             thread.start()
         except (zmq.ZMQError, RuntimeError) as error:  # no descriptor or thread left
-            log.warning("no pulse: a long call into C will look like a lost process: %s", error)
+            log.warning(
+                "no liveness thread: holding the GIL for long will look like a crash: %s", error
+            )
             context.destroy(0)
             return
         self._context = context

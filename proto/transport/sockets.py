@@ -165,7 +165,7 @@ def bind_router(
         socket.close(0)
         raise ConfigError(
             f"cannot listen on {Address(host, port)}: {os.strerror(error.errno or 0)}",
-            hint="another process holds the port, or the address is not of this machine",
+            hint="the port is in use, or the address does not belong to this machine",
         ) from None
     return socket, Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
 

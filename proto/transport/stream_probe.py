@@ -49,7 +49,7 @@ class StreamProbe:
         except OSError as error:
             raise Unreachable(f"the link probe received nothing: {error}") from None
         if not first or not received:
-            raise Unreachable("the probe's stream ended before it began")
+            raise Unreachable("the link probe received too little data to measure a rate")
         self.nbytes = first + received
         return received / took
 

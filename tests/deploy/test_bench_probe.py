@@ -45,5 +45,5 @@ def test_a_stream_without_a_second_read_has_no_rate(said: bytes) -> None:
     with stream.StreamProbe() as receiver:
         with socket.create_connection(("127.0.0.1", receiver.port), 5.0) as sender:
             sender.sendall(said)
-        with pytest.raises(Unreachable, match="ended before it began"):
+        with pytest.raises(Unreachable, match="too little data"):
             receiver.rate()

@@ -335,7 +335,7 @@ def test_keys_decide_who_may_start_see_and_stop_jobs(tmp_path: Path) -> None:
         until(lambda: "sum x" in workers[0].out, START, "our job runs")
         foreign = house.worker(0, 1, "sum:x", GRADSUM_JOB="theirs", GRADSUM_KEYS=str(others))
         assert foreign.wait(START) == 1
-        assert "a service with keys hears only those who have them" in foreign.err
+        assert "If it uses keys, this process needs them too" in foreign.err
         ask_for = ("--coordinator", house.address, "--timeout", "2")
         allowed = house.gradsum("jobs", "jobs", *ask_for)
         assert (allowed.wait(START), "ours" in allowed.out) == (0, True)

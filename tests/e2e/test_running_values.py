@@ -103,7 +103,9 @@ def test_r2_who_waits_for_the_seed_is_told_whose_it_is(daemons: Daemons) -> None
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as (root, second):
             early = second.push("w", addition(1, 1), op="state", root=0)
             until(lambda: early.handle.op.missing, 5.0, "the server says who is missing")
-            with pytest.raises(StallTimeout, match="'w' has no start after .* waiting for rank 0"):
+            with pytest.raises(
+                StallTimeout, match="'w' is not initialized after .* waiting for rank 0"
+            ):
                 early.wait(0.1)
             for policy, words in (({"root": 5}, "rank 5 of a job of 2"), ({}, "has root -1")):
                 with pytest.raises(UsageError, match=words):

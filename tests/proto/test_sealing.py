@@ -71,10 +71,10 @@ def test_a_frame_is_valid_in_one_place_only(fault):
 def test_a_proof_is_valid_once_for_one_connection_and_direction():
     worker, server = make_ends()
     for wrong in (server.proofs[0], worker.proofs[1], *damage(worker.proofs[0])):
-        with pytest.raises(ProtocolError, match="not proved"):
+        with pytest.raises(ProtocolError, match="connection has failed authentication"):
             server.verify_proof(0, wrong)
     server.verify_proof(0, worker.proofs[0])
-    with pytest.raises(ProtocolError, match="not proved"):
+    with pytest.raises(ProtocolError, match="connection has failed authentication"):
         server.verify_proof(0, worker.proofs[0])
 
 

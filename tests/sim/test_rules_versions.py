@@ -154,7 +154,7 @@ def test_i5_only_the_owner_of_a_slice_is_believed() -> None:
     owner = worker.sent[0].peer
     worker.tell(1 - owner, peer.Resend(0, 0, 1), peer.Nack(0, 0, 1, "gap"))
     for wrong in ({"server": 1 - owner}, {"server": owner, "index": 3}):
-        with pytest.raises(ProtocolError, match="not a sum that this server owes"):
+        with pytest.raises(ProtocolError, match="does not expect from this server"):
             worker.sum(1, array(9, 9, 9, 9), **wrong)
     assert (len(worker.sent), worker.done, worker.failed) == (1, [], [])
 

@@ -102,7 +102,7 @@ def test_before_init_and_after_shutdown() -> None:
             lambda: gradsum.push_pull(torch.zeros(1), name="x"),
             lambda: gradsum.DistributedOptimizer(torch.optim.SGD([torch.zeros(1)], lr=0.1)),
         ):
-            with pytest.raises(UsageError, match=r"not initialised: call gradsum\.init\(\)"):
+            with pytest.raises(UsageError, match=r"not initialized: call gradsum\.init\(\)"):
                 call()
         gradsum.init()
         assert gradsum.is_initialized()

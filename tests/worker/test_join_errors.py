@@ -21,7 +21,7 @@ TORCHRUN = {"RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RESTART_COUNT": "0"}
     [
         ({}, {"RANK": "0", "GRADSUM_LAUNCHER": "5d41"}, "every gradsum launch its own --node-rank"),
         ({}, TORCHRUN, "every torchrun its own --node-rank"),
-        ({}, {"SLURM_PROCID": "0"}, "start them all by one srun"),
+        ({}, {"SLURM_PROCID": "0"}, "start them all with one srun"),
         ({}, {"JOB_COMPLETION_INDEX": "0"}, "every pod its own index"),
         ({"rank": 0}, {"RANK": "0"}, "its own rank= in gradsum.init()"),
         ({}, {"GRADSUM_RANK": "0"}, "every process its own GRADSUM_RANK"),
@@ -86,6 +86,6 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
 def test_a_spawned_loader_that_asks_for_its_rank_is_told_to_be_given_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert str(not_initialized_error()) == "not initialised: call gradsum.init()"
+    assert str(not_initialized_error()) == "not initialized: call gradsum.init()"
     monkeypatch.setattr(multiprocessing, "parent_process", multiprocessing.current_process)
     assert "give its dataset what it needs" in str(not_initialized_error())

@@ -162,8 +162,8 @@ class WorkerProtocol(MemberProtocol):
             case control.Refusal() if self.gone:
                 pass  # the job has ended, or continues without this rank
             case control.Refusal() if self._is_eviction(message):
-                text = "the job has given this process up: it was silent for too long or cut off"
-                hint = "the coordinator's log says which; gradsum.run comes back by itself"
+                text = "this worker was evicted from the job: it was unresponsive or unreachable"
+                hint = "see the coordinator's log for the cause; gradsum.run rejoins automatically"
                 self._fail(Evicted(text, peer=self.address, hint=hint))
             case control.Refusal():
                 self._fail(Refused(message.message, peer=self.address, hint=message.hint))

@@ -52,7 +52,7 @@ class Future:
             raise StallTimeout(
                 f"{self.what}: not done in {timeout:g} s" + (self.awaited and f"; {self.awaited}"),
                 peer=self.awaited or None,
-                hint="all ranks must do the same; see gradsum status",
+                hint="all ranks must make the same call; see gradsum status",
             )
         if self.error is not None:
             raise self.error.renew()
@@ -147,11 +147,11 @@ class Handle:
     def _timeout_error(self, limit: float) -> StallTimeout:
         if self.op.unseeded:
             return StallTimeout(
-                f"the running value {self.op.name!r} has no start after {limit:g} s: "
+                f"the running value {self.op.name!r} is not initialized after {limit:g} s: "
                 f"{describe_missing(self.op)}",
                 tensor=self.op.name,
                 peer=describe_missing(self.op).removeprefix("waiting for "),
-                hint="the first push of its root starts it: see that this rank comes to it, or "
+                hint="its root rank's first push initializes it: check that the root pushes it, or "
                 "raise stall_timeout",
             )
         op = next(iter(self.op.parts), self.op) if isinstance(self.op, PackedOp) else self.op
@@ -161,7 +161,7 @@ class Handle:
             tensor=op.name,
             hint="all ranks must push the same tensors equally often: look for a call that only "
             "some of them make, as under `if rank() == 0:`, or make with another dtype or shape; "
-            "where one needs longer, raise stall_timeout, or the timeout of the process group",
+            "if a rank is just slow, raise stall_timeout or the timeout of the process group",
         )
 
     def _wake_waiters(self) -> None:
@@ -197,7 +197,7 @@ class Handle:
 def describe_missing(op: Op) -> str:
     """Describe which ranks an operation is waiting for, as last reported by the servers."""
     if op.missing is None:
-        return "no server has said yet who is missing"
+        return "no server has reported the missing ranks yet"
     if not op.missing:
         return "no rank has pushed it yet"
     return "waiting for " + ", ".join(f"rank {rank}" for rank in op.missing)

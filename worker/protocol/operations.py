@@ -296,15 +296,15 @@ def gone_error(
     who = ", ".join(f"rank {rank}" for rank in sorted(ranks))
     text = f"tensor {op.name!r} version {op.version}: {who} has left the job"
     hint = (
-        "all ranks must take equally many steps: stop by a value that all have, such as a mean of "
-        "push_pull; those that run out of data first call gradsum.join()"
+        "all ranks must take the same number of steps: stop on a shared value, such as a mean from "
+        "push_pull; ranks that run out of data early must call gradsum.join()"
     )
     if policy is not None and policy.op == STATE:
-        text += " before its first push could start this running value"
-        hint = "the root pushes it once, and stays until a barrier() that all ranks pass"
+        text += " before its first push could initialize this running value"
+        hint = "push it once on the root rank, then call barrier() on all ranks before exiting"
     elif least:
-        text += f", which goes on with no fewer than {least} workers (--min-workers)"
-        hint = "start it again; with a lower --min-workers the others would have gone on"
+        text += f", which needs at least {least} workers (--min-workers)"
+        hint = "restart the job; a lower --min-workers lets the remaining workers continue"
     return PeerLost(text, peer=who, tensor=op.name, hint=hint)
 
 

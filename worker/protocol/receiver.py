@@ -82,7 +82,7 @@ class Receiver:
             or unit.slices[index].server != frame.peer
             or not stream.reads
         ):
-            raise ProtocolError(f"{header} is not a sum that this server owes")
+            raise ProtocolError(f"{header} is a sum that the plan does not expect from this server")
         payload, length = (
             frame.payload or _EMPTY if header.present else None,
             unit.slices[index].length,

@@ -45,7 +45,8 @@ class GlobalSession:
             self.client.session.check()
             if settings != self.settings:
                 raise UsageError(
-                    "already initialised with other settings", hint="call gradsum.shutdown() first"
+                    "already initialized with different settings",
+                    hint="call gradsum.shutdown() first",
                 )
             return
         who = "[w]" if settings.rank is None else f"[w{settings.rank}]"

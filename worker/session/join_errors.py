@@ -32,7 +32,7 @@ def _launcher_hints(settings: Settings) -> _LauncherHints:
         own = "every torchrun its own --node-rank, and every job its own coordinator"
         return _LauncherHints(own, _MACHINES)
     if origin == "SLURM_PROCID":
-        own = "every process its own place: start them all by one srun"
+        own = "every process its own rank: start them all with one srun"
         return _LauncherHints(own, f"{IN_ALL} (srun --ntasks)")
     if origin == "JOB_COMPLETION_INDEX":
         return _LauncherHints("every pod its own index: completionMode: Indexed")
@@ -56,7 +56,8 @@ def require_rank(settings: Settings) -> None:
     """
     if settings.world_size is not None and settings.rank is None:
         raise ConfigError(
-            "not set: rank", hint="set RANK, or start the workers by gradsum launch, which does"
+            "not set: rank",
+            hint="set RANK, or start the workers with gradsum launch, which sets it",
         )
 
 
@@ -77,9 +78,9 @@ def check_not_bootstrapping() -> None:
 def not_initialized_error() -> UsageError:
     """Build the error for a call before ``init()``, with a hint for DataLoader workers."""
     if multiprocessing.parent_process() is None:
-        return UsageError("not initialised: call gradsum.init()")
+        return UsageError("not initialized: call gradsum.init()")
     return UsageError(
-        "not initialised in this process, which multiprocessing has started",
-        hint="a worker of a DataLoader is no member of the job: give its dataset what it needs, "
+        "gradsum is not initialized in this multiprocessing child process",
+        hint="a DataLoader worker is not a member of the job: give its dataset what it needs, "
         "such as Data(rank=gradsum.rank()); a process that trains calls gradsum.init()",
     )

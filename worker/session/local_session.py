@@ -250,5 +250,5 @@ class LocalSession:
         if os.getpid() != self._process:
             raise UsageError(
                 "this process was forked after gradsum.init()",
-                hint="call init() in the child, or start it by spawn",
+                hint="call init() in the child, or use the spawn start method",
             )

@@ -95,7 +95,7 @@ class Session:
             run=run,
             unnamed=settings.unnamed,
         )
-        require_sendable(hello, "what this process says of itself")
+        require_sendable(hello, "this worker's job name, rank or world size")
         self.protocol = WorkerProtocol(
             hello,
             ",".join(map(str, addresses)),
@@ -172,8 +172,8 @@ class Session:
             raise SystemExit(0)
         if os.getpid() != self._pid:
             raise UsageError(
-                "gradsum was initialised in another process (fork)",
-                hint="call gradsum.init() after the fork, or start workers by spawn",
+                "gradsum was initialized in another process (fork)",
+                hint="call gradsum.init() after the fork, or use the spawn start method",
             )
 
     def abort(self, message: str) -> None:
@@ -208,13 +208,13 @@ class Session:
         try:
             self.wait_until(lambda core: core.is_drained(), DRAIN_TIMEOUT, "the last sums")
         except GradsumError as error:
-            log.info("leaving while %s", error.message)
+            log.info("leaving the job with transfers pending: %s", error.message)
         self.io_thread.post(self.protocol.leave)
         try:
             self.wait_until(
                 lambda core: self.protocol.gone or self.protocol.unreachable,
                 self.settings.shutdown_timeout,
-                "goodbye",
+                "notifying the coordinator of shutdown",
             )
         except GradsumError as error:
             log.warning("%s", error.message)
@@ -222,8 +222,8 @@ class Session:
     def _stop(self) -> None:
         self.io_thread.stop()
         self.io_thread.join(self.settings.shutdown_timeout)
-        hint = "wait for what other threads do before shutdown()"
-        self.job.abort_waits(UsageError("gradsum was shut down meanwhile", hint=hint))
+        hint = "wait for operations on other threads to finish before calling shutdown()"
+        self.job.abort_waits(UsageError("gradsum was shut down during this call", hint=hint))
         if self.timeline is not None:
             self.timeline.trace.write()
 
@@ -363,7 +363,8 @@ class Session:
             self._require_admitted(f"tensor {spec.name!r}")
         if self.joined and spec.policy.kind == SUM:
             raise UsageError(
-                f"tensor {spec.name!r}: this rank has joined and pushes no more", tensor=spec.name
+                f"tensor {spec.name!r}: this rank cannot push after calling join()",
+                tensor=spec.name,
             )
         job, timeout = self.job, self.settings.stall_timeout
         handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
@@ -441,7 +442,7 @@ class Session:
         limit = self.settings.start_timeout
         if not self.job.entered.wait(limit):
             hint = "gradsum status shows what the others wait for"
-            raise StallTimeout(f"the running job did not come to a fence in {limit:g} s", hint=hint)
+            raise StallTimeout(f"the running job did not admit this rank in {limit:g} s", hint=hint)
         self.check()
 
     def begun(self, key: int) -> int:
@@ -471,7 +472,7 @@ class Session:
         limit = self.settings.stall_timeout
         if not release.wait(limit):
             raise StallTimeout(
-                f"fence at step {self.job.step_gate.step}: not all ranks came in {limit:g} s",
+                f"plan change at step {self.job.step_gate.step}: timed out after {limit:g} s",
                 hint="all ranks must take the same number of steps; see gradsum status",
             )
         self.check()
@@ -519,8 +520,8 @@ class Session:
     def _require_admitted(self, what: str) -> None:
         if self.job.outside:
             raise UsageError(
-                f"{what}: this rank has come to a running job and takes no part in it yet",
-                hint="run the training loop by gradsum.State: its first step lets this rank in",
+                f"{what}: this rank has not been admitted to the running job yet",
+                hint="run the training loop with gradsum.State, whose first step admits this rank",
             )
 
 
@@ -550,8 +551,8 @@ def require_valid(spec: TensorSpec, plan: Plan | None) -> None:
         return
     if form.feedback or form.momentum:
         raise UsageError(
-            f"tensor {spec.name!r}: compression {spec.wire.rpartition('/')[0]!r} remembers what a "
-            "rank has sent, but relays sum the ranks of each machine first",
+            f"tensor {spec.name!r}: compression {spec.wire.rpartition('/')[0]!r} keeps state on "
+            "each rank, but relays sum the ranks of each machine first",
             tensor=spec.name,
             hint="set GRADSUM_LOCAL=group, or off, for all workers; or leave out +ef and +nesterov",
         )

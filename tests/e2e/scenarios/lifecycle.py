@@ -124,7 +124,7 @@ def init_and_shutdown_again_and_again(stage: Stage) -> None:
     gradsum.shutdown()
     gradsum.shutdown()
     assert not gradsum.is_initialized()
-    raises(UsageError, lambda: gradsum.push_pull(torch.ones(1), name="x"), "not initialised")
+    raises(UsageError, lambda: gradsum.push_pull(torch.ones(1), name="x"), "not initialized")
     raises(UsageError, gradsum.rank, "init()")
 
 
