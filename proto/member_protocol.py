@@ -45,7 +45,6 @@ class MemberProtocol(ABC):
         self.last_heard = 0.0  # infinite while waiting for a new coordinator, without a timeout
         self._connect_timeout = connect_timeout
         self._suspect = suspect
-        self._answered = False
         self._silence_logged = False
         self._ignored: set[str] = set()  # IDs of other coordinators, each logged once
         self._heartbeat_due = 0.0
@@ -134,7 +133,7 @@ class MemberProtocol(ABC):
             self._silence_logged = False
             after = f", after {now - self.last_heard:.1f} s" if self.last_heard < math.inf else ""
             self.notes.append(f"the coordinator at {self.address} answers again{after}")
-        self.last_heard, self._answered = now, True
+        self.last_heard = now
         return True
 
     def _record_welcome(self, welcome: control.Welcome) -> None:
@@ -150,7 +149,7 @@ class MemberProtocol(ABC):
     def _timeout_error(self, now: float) -> Unreachable:
         seconds = now - self.last_heard
         state = f"does not answer ({seconds:.0f} s)"
-        if self._answered:
+        if self.welcome is not None:
             state = f"has been silent for {seconds:.1f} s"
         cause = self.lookup_error and f": {self.lookup_error}"
         return Unreachable(

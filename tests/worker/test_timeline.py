@@ -11,7 +11,7 @@ from gradsum.errors import StallTimeout
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.tracing.trace import Span, Trace
-from gradsum.worker.network.timeline import Timeline, WatchedHandle
+from gradsum.worker.network.timeline import Timeline, TracedHandle
 from gradsum.worker.protocol.handle import Handle, WaitTimer
 from gradsum.worker.protocol.rounds import Op
 from tests.sim.build import OneWorker, array, spec
@@ -135,7 +135,7 @@ def test_the_root_of_a_broadcast_awaits_no_sum_and_a_reader_pushes_nothing(tmp_p
 def test_only_waits_that_block_are_recorded(tmp_path: Path) -> None:
     trace = Trace(tmp_path, "worker")
     op = Op(2, "layer.bias", 5, memoryview(bytes(12)), None, 1)
-    handle = WatchedHandle(op, 0.05, Timeline(trace))
+    handle = TracedHandle(op, 0.05, Timeline(trace))
     with pytest.raises(TimeoutError, match=r"layer\.bias"):
         handle.wait()
     handle.finish()
