@@ -85,7 +85,7 @@ def test_the_kernel_sizes_the_send_buffer_of_a_link() -> None:
         for host, buffer in (("127.0.0.1", 256 << 10), ("127.0.0.2", 256 << 10)):
             connect(dealer, Address(host, 1))
             assert dealer.getsockopt(zmq.SNDBUF) == buffer
-        sockets._fit_buffer(dealer, "192.0.2.1")
+        sockets._set_send_buffer(dealer, "192.0.2.1")
         assert dealer.getsockopt(zmq.SNDBUF) == -1
 
 
