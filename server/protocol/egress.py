@@ -5,8 +5,8 @@ A sum is queued once for each reader, and again only for a new connection or epo
 
 from __future__ import annotations
 
-from gradsum.proto import data, peer
-from gradsum.proto.data import RELEASE, Frame, Header, new_header
+from gradsum.proto import peer
+from gradsum.proto.data import RELEASE, Frame
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
@@ -14,7 +14,6 @@ from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.events import Records
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slot import Done, Slot
 
@@ -53,13 +52,8 @@ class Egress:
         slot, done = item
         if rank not in done.owed:
             return None
-        if isinstance(slot, RunningValue):
-            payload, mask = slot.read(done, rank, here=self.links.by_peer[rank].local)
-            return Frame(
-                rank, make_header(slot, done, self._state.epoch)._replace(mask=mask), payload
-            )
         if done.header is None or done.header.epoch != self._state.epoch:
-            done.header = make_header(slot, done, self._state.epoch)
+            return slot.build_frame(done, rank, self._state.epoch, self.links.by_peer[rank].local)
         return Frame(rank, done.header, done.payload)
 
     # -- releasing -----------------------------------------------------------------------------
@@ -101,30 +95,17 @@ class Egress:
 
     def answer_pull(self, slot: Slot, rank: int, version: int) -> None:
         """Tell a peer why a round is incomplete, if it is (S5)."""
-        name, policy, plan = (slot.key, slot.index, version), slot.unit.policy, self._state.plan
-        answer: peer.Open | peer.Nack | None = None
         if slot.gathering is not None:
-            answer = peer.Open(*name, ())
-        elif isinstance(slot, RunningValue):
-            if not slot.seeded:
-                gone = plan is not None and policy.root not in plan.members
-                answer = peer.Nack(*name, "gone") if gone else peer.Open(*name, (policy.root,))
-        elif version > slot.base + 1:
-            answer = peer.Nack(*name, "gap")
-        elif version == slot.base + 1:
-            if self._level.orphaned(policy, name[:2]):
-                answer = peer.Nack(*name, "gone")
-            elif (missing := self._level.missing(slot, policy)) is not None:
-                answer = peer.Open(*name, missing)
-        if answer is not None:
+            self.links.tell(rank, peer.Open(slot.key, slot.index, version, ()))
+        elif (answer := slot.explain_wait(version, self._level)) is not None:
             self.links.tell(rank, answer)
 
     def send_spare(self, slot: Slot, rank: int, record: peer.Spare) -> None:
         """Send a running value for a rank to keep; an empty one if it has the newest (R3)."""
         if slot.gathering is not None:
             self._postpone(rank, slot, record)
-        elif isinstance(slot, RunningValue):
-            self.enqueue(slot, slot.spare(rank, record.known))
+        elif (spare := slot.spare(rank, record.known)) is not None:
+            self.enqueue(slot, spare)
 
     def request_deferred(self, slot: Slot) -> None:
         """Ask for the pushes that a slot could not take when they arrived (C4)."""
@@ -137,24 +118,3 @@ class Egress:
             self._backlog.park(rank, Records(rank, self._state.epoch, (record,)))
         elif (rank, record) not in slot.gathering.postponed:
             slot.gathering.postponed.append((rank, record))
-
-
-def make_header(slot: Slot, done: Done, epoch: int) -> Header:
-    """Return the header of a sum."""
-    mask = done.mask.to_bytes(slot.mask_bytes, "little") if slot.mask_bytes else b""
-    return new_header(
-        (
-            data.SUM,
-            epoch,
-            slot.key,
-            slot.index,
-            done.version,
-            done.priority,
-            slot.encoding,
-            done.exponent,
-            done.nbytes,
-            done.members,
-            done.present,
-            mask,
-        )
-    )

@@ -15,12 +15,11 @@ from gradsum.proto import data, peer
 from gradsum.proto.codings.names import form_of
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.dtypes import CODES, NAMES, dense, numbers_of
-from gradsum.scheduler.plan.policy import STATE, SUM
+from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slot import Done, Parking, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
@@ -92,8 +91,8 @@ class Rounds:
             if slot.unit.policy.kind != SUM:
                 self._links.tell(rank, peer.Stored(*name))
                 self._egress.confirm_stable(slot, rank, header.version)
-            elif isinstance(slot, RunningValue) and slot.seeded:
-                self._egress.enqueue(slot, slot.answer(rank, header.priority))
+            elif (reply := slot.reply_to_duplicate(rank, header.priority)) is not None:
+                self._egress.enqueue(slot, reply)
 
     def _contribute(self, slot: Slot, frame: Frame) -> None:
         header, rank, roster, policy = frame.header, frame.peer, slot.roster, slot.unit.policy
@@ -132,8 +131,8 @@ class Rounds:
             slot.open.priority = min(slot.open.priority, header.priority)
             if slot.open.later or len(slot.open.contributed) >= len(roster.required):
                 self._progress(slot)
-        elif isinstance(slot, RunningValue):
-            for done in slot.ready(rank, header.priority, policy.root):
+        else:
+            for done in slot.reply_to_push(rank, header.priority, policy.root):
                 self.finish(slot, done)
 
     def _progress(self, slot: Slot) -> None:
@@ -216,7 +215,7 @@ class Rounds:
         if frame.peer not in slot.roster.may_push or header.kind == data.SUM:
             return f"rank {frame.peer} does not write tensor key {header.key}"
         if header.kind == data.ABSENT:
-            return "nothing to add to a running value" if slot.unit.policy.op == STATE else None
+            return slot.absent_error
         allowed = [(slot.length, slot.encoding)]
         if slot.encoding not in NAMES:  # coded
             allowed.append((dense(wire, slot.length), CODES["float32"]))

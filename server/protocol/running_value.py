@@ -11,16 +11,24 @@ what a reader on this host keeps, for which this server must not use the memory 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from gradsum.proto import peer
+from gradsum.proto.data import Frame, Header
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.slot import Done, Parking, Push, Roster, Round, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
+
+if TYPE_CHECKING:
+    from gradsum.server.protocol.level import Level
 
 
 class RunningValue(Slot):
     """seeded: the root's first push is in it, so that it can be read. answers: the last one of each
     rank."""
+
+    synchronous = False
+    absent_error = "nothing to add to a running value"
 
     __slots__ = (
         "_adopted",
@@ -86,12 +94,28 @@ class RunningValue(Slot):
 
     # -- answers -------------------------------------------------------------------------------
 
-    @property
-    def unread(self) -> bool:
-        """Whether ranks wait for the root's first push."""
-        return bool(self._waiting)
+    def find_awaited(self, writers: tuple[int, ...]) -> tuple[int, ...] | None:
+        """Return the root if other ranks are waiting for its first push, otherwise None."""
+        return (self.unit.policy.root,) if self._waiting else None
 
-    def ready(self, rank: int, priority: int, root: int) -> Iterator[Done]:
+    def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
+        """Return a record saying that the root is awaited or lost; None once it has pushed."""
+        if self.seeded:
+            return None
+        name, root, plan = (self.key, self.index, version), self.unit.policy.root, level.state.plan
+        lost = plan is not None and root not in plan.members
+        return peer.Nack(*name, "gone") if lost else peer.Open(*name, (root,))
+
+    def build_frame(self, done: Done, rank: int, epoch: int, local: bool) -> Frame:
+        """Return a frame with the current value. Its header changes, so it is never cached."""
+        payload, mask = self.read(done, rank, here=local)
+        return Frame(rank, self.make_header(done, epoch)._replace(mask=mask), payload)
+
+    def reply_to_duplicate(self, rank: int, priority: int) -> Done | None:
+        """Return a new reply to a retransmitted push, or None before the root's first push."""
+        return self.answer(rank, priority) if self.seeded else None
+
+    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterator[Done]:
         """A rank's push is in the value. Returns the answers that can be sent now: none before the
         root's first push, and with that those to all who wait for it."""
         self._waiting[rank] = priority
@@ -157,10 +181,23 @@ class RunningValue(Slot):
 
     # -- after the loss of a server ------------------------------------------------------------
 
-    def begin(self, version: int, done: Done | None) -> None:
-        """All ranks have reported (E4). done: the newest answer that any of them holds; None if
-        none has had one, and all push again."""
-        super().begin(self.base, None)
+    def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
+        """Return an empty set if there is a value to fetch, otherwise None.
+
+        The value is not resent: each rank receives it in reply to its next push.
+        """
+        return set() if version > 0 else None
+
+    def reported_version(self, header: Header) -> int:
+        """Return the number of pushes in a value, which reports use as its version (R3)."""
+        return header.present
+
+    def reopen(self, version: int, done: Done | None, level: Level) -> None:
+        """Finish the takeover by restoring ``done``, the newest value that any rank holds (E4).
+
+        If ``done`` is None, no rank has received a reply yet, and all of them push again.
+        """
+        self.gathering = None
         if done is not None:
             self._value, self.count, self._odd = done.payload, done.present, done.mask
             self.seeded = self._adopted = True

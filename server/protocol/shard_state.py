@@ -10,12 +10,13 @@ from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.plan.policy import STATE, SUM, Policy
+from gradsum.scheduler.plan.policy import ROUND, STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.slot import Roster, Slot
 
+SLOT_TYPES: Final[Mapping[str, type[Slot]]] = {ROUND: Slot, STATE: RunningValue}  # by Policy.op
 SAMPLE: Final = 100  # open rounds that are asked for whom they wait
 LATE: Final = 8  # peers that are named
 
@@ -102,7 +103,7 @@ class ShardState:
                 order=writers if plan.message.deterministic and len(writers) > 2 else None,
                 readers=self.readers(policy),
                 audience=tuple(peer for peer in plan.peers if self.domain(policy, peer)),
-                paced=policy.kind == SUM and not policy.ranks and policy.op != STATE,
+                paced=policy.kind == SUM and not policy.ranks and SLOT_TYPES[policy.op].synchronous,
             )
         return self._rosters[policy]
 
@@ -127,8 +128,7 @@ class ShardState:
             raise ProtocolError(
                 f"slice {key}.{index} is not held here", tensor=self.table.name(key)
             )
-        kind = RunningValue if unit.policy.op == STATE else Slot
-        slot = self.slots[key, index] = kind(
+        slot = self.slots[key, index] = SLOT_TYPES[unit.policy.op](
             unit, index, self.base(unit), self._roster(unit.policy)
         )
         return slot
@@ -169,21 +169,11 @@ class ShardState:
 
     def lacking(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
         """Slices of open rounds by key, version, and the ranks that have not contributed."""
-        found = Counter(
-            (
-                self.table.tensor_key(slot.key),
-                slot.base + 1,
-                slot.missing(self.writers(slot.unit.policy)),
-            )
+        return Counter(
+            (self.table.tensor_key(slot.key), slot.base + 1, awaited)
             for slot in self.slots.values()
-            if slot.open is not None
+            if (awaited := slot.find_awaited(self.writers(slot.unit.policy))) is not None
         )
-        found.update(
-            (slot.key, slot.base + 1, (slot.unit.policy.root,))
-            for slot in self.slots.values()
-            if isinstance(slot, RunningValue) and slot.unread
-        )
-        return found
 
     def waiting(self) -> dict[str, Any]:
         """For heartbeats: the number of open rounds, and of the first SAMPLE those that lack each

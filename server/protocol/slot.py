@@ -8,14 +8,18 @@ else base. Nothing is counted twice: contributors are a set, and the accumulator
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from gradsum.proto.data import Header
+from gradsum.proto import data, peer
+from gradsum.proto.data import Frame, Header, new_header
 from gradsum.proto.dtypes import code_of
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.reduce.adder import Accumulator, Adder
 from gradsum.server.reduce.buffers import Part
+
+if TYPE_CHECKING:
+    from gradsum.server.protocol.level import Level
 
 
 class Push(NamedTuple):
@@ -168,6 +172,9 @@ class Slot:
     """The rounds of one slice; ``wire`` is the dtype that is added. While ``gathering`` is set the
     clocks are unknown, and nothing is counted."""
 
+    synchronous: ClassVar[bool] = True  # all ranks push at the same pace (F2)
+    absent_error: ClassVar[str | None] = None  # why an ABSENT push is invalid, if it is
+
     __slots__ = (
         "base",
         "deferred",
@@ -210,10 +217,6 @@ class Slot:
         if self.open is not None:
             found |= {*self.open.parked, *self.open.later, *(self.open.order or ())}
         return found
-
-    def begin(self, version: int, done: Done | None) -> None:
-        """All ranks have reported: ``version`` is complete; ``done`` if a reader lacks it."""
-        self.base, self.done, self.gathering = version, done, None
 
     def judge(self, rank: int, version: int, everybody_writes: bool) -> Verdict:
         """Classify a push of ``version`` without side effects (S1)."""
@@ -349,3 +352,80 @@ class Slot:
             return None
         self.done = None
         return done
+
+    # -- replies -------------------------------------------------------------------------------
+
+    def make_header(self, done: Done, epoch: int) -> Header:
+        """Return the header of a sum."""
+        mask = done.mask.to_bytes(self.mask_bytes, "little") if self.mask_bytes else b""
+        return new_header(
+            (
+                data.SUM,
+                epoch,
+                self.key,
+                self.index,
+                done.version,
+                done.priority,
+                self.encoding,
+                done.exponent,
+                done.nbytes,
+                done.members,
+                done.present,
+                mask,
+            )
+        )
+
+    def build_frame(self, done: Done, rank: int, epoch: int, local: bool) -> Frame:
+        """Return the frame that carries a sum to ``rank``, and cache its header for other readers.
+
+        ``local`` is True if the rank shares memory with this server.
+        """
+        done.header = self.make_header(done, epoch)
+        return Frame(rank, done.header, done.payload)
+
+    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterable[Done]:
+        """Return the replies that a new push triggers outside of a round; none by default."""
+        return ()
+
+    def reply_to_duplicate(self, rank: int, priority: int) -> Done | None:
+        """Return the reply to a retransmitted push. Sums need none, as C5 resends them."""
+        return None
+
+    def spare(self, rank: int, known: int) -> Done | None:
+        """Return a backup copy of the slot's value for ``rank``. Sums need none (R3)."""
+        return None
+
+    def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
+        """Return a record that says why ``version`` is incomplete, or None (S5)."""
+        name, policy = (self.key, self.index, version), self.unit.policy
+        if version <= self.base:
+            return None
+        if version > self.base + 1:
+            return peer.Nack(*name, "gap")
+        if level.orphaned(policy, name[:2]):
+            return peer.Nack(*name, "gone")
+        missing = level.missing(self, policy)
+        return None if missing is None else peer.Open(*name, missing)
+
+    def find_awaited(self, writers: tuple[int, ...]) -> tuple[int, ...] | None:
+        """Return the writers whose push a pending reply waits for; None if none is pending."""
+        return None if self.open is None else self.missing(writers)
+
+    # -- takeover from a lost server -----------------------------------------------------------
+
+    def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
+        """Return the readers to resend ``version`` to, or None if it need not be fetched (E4).
+
+        ``lagging`` are the readers that have not consumed that version.
+        """
+        return lagging if lagging or level.needs_last_sum(self, self.unit, version) else None
+
+    def reported_version(self, header: Header) -> int:
+        """Return the number by which workers' reports identify the sum with this header."""
+        return header.version
+
+    def reopen(self, version: int, done: Done | None, level: Level) -> None:
+        """Finish the takeover at ``version``. ``done`` is its sum, if that was fetched."""
+        self.base, self.gathering = version, None
+        self.done = done if done is not None and done.owed else None
+        level.reopened(self, version, done)

@@ -16,7 +16,6 @@ from gradsum.proto.data import Frame
 from gradsum.proto.dtypes import fits
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
-from gradsum.server.protocol.running_value import RunningValue
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slot import Done, Gathering, Slot
 
@@ -49,14 +48,12 @@ class Takeover:
         reports = {rank: gathering.reports[rank] for rank in sorted(wanted)}
         version = max(reports.values(), default=slot.base)
         lagging = {r for r in reports.keys() & slot.roster.readers if gathering.used[r] < version}
-        needed = bool(lagging) or self._level.needs_last_sum(slot, slot.unit, version)
-        if isinstance(slot, RunningValue):  # a rank gets the newest value with its next push
-            lagging, needed = set(), version > 0
+        recipients = slot.plan_recovery(version, lagging, self._level)
         holders = [r for r, at in reports.items() if at == version and self._state.reads(policy, r)]
-        if not needed or not holders:
+        if recipients is None or not holders:
             self._open(slot, gathering, version, None)
             return
-        gathering.lagging = lagging
+        gathering.lagging = recipients
         if gathering.fetching not in [(rank, version) for rank in holders]:
             gathering.fetching = (holders[0], version)
             self._tell(holders[0], peer.Fetch(slot.key, slot.index, version))
@@ -64,7 +61,7 @@ class Takeover:
     def adopt_sum(self, slot: Slot, frame: Frame) -> None:
         """Open a slot with the sum that was requested for it."""
         header, gathering = frame.header, slot.gathering
-        version = header.present if isinstance(slot, RunningValue) else header.version
+        version = slot.reported_version(header)
         if gathering is None or gathering.fetching != (frame.peer, version):
             return
         payload = frame.payload or b"" if header.present else None
@@ -90,11 +87,7 @@ class Takeover:
                 self._tell(rank, peer.Fetch(slot.key, slot.index, fetching[1]))
 
     def _open(self, slot: Slot, gathering: Gathering, version: int, done: Done | None) -> None:
-        if isinstance(slot, RunningValue):
-            slot.begin(version, done)
-        else:
-            slot.begin(version, done if done is None or done.owed else None)
-            self._level.reopened(slot, version, done)
+        slot.reopen(version, done, self._level)
         if slot.done is not None:
             self._egress.enqueue(slot, slot.done)
         for rank, record in gathering.postponed:

@@ -17,7 +17,6 @@ from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.scheduler.plan.stripes import OuterLayout
-from gradsum.server.protocol.egress import make_header
 from gradsum.server.protocol.events import FromAbove
 from gradsum.server.protocol.level import Announce, Level, Settle
 from gradsum.server.protocol.shard_state import ShardState
@@ -135,7 +134,7 @@ class RelayLevel(Level):
         self._stable[slot.key, slot.index] = version
 
     def reopened(self, slot: Slot, version: int, done: Done | None) -> None:
-        header = None if done is None else make_header(slot, done, self.state.epoch)
+        header = None if done is None else slot.make_header(done, self.state.epoch)
         payload = None if done is None else done.payload
         used = done is None or not done.owed
         self.actions.append(Reopened(slot.key, slot.index, version, header, payload, used))

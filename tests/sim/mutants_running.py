@@ -41,12 +41,12 @@ def r1_a_sum_changes_while_it_is_on_its_way(patch: Patch) -> None:
 
 
 def r2_who_comes_first_does_not_wait_for_the_seed(patch: Patch) -> None:
-    real = RunningValue.ready
+    real = RunningValue.reply_to_push
 
-    def ready(self: RunningValue, rank: int, priority: int, root: int) -> Iterator[Done]:
+    def reply_to_push(self: RunningValue, rank: int, priority: int, root: int) -> Iterator[Done]:
         return real(self, rank, priority, rank)
 
-    patch.setattr(RunningValue, "ready", ready)
+    patch.setattr(RunningValue, "reply_to_push", reply_to_push)
 
 
 def r3_the_first_answer_that_is_reported_is_adopted(patch: Patch) -> None:
