@@ -25,7 +25,7 @@ from gradsum.server.protocol.coordinator_protocol import SERVES
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.system.parent_death import end_with_parent
 
-_AGAIN: Final = 1.0  # s until a process that has failed is replaced
+_RESTART_DELAY: Final = 1.0  # s until a process that has failed is replaced
 _GRACE: Final = 5.0  # s for all processes to exit before they are killed
 
 Tell = Callable[[str], object]
@@ -36,7 +36,7 @@ Serve = Callable[[Tell, LinkShare], int]
 class _Child:
     pid: int
     pipe: int  # on which it tells its state
-    place: int  # of its clock
+    index: int  # of its clock
     state: str = ""
 
 
@@ -50,29 +50,29 @@ class Agent:
         self._children: list[_Child] = []
         self._clocks = memoryview(mmap.mmap(-1, 16 * jobs)).cast("B").cast("d")
         self._selector = selectors.DefaultSelector()
-        self._known = False  # a coordinator has answered
-        self._ending = False
+        self._connected = False  # a coordinator has answered
+        self._terminating = False
         self._next = 0.0  # when a process may be started
 
     def run(self) -> int:
         """Serve until SIGTERM or SIGINT; returns the exit code. It also returns in every process
         that was started, when that has ended its work."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._end)
+            signal.signal(number, self._terminate)
         signal.signal(signal.SIGUSR1, lambda number, frame: self._send(number))
         code = 0
-        while not self._ending:
-            found = self._start() if self._due() else None
+        while not self._terminating:
+            found = self._start() if self._should_start() else None
             if found is not None:
                 return self._serve(*found)
             for key, _ in self._selector.select(0.5):
-                code = self._hear(key.data)
+                code = self._read_state(key.data)
                 if code:
-                    self._end()
+                    self._terminate()
         self._wait()
         return code
 
-    def _due(self) -> bool:
+    def _should_start(self) -> bool:
         """Whether no process waits, and another one may be started."""
         taken = all(child.state == SERVES for child in self._children)
         return taken and len(self._children) < self._jobs and time.monotonic() >= self._next
@@ -80,11 +80,11 @@ class Agent:
     def _start(self) -> tuple[Tell, LinkShare] | None:
         """Fork. The new process gets what ``serve`` needs, the agent None."""
         agent, (reader, writer) = os.getpid(), os.pipe()
-        place = min(set(range(self._jobs)) - {child.place for child in self._children})
+        index = min(set(range(self._jobs)) - {child.index for child in self._children})
         pid = os.fork()
         if pid:
             os.close(writer)
-            self._children.append(_Child(pid, reader, place))
+            self._children.append(_Child(pid, reader, index))
             self._selector.register(reader, selectors.EVENT_READ, self._children[-1])
             return None
         end_with_parent(agent, signal.SIGTERM)
@@ -92,26 +92,26 @@ class Agent:
         for descriptor in (reader, *(child.pipe for child in self._children)):
             os.close(descriptor)
         tell = partial(os.write, writer)
-        return lambda state: tell(f"{state}\n".encode()), LinkShare(self._clocks, place)
+        return lambda state: tell(f"{state}\n".encode()), LinkShare(self._clocks, index)
 
-    def _hear(self, child: _Child) -> int:
+    def _read_state(self, child: _Child) -> int:
         """Take the state of a process, or its end; returns the agent's exit code if it has to
         end."""
-        told = os.read(child.pipe, 4096).decode().splitlines()
-        if told:
-            child.state, self._known = told[-1], True
+        states = os.read(child.pipe, 4096).decode().splitlines()
+        if states:
+            child.state, self._connected = states[-1], True
             return 0
         self._selector.unregister(child.pipe)
         os.close(child.pipe)
         self._children.remove(child)
         code = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
-        if code and not self._known:
+        if code and not self._connected:
             return abs(code)
-        self._next = time.monotonic() + (_AGAIN if code else 0.0)
+        self._next = time.monotonic() + (_RESTART_DELAY if code else 0.0)
         return 0
 
-    def _end(self, *_: object) -> None:
-        self._ending = True
+    def _terminate(self, *_: object) -> None:
+        self._terminating = True
         self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:

@@ -107,13 +107,13 @@ def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) 
 
 def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
     """Run one process per shard, with the same arguments; the first failure ends all."""
-    command = [sys.executable, "-m", "gradsum", *_single(sys.argv[1:])]
-    places = [monitoring_address(http, shard) for shard in range(shards)]
+    command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
+    addresses = [monitoring_address(http, shard) for shard in range(shards)]
     follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
     children = []
-    for shard, place in enumerate(places):
+    for shard, address in enumerate(addresses):
         which = ("--shards", str(shards), "--shard", str(shard)) if relay else ("--shards", "1")
-        children.append(subprocess.Popen([*command, *which, "--http", place], preexec_fn=follow))
+        children.append(subprocess.Popen([*command, *which, "--http", address], preexec_fn=follow))
 
     def forward(number: int, frame: object) -> None:
         for child in children:
@@ -125,7 +125,7 @@ def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
     while len(codes) < shards and not any(codes):
         codes = [code for child in children if (code := child.poll()) is not None]
         time.sleep(0.1)
-    _end(children)
+    _terminate(children)
     return max((abs(child.returncode) for child in children), default=0)
 
 
@@ -139,7 +139,7 @@ def monitoring_address(http: str | None, shard: int) -> str:
     return str(Address(host, port + shard if port else 0))
 
 
-def _single(arguments: list[str]) -> list[str]:
+def _strip_shards_flag(arguments: list[str]) -> list[str]:
     """The arguments without --shards."""
     kept: list[str] = []
     skip = False
@@ -153,7 +153,7 @@ def _single(arguments: list[str]) -> list[str]:
     return kept
 
 
-def _end(children: list[subprocess.Popen[bytes]]) -> None:
+def _terminate(children: list[subprocess.Popen[bytes]]) -> None:
     for child in children:
         child.terminate()
     for child in children:

@@ -12,14 +12,12 @@ from collections.abc import Callable
 Event = Callable[[], None]
 
 
-class Stuck(Exception):
+class Deadlock(Exception):
     """No event is left although the simulated job is not done: a bug."""
 
 
-class Clock:
+class VirtualClock:
     """Seconds since the start of the simulation, and the scheduled events."""
-
-    __slots__ = ("_count", "_events", "now")
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -35,6 +33,6 @@ class Clock:
         """Run events until ``done``; Stuck if none is left before that."""
         while not done():
             if not self._events:
-                raise Stuck(f"nothing happens after {self.now:.6f} s")
+                raise Deadlock(f"nothing happens after {self.now:.6f} s")
             self.now, _, event = heapq.heappop(self._events)
             event()

@@ -99,17 +99,17 @@ def _carry(
     waiting = sorted(sent, key=lambda each: each.ready)
     arrived = [0.0] * count
     queue: list[tuple[float, int, float]] = []
-    now, place = free, 0
-    while place < len(waiting) or queue:
+    now, index = free, 0
+    while index < len(waiting) or queue:
         if not queue:
-            now = max(now, waiting[place].ready)
-        while place < len(waiting) and waiting[place].ready <= now:
-            each = waiting[place]
+            now = max(now, waiting[index].ready)
+        while index < len(waiting) and waiting[index].ready <= now:
+            each = waiting[index]
             key = float(min(each.layers)) if urgent else each.ready
-            heapq.heappush(queue, (key, place, each.nbytes * cost))
-            place += 1
+            heapq.heappush(queue, (key, index, each.nbytes * cost))
+            index += 1
         key, which, left = heapq.heappop(queue)
-        until = waiting[place].ready if urgent and place < len(waiting) else float("inf")
+        until = waiting[index].ready if urgent and index < len(waiting) else float("inf")
         if now + left > until:
             heapq.heappush(queue, (key, which, left - (until - now)))
             now = until

@@ -13,7 +13,7 @@ from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import Schedule
 
 
-class Piece(NamedTuple):
+class SliceVersion(NamedTuple):
     """A slice of one version, in flight."""
 
     unit: int
@@ -22,7 +22,7 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class SimulatedJob:
     """layers_of, units_of: the layers of each unit, and the units of each layer; frame_bytes: size
     of the real slices that a simulated one stands for."""
 
@@ -39,7 +39,7 @@ class Job:
         """Priority of a unit: that of its first layer in forward order."""
         return min(self.layers_of[unit])
 
-    def frames(self, piece: Piece, copies: float) -> float:
+    def frames(self, piece: SliceVersion, copies: float) -> float:
         """Number of real frames that a simulated one with ``copies`` copies stands for."""
         return max(1.0, copies * piece.slice.length / self.frame_bytes)
 
@@ -59,7 +59,7 @@ class Job:
         return Bounds().slack(self.slice_bytes)
 
 
-def describe(
+def build_job(
     profile: Profile,
     schedule: Schedule,
     *,
@@ -68,13 +68,13 @@ def describe(
     frame_bytes: int,
     pack_bytes: int,
     weights: tuple[float, ...],
-) -> Job:
+) -> SimulatedJob:
     """The job of a model: its table and layout, packed in the order of the backward pass."""
     table, layer_of = Table(), []
     for number, layer in enumerate(profile.layers):
-        for place, count in enumerate(layer.tensors):
+        for index, count in enumerate(layer.tensors):
             table.append(
-                TensorSpec(f"{number}.{place}", "float32", "float32", (count,), Policy(pack="job"))
+                TensorSpec(f"{number}.{index}", "float32", "float32", (count,), Policy(pack="job"))
             )
             layer_of.append(number)
     order = sorted(range(len(table)), key=lambda key: (-layer_of[key], key))
@@ -94,4 +94,6 @@ def describe(
         tuple(key for key, layers in layers_of.items() if number in layers)
         for number in range(len(profile.layers))
     )
-    return Job(profile, layout, schedule, barrier, slice_bytes, frame_bytes, layers_of, units_of)
+    return SimulatedJob(
+        profile, layout, schedule, barrier, slice_bytes, frame_bytes, layers_of, units_of
+    )

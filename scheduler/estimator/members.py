@@ -12,58 +12,46 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from gradsum.proto.data import Grant
-from gradsum.scheduler.estimator.clock import Clock
-from gradsum.scheduler.estimator.job import Job, Piece
-from gradsum.scheduler.estimator.network import Machine, Network
-from gradsum.scheduler.estimator.threads import Hands, Traffic
+from gradsum.scheduler.estimator.clock import VirtualClock
+from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
+from gradsum.scheduler.estimator.network import Network, SimulatedMachine
+from gradsum.scheduler.estimator.threads import BatchingThread, Traffic
 from gradsum.scheduler.transfer.bandwidth import Uplink
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Inflow, Skew
 from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
-class Receiver(Protocol):
+class SliceReceiver(Protocol):
     """A member that slices are sent to."""
 
-    machine: Machine
+    machine: SimulatedMachine
 
-    def arrive(self, sender: int, piece: Piece, offset: int) -> None:
+    def arrive(self, sender: int, piece: SliceVersion, offset: int) -> None:
         """A slice has arrived over the link."""
 
 
 class _Lane(NamedTuple):
-    receiver: Receiver
+    receiver: SliceReceiver
     out: float
     into: float
     frames: float
 
 
-class Outlet:
+class SendPort:
     """The queue and link of one member; ``number`` identifies it to receivers."""
-
-    __slots__ = (
-        "_clock",
-        "_job",
-        "_lanes",
-        "_machine",
-        "_network",
-        "_number",
-        "_queue",
-        "_uplink",
-        "hands",
-    )
 
     def __init__(
         self,
         number: int,
-        clock: Clock,
+        clock: VirtualClock,
         network: Network,
-        machine: Machine,
-        job: Job,
-        hands: Hands,
-        queue: TransferQueue[Piece],
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: BatchingThread,
+        queue: TransferQueue[SliceVersion],
     ) -> None:
         """hands: the thread that sends from this queue, and receives."""
-        self.hands = hands
+        self.thread = thread
         self._number = number
         self._clock = clock
         self._network = network
@@ -72,10 +60,10 @@ class Outlet:
         self._queue = queue
         self._uplink = Uplink()
         self._lanes: dict[int, _Lane] = {}
-        hands.serve(self._depart)
+        thread.serve(self._depart)
 
     def open(
-        self, lane: int, receiver: Receiver, *, out: float, into: float, frames: float
+        self, lane: int, receiver: SliceReceiver, *, out: float, into: float, frames: float
     ) -> None:
         """Add a receiver, whose first window is free. out, into: how many times the bytes of a
         slice load this machine's link, and the receiver's; frames: how many copies of it the thread
@@ -83,28 +71,30 @@ class Outlet:
         self._lanes[lane] = _Lane(receiver, out, into, frames)
         self._queue.open(lane, self._job.window)
 
-    def push(self, lane: int, piece: Piece, priority: int) -> None:
+    def push(self, lane: int, piece: SliceVersion, priority: int) -> None:
         """Queue a slice."""
         self._queue.push(lane, priority, piece)
 
-    def take(self, lane: int, piece: Piece, event: Callable[[], None], added: float = 0.0) -> None:
+    def take(
+        self, lane: int, piece: SliceVersion, event: Callable[[], None], added: float = 0.0
+    ) -> None:
         """A slice has arrived from a lane's member: handle it when the thread is free. added: how
         many copies of it the thread adds."""
-        self.hands.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
+        self.thread.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
 
-    def _count_traffic(self, lane: int, piece: Piece) -> Traffic:
+    def _count_traffic(self, lane: int, piece: SliceVersion) -> Traffic:
         """Count a slice's frames and bytes. Within a machine, bytes stay in shared memory."""
         receiver, _, _, copies = self._lanes[lane]
         remote = 1 - 1 / self._machine.count if receiver.machine is self._machine else 1
         return self._job.frames(piece, copies), remote * copies * piece.slice.length
 
-    def heard(self, lane: int, grant: Grant) -> None:
+    def apply_grant(self, lane: int, grant: Grant) -> None:
         """Apply a receiver's grant."""
         before = self._queue.arrived
         self._queue.grant(self._queue.lanes[lane], *grant)
         self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
         self._queue.bound = self._job.schedule.bound(self._uplink.bound, self._job.slice_bytes)
-        self.hands.pump()
+        self.thread.pump()
 
     def _depart(self) -> Traffic | None:
         departure = next(self._queue.departures(), None)
@@ -126,25 +116,25 @@ class Outlet:
         return self._count_traffic(lane.number, piece)
 
 
-class Server(Receiver, Protocol):
+class ServerEndpoint(SliceReceiver, Protocol):
     """What a client knows of a server."""
 
     number: int
-    outlet: Outlet
+    port: SendPort
 
 
-class Client:
+class SimulatedClient:
     """The connections of one member to all servers."""
 
     def __init__(
         self,
         rank: int,
-        clock: Clock,
+        clock: VirtualClock,
         network: Network,
-        machine: Machine,
-        job: Job,
-        hands: Hands,
-        received: Callable[[Piece], None],
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: BatchingThread,
+        received: Callable[[SliceVersion], None],
         workers: int = 1,
     ) -> None:
         """received: called with each sum. workers: how many this one stands for."""
@@ -155,45 +145,45 @@ class Client:
         self._network = network
         self._job = job
         self._received = received
-        self._shards: Sequence[Server] = ()
-        queue = TransferQueue[Piece](urgent=job.schedule.urgent_pushes)
-        self.outlet = Outlet(rank, clock, network, machine, job, hands, queue)
+        self._shards: Sequence[ServerEndpoint] = ()
+        queue = TransferQueue[SliceVersion](urgent=job.schedule.urgent_pushes)
+        self.port = SendPort(rank, clock, network, machine, job, thread, queue)
 
-    def connect(self, shards: Sequence[Server]) -> None:
+    def connect(self, shards: Sequence[ServerEndpoint]) -> None:
         """Know the servers, or the machine's relay alone; the first windows are free."""
         self._shards = shards
         for shard in shards:
             copies = self.workers * self.machine.count / shard.machine.count
-            self.outlet.open(shard.number, shard, out=self.workers, into=copies, frames=1)
+            self.port.open(shard.number, shard, out=self.workers, into=copies, frames=1)
 
-    def push(self, piece: Piece) -> None:
+    def push(self, piece: SliceVersion) -> None:
         """Queue a slice for its server."""
         lane = piece.slice.server if len(self._shards) > 1 else 0  # a relay takes every slice
-        self.outlet.push(lane, piece, self._job.priority(piece.unit))
+        self.port.push(lane, piece, self._job.priority(piece.unit))
 
-    def arrive(self, shard: int, piece: Piece, offset: int) -> None:
+    def arrive(self, shard: int, piece: SliceVersion, offset: int) -> None:
         """A sum has arrived over the link."""
-        self.outlet.take(shard, piece, lambda: self._receive(shard, piece, offset))
+        self.port.take(shard, piece, lambda: self._receive(shard, piece, offset))
 
-    def _receive(self, shard: int, piece: Piece, offset: int) -> None:
-        target, limit = self._shards[shard].outlet, offset + self._job.window
-        self._network.tell(lambda: target.heard(self.rank, (offset, limit, limit)))
+    def _receive(self, shard: int, piece: SliceVersion, offset: int) -> None:
+        target, limit = self._shards[shard].port, offset + self._job.window
+        self._network.tell(lambda: target.apply_grant(self.rank, (offset, limit, limit)))
         self._received(piece)
-        self.outlet.hands.pump()
+        self.port.thread.pump()
 
 
-class Shard:
+class SimulatedServer:
     """Adds slices. Grants credit on arrival, held to the slowest active sender (F1, F2)."""
 
     def __init__(
         self,
         number: int,
-        clock: Clock,
+        clock: VirtualClock,
         network: Network,
-        machine: Machine,
-        job: Job,
-        hands: Hands,
-        clients: Sequence[Client],
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: BatchingThread,
+        clients: Sequence[SimulatedClient],
     ) -> None:
         self.number = number
         self.machine = machine
@@ -201,24 +191,24 @@ class Shard:
         self._network = network
         self._job = job
         self._clients = clients
-        queue = TransferQueue[Piece](urgent=job.schedule.urgent_replies)
-        self.outlet = Outlet(number, clock, network, machine, job, hands, queue)
+        queue = TransferQueue[SliceVersion](urgent=job.schedule.urgent_replies)
+        self.port = SendPort(number, clock, network, machine, job, thread, queue)
         self._skew = Skew(job.slack)
         self._inflows = [Inflow() for _ in clients]
-        self._copies: Counter[Piece] = Counter()
-        self._look = False
+        self._copies: Counter[SliceVersion] = Counter()
+        self._recheck_pending = False
         self._added: list[float] = []
         for client in clients:
             machines = client.machine.count / machine.count
             copies = client.workers * machines
-            self.outlet.open(client.rank, client, out=copies, into=client.workers, frames=copies)
+            self.port.open(client.rank, client, out=copies, into=client.workers, frames=copies)
             self._added.append(copies - machines)
 
-    def arrive(self, rank: int, piece: Piece, offset: int) -> None:
+    def arrive(self, rank: int, piece: SliceVersion, offset: int) -> None:
         """A push has arrived over the link."""
-        self.outlet.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
+        self.port.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
 
-    def _receive(self, rank: int, piece: Piece, offset: int) -> None:
+    def _receive(self, rank: int, piece: SliceVersion, offset: int) -> None:
         inflow = self._inflows[rank]
         inflow.seen, inflow.last = offset, self._clock.now
         inflow.progress += piece.slice.length
@@ -227,17 +217,17 @@ class Shard:
         if self._copies[piece] == len(self._clients):
             del self._copies[piece]
             self._complete(piece)
-        self.outlet.hands.pump()
+        self.port.thread.pump()
 
-    def _complete(self, piece: Piece) -> None:
+    def _complete(self, piece: SliceVersion) -> None:
         """The sum of all copies is here."""
         self._answer(piece)
 
-    def _answer(self, piece: Piece) -> None:
+    def _answer(self, piece: SliceVersion) -> None:
         """Queue a sum for all clients."""
         priority = self._job.priority(piece.unit)
         for reader in self._clients:
-            self.outlet.push(reader.rank, piece, priority)
+            self.port.push(reader.rank, piece, priority)
 
     def _grants(self) -> None:
         """Send the grants that have changed; check again while a sender is held back."""
@@ -247,61 +237,63 @@ class Shard:
         told = [inflow.told for inflow in self._inflows]
         held = any(hold < limit for _, hold, limit in told)
         quiet = self._clock.now - max(inflow.last for inflow in self._inflows)
-        if held and not self._look and quiet < 2 * ACTIVE:  # after that, time alone changes nothing
-            self._look = True
-            self._clock.at(self._clock.now + ACTIVE, self._looked)
+        if (
+            held and not self._recheck_pending and quiet < 2 * ACTIVE
+        ):  # after that, time alone changes nothing
+            self._recheck_pending = True
+            self._clock.at(self._clock.now + ACTIVE, self._recheck)
 
-    def _tell(self, client: Client) -> None:
+    def _tell(self, client: SimulatedClient) -> None:
         inflow = self._inflows[client.rank]
         grant = inflow.grant(self._job.window, self._skew)
         if grant > inflow.told:
             inflow.told = grant
-            self._network.tell(lambda: client.outlet.heard(self.number, grant))
+            self._network.tell(lambda: client.port.apply_grant(self.number, grant))
 
-    def _looked(self) -> None:
-        self._look = False
+    def _recheck(self) -> None:
+        self._recheck_pending = False
         self._grants()
 
 
-class Relay(Shard):
+class SimulatedRelay(SimulatedServer):
     """A server whose sums are complete when those of all machines have come from upstream."""
 
     def __init__(
         self,
         rank: int,
-        clock: Clock,
+        clock: VirtualClock,
         network: Network,
-        machine: Machine,
-        job: Job,
-        hands: Hands,
-        workers: Client,
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: BatchingThread,
+        workers: SimulatedClient,
     ) -> None:
         """rank: of the machine, among those that push to the servers. hands: the thread of the
         machine's server. workers: all those of the machine."""
-        super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, hands, [workers])
-        self.upstream = Client(rank, clock, network, machine, job, hands, self._answer)
+        super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, thread, [workers])
+        self.upstream = SimulatedClient(rank, clock, network, machine, job, thread, self._answer)
         workers.connect([self])
 
-    def _complete(self, piece: Piece) -> None:
+    def _complete(self, piece: SliceVersion) -> None:
         self.upstream.push(piece)
 
 
-class Replica:
+class SimulatedWorker:
     """begins: virtual start times of the steps; waited: seconds in which it computed nothing."""
 
     def __init__(
         self,
         rank: int,
-        clock: Clock,
+        clock: VirtualClock,
         network: Network,
-        machine: Machine,
-        job: Job,
-        hands: Hands,
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: BatchingThread,
         workers: int = 1,
     ) -> None:
         """workers: how many of the machine this one stands for."""
-        self.client = Client(
-            rank, clock, network, machine, job, hands, self._received, workers=workers
+        self.client = SimulatedClient(
+            rank, clock, network, machine, job, thread, self._received, workers=workers
         )
         self.begins: list[float] = []
         self.waited = 0.0
@@ -351,7 +343,7 @@ class Replica:
             self._unready[key] -= 1
             if not self._unready[key]:
                 self._submit(key)
-        self.client.outlet.hands.pump()
+        self.client.port.thread.pump()
         self._layer -= 1
         if self._layer < 0:
             self.begin()
@@ -362,9 +354,9 @@ class Replica:
         unit = self._job.units[key]
         self._missing[key] = len(unit.slices)
         for each in unit.slices:
-            self.client.push(Piece(key, each, self._version))
+            self.client.push(SliceVersion(key, each, self._version))
 
-    def _received(self, piece: Piece) -> None:
+    def _received(self, piece: SliceVersion) -> None:
         """The sum of a slice is here."""
         self._missing[piece.unit] -= 1
         if not self._missing[piece.unit]:

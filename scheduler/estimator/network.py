@@ -10,13 +10,11 @@ bytes are then those of one of them.
 
 from __future__ import annotations
 
-from gradsum.scheduler.estimator.clock import Clock, Event
+from gradsum.scheduler.estimator.clock import Event, VirtualClock
 
 
-class Way:
+class LinkDirection:
     """One direction of a link."""
-
-    __slots__ = ("carried", "free", "rate")
 
     def __init__(self, rate: float) -> None:
         self.rate = rate
@@ -31,29 +29,30 @@ class Way:
         return begin, self.free
 
 
-class Machine:
+class SimulatedMachine:
     """A link of ``rate`` bytes/s each way; ``count``: machines that this one stands for."""
-
-    __slots__ = ("count", "down", "up")
 
     def __init__(self, rate: float, count: float = 1) -> None:
         self.count = count
-        self.up = Way(rate)
-        self.down = Way(rate)
+        self.up = LinkDirection(rate)
+        self.down = LinkDirection(rate)
 
 
 class Network:
     """Delivers frames between machines."""
 
-    __slots__ = ("_clock", "_latency")
-
-    def __init__(self, clock: Clock, latency: float) -> None:
+    def __init__(self, clock: VirtualClock, latency: float) -> None:
         """latency: seconds between two machines, in addition to the time for the bytes."""
         self._clock = clock
         self._latency = latency
 
     def send(
-        self, source: Machine, target: Machine, out: float, into: float, deliver: Event
+        self,
+        source: SimulatedMachine,
+        target: SimulatedMachine,
+        out: float,
+        into: float,
+        deliver: Event,
     ) -> None:
         """Send a frame of ``out`` bytes on the sender's link and ``into`` on the receiver's."""
         if source is target:

@@ -123,8 +123,8 @@ def _resnet50() -> Iterator[tuple[str, tuple[int, ...], float]]:
 
 
 def _gpt2() -> Iterator[tuple[str, tuple[int, ...], float]]:
-    width, tokens, letters = 768, 1024, 50257
-    yield "embedding", (letters * width, tokens * width), float(tokens * width)
+    width, tokens, vocabulary = 768, 1024, 50257
+    yield "embedding", (vocabulary * width, tokens * width), float(tokens * width)
     for number in range(12):
         attention = tokens * tokens * width * 2
         for name, inputs, outputs, more in (
@@ -137,7 +137,7 @@ def _gpt2() -> Iterator[tuple[str, tuple[int, ...], float]]:
             work = float(inputs * outputs * tokens + more)
             yield f"block{number}.{name}", (*norm, inputs * outputs, outputs), work
     yield "norm", (width, width), float(tokens * width)
-    yield "head", (), float(letters * width * tokens)  # tied to the embedding
+    yield "head", (), float(vocabulary * width * tokens)  # tied to the embedding
 
 
 _SOURCES: Final[Mapping[str, Callable[[], Iterator[tuple[str, tuple[int, ...], float]]]]] = (

@@ -11,14 +11,19 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from gradsum.scheduler.estimator.clock import Clock
+from gradsum.scheduler.estimator.clock import VirtualClock
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
 from gradsum.scheduler.estimator.costs import Cost
-from gradsum.scheduler.estimator.job import Job, describe
-from gradsum.scheduler.estimator.members import Client, Relay, Replica, Shard
-from gradsum.scheduler.estimator.network import Machine, Network
+from gradsum.scheduler.estimator.job import SimulatedJob, build_job
+from gradsum.scheduler.estimator.members import (
+    SimulatedClient,
+    SimulatedRelay,
+    SimulatedServer,
+    SimulatedWorker,
+)
+from gradsum.scheduler.estimator.network import Network, SimulatedMachine
 from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.estimator.threads import Cores, Hands, Prompt
+from gradsum.scheduler.estimator.threads import BatchingThread, Cores, EagerThread
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 
 WARMUP: Final = 2  # steps until the state is steady
@@ -53,7 +58,7 @@ def simulate(
     """A step in steady state. slice_bytes None: that of the preset, or what fits the links."""
     size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
     workers, extras = cluster.groups()
-    job = describe(
+    job = build_job(
         profile,
         schedule,
         barrier=barrier,
@@ -62,8 +67,8 @@ def simulate(
         frame_bytes=size,
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
     )
-    clock = Clock()
-    machines = [Machine(group.rate, group.count) for group in (*workers, *extras)]
+    clock = VirtualClock()
+    machines = [SimulatedMachine(group.rate, group.count) for group in (*workers, *extras)]
     replicas = _members(job, clock, cluster, machines, len(workers))
     for replica in replicas:
         replica.begin()
@@ -83,47 +88,53 @@ def simulate(
     )
 
 
-def _create_server_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
     """Model the shards of a server as one thread that is as fast as all of them."""
-    cpu, thread = cluster.cpu, Prompt if cluster.per_machine > 1 else Hands
+    cpu, thread = cluster.cpu, EagerThread if cluster.per_machine > 1 else BatchingThread
     costs, shards = cpu.server, cpu.shards
     pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
     own = Cost(costs.protocol.frame / shards, costs.protocol.byte / shards)
     return thread(clock, own, ADDS * shards, pools)
 
 
-def _create_worker_thread(clock: Clock, cluster: Cluster, cores: Cores) -> Hands:
+def _create_worker_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
     """Model one worker of a machine, and charge the machine's cores for all of them."""
     costs, count = cluster.cpu.worker, cluster.per_machine
     together = Cost(count * costs.total.frame, count * costs.total.byte)
     pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)
-    return Hands(clock, costs.protocol, pools=pools)
+    return BatchingThread(clock, costs.protocol, pools=pools)
 
 
 def _members(
-    job: Job, clock: Clock, cluster: Cluster, machines: list[Machine], workers: int
-) -> list[Replica]:
+    job: SimulatedJob,
+    clock: VirtualClock,
+    cluster: Cluster,
+    machines: list[SimulatedMachine],
+    workers: int,
+) -> list[SimulatedWorker]:
     network = Network(clock, cluster.latency)
     cpu = cluster.cpu
     cores = [Cores(cpu.cores or inf) for _ in machines]
     if cpu.shared:
         cores = [Cores((cpu.cores or inf) / cluster.scale)] * len(machines)
     servers = [_create_server_thread(clock, cluster, each) for each in cores]
-    replicas: list[Replica] = []
-    clients: list[Client] = []
+    replicas: list[SimulatedWorker] = []
+    clients: list[SimulatedClient] = []
     for rank, machine in enumerate(machines[:workers]):
-        hands, count = _create_worker_thread(clock, cluster, cores[rank]), cluster.per_machine
+        thread, count = _create_worker_thread(clock, cluster, cores[rank]), cluster.per_machine
         if cluster.relayed:
-            inside = Network(clock, 0.0), Machine(inf)
-            replica = Replica(0, clock, *inside, job, hands, count)
-            relay = Relay(rank, clock, network, machine, job, servers[rank], replica.client)
+            inside = Network(clock, 0.0), SimulatedMachine(inf)
+            replica = SimulatedWorker(0, clock, *inside, job, thread, count)
+            relay = SimulatedRelay(
+                rank, clock, network, machine, job, servers[rank], replica.client
+            )
             clients.append(relay.upstream)
         else:
-            replica = Replica(rank, clock, network, machine, job, hands, count)
+            replica = SimulatedWorker(rank, clock, network, machine, job, thread, count)
             clients.append(replica.client)
         replicas.append(replica)
     shards = [
-        Shard(number, clock, network, machine, job, servers[number], clients)
+        SimulatedServer(number, clock, network, machine, job, servers[number], clients)
         for number, machine in enumerate(machines)
     ]
     for client in clients:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from math import inf
 
-from gradsum.scheduler.estimator.clock import Clock, Event
+from gradsum.scheduler.estimator.clock import Event, VirtualClock
 from gradsum.scheduler.estimator.costs import Cost
 
 Traffic = tuple[float, float]
@@ -17,8 +17,6 @@ Traffic = tuple[float, float]
 
 class Cores:
     """Cores or threads that share their work evenly, in order of arrival."""
-
-    __slots__ = ("_count", "_free")
 
     def __init__(self, count: float) -> None:
         self._count = count
@@ -30,14 +28,12 @@ class Cores:
         return self._free
 
 
-class Hands:
+class BatchingThread:
     """A thread that handles all frames that have arrived before it sends any."""
-
-    __slots__ = ("_adds", "_clock", "_cost", "_free", "_planned", "_pools", "_senders")
 
     def __init__(
         self,
-        clock: Clock,
+        clock: VirtualClock,
         cost: Cost,
         adds: float = inf,
         pools: Sequence[tuple[Cores, Cost, float]] = (),
@@ -73,7 +69,7 @@ class Hands:
                 return
             self._charge(traffic)
         self._planned = True
-        self._clock.at(self._free, self._again)
+        self._clock.at(self._free, self._resume)
 
     def _charge(self, traffic: Traffic, added: float = 0.0) -> None:
         now = self._clock.now
@@ -81,19 +77,17 @@ class Hands:
         for pool, cost, adds in self._pools:
             self._free = max(self._free, pool.reserve(now, cost.seconds(*traffic) + added / adds))
 
-    def _again(self) -> None:
+    def _resume(self) -> None:
         self._planned = False
         self.pump()
 
 
-class Prompt(Hands):
+class EagerThread(BatchingThread):
     """A thread that sends what it may after each frame that it has handled.
 
     Servers do. It matters where several workers of a machine keep one busy for as long as they have
     gradients: no sum would leave before the last of them.
     """
-
-    __slots__ = ()
 
     def pump(self) -> None:
         """Send all frames that may be sent; those that have arrived wait for it."""

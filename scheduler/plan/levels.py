@@ -34,7 +34,7 @@ def local_plan(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
     }
     empty = ServerInfo(0, 0, "", "", 0.0)
     servers = tuple(
-        _at_index(taken.get(place, empty), place, 1.0) for place in range(max(taken) + 1)
+        _at_index(taken.get(index, empty), index, 1.0) for index in range(max(taken) + 1)
     )
     lost = (
         (local_server_index(s, generation), known, len(servers))
@@ -95,11 +95,11 @@ def after_fence(
 ) -> Machine:
     """A machine in the plan that follows a fence. before: in the plan until then, whose lost relays
     leave empty places."""
-    places = () if before is None else before.relays
-    if places and places[-1].incarnation == relay.incarnation:
-        places = places[:-1]
-    empty = (ServerInfo(place, 0, "", "", 0.0) for place in range(len(places)))
-    return Machine(number, tuple(sorted(ranks)), (*empty, _at_index(relay, len(places), 1.0)))
+    entries = () if before is None else before.relays
+    if entries and entries[-1].incarnation == relay.incarnation:
+        entries = entries[:-1]
+    empty = (ServerInfo(index, 0, "", "", 0.0) for index in range(len(entries)))
+    return Machine(number, tuple(sorted(ranks)), (*empty, _at_index(relay, len(entries), 1.0)))
 
 
 def replace_relay(
@@ -111,14 +111,14 @@ def replace_relay(
     def with_successor(machine: Machine) -> Machine:
         if machine.number != number:
             return machine
-        place = len(machine.relays)
+        index = len(machine.relays)
         return machine._replace(
-            relays=(*machine.relays, _at_index(relay, place, 0.0)),
-            lost=(*machine.lost, (place - 1, tensors, place + 1)),
+            relays=(*machine.relays, _at_index(relay, index, 0.0)),
+            lost=(*machine.lost, (index - 1, tensors, index + 1)),
         )
 
     return message._replace(machines=tuple(map(with_successor, message.machines)))
 
 
-def _at_index(relay: ServerInfo, place: int, weight: float) -> ServerInfo:
-    return relay._replace(number=place, weight=weight)
+def _at_index(relay: ServerInfo, index: int, weight: float) -> ServerInfo:
+    return relay._replace(number=index, weight=weight)

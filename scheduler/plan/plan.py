@@ -109,14 +109,14 @@ class Plan:
     @property
     def dead(self) -> frozenset[int]:
         """Places of lost servers, before or since the fence."""
-        gone = {place for place, *_ in self.message.lost}
+        gone = {index for index, *_ in self.message.lost}
         return frozenset(gone | {p for p, s in enumerate(self.servers) if not s.incarnation})
 
     @property
     def alive(self) -> list[int]:
         """Places of the remaining servers."""
         dead = self.dead
-        return [place for place in range(len(self.servers)) if place not in dead]
+        return [index for index in range(len(self.servers)) if index not in dead]
 
     def base(self, key: int, table: Table) -> int:
         """The version at which all clocks of a key start; the next one is pushed first."""

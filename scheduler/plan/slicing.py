@@ -64,20 +64,6 @@ class Unit(NamedTuple):
 class Layout:
     """The units of a table under one plan; ``extend`` adds new tensors."""
 
-    __slots__ = (
-        "_clocks",
-        "_heirs",
-        "_lost",
-        "_pack_bytes",
-        "_packing",
-        "_shares",
-        "_slice_bytes",
-        "_table",
-        "known",
-        "unit_of",
-        "units",
-    )
-
     def __init__(
         self,
         table: Table,
@@ -101,7 +87,7 @@ class Layout:
         self._slice_bytes = min(slice_bytes, MAX_SLICE)
         self._shares = Shares(weights)
         self._lost = lost
-        self._heirs = [
+        self._successors = [
             Shares(_without(weights[:width], {gone for gone, _, _ in lost[: turn + 1]}))
             for turn, (_, _, width) in enumerate(lost)
         ]
@@ -129,7 +115,7 @@ class Layout:
         sizes: dict[tuple[Policy, str, int], int] = {}
         for key in self._packing:
             spec = self._table[key]
-            if key >= packed or not self._small(spec):
+            if key >= packed or not self._is_packable(spec):
                 self._add((key,))
                 continue
             group = (spec.policy, spec.wire, self._clocks.get(key, spec.first - 1))
@@ -145,7 +131,7 @@ class Layout:
             if waiting:
                 self._add(tuple(waiting))
 
-    def _small(self, spec: TensorSpec) -> bool:
+    def _is_packable(self, spec: TensorSpec) -> bool:
         packs = spec.policy.pack != "" and numbers_of(spec.wire) == 1
         return packs and 0 < spec.nbytes < self._pack_bytes
 
@@ -178,38 +164,36 @@ class Layout:
         if numbers_of(wire) > 1:
             dense = min(DENSE * self._slice_bytes, MAX_SLICE - 4)  # the sum is no larger
             most = min(most, dense // (4 * numbers_of(wire)))
-            unit = self._shares.anew()
+            unit = self._shares.empty_copy()
         step = max(most, 1) * element
         slices: list[Slice] = []
         for number, offset in enumerate(range(0, max(nbytes, 1), step)):
             length = min(step, nbytes - offset)
-            slices.append(Slice(number, offset, length, *self._deal(key, length, unit)))
+            slices.append(Slice(number, offset, length, *self._assign(key, length, unit)))
         return tuple(slices)
 
-    def _deal(self, key: int, length: int, unit: Shares | None) -> tuple[int, bool]:
+    def _assign(self, key: int, length: int, unit: Shares | None) -> tuple[int, bool]:
         """The server of these bytes, and whether a lost one had them since the last fence."""
-        server, moved = self._shares.deal(length, unit), False
-        for (gone, known, _), heirs in zip(self._lost, self._heirs, strict=True):
+        server, moved = self._shares.assign(length, unit), False
+        for (gone, known, _), successors in zip(self._lost, self._successors, strict=True):
             if server == gone:
-                server, moved = heirs.deal(length), moved or key < known
+                server, moved = successors.assign(length), moved or key < known
         return server, moved
 
 
 class Shares:
     """Deals slices so that at every moment each server has its share of the bytes."""
 
-    __slots__ = ("_assigned", "_total", "_weights")
-
     def __init__(self, weights: tuple[float, ...]) -> None:
         self._weights = tuple(weight / sum(weights) for weight in weights)
         self._assigned = [0] * len(weights)
         self._total = 0
 
-    def anew(self) -> Shares:
+    def empty_copy(self) -> Shares:
         """The same shares, of nothing yet."""
         return Shares(self._weights)
 
-    def deal(self, length: int, unit: Shares | None = None) -> int:
+    def assign(self, length: int, unit: Shares | None = None) -> int:
         """The server furthest behind its share, with these bytes counted; ties: the lower index.
         unit: what counts first, in whole bytes."""
         self._total += length
@@ -217,20 +201,23 @@ class Shares:
             unit._total += length
         server = max(
             (index for index, weight in enumerate(self._weights) if weight > 0),
-            key=lambda index: (0 if unit is None else round(unit._lack(index)), self._lack(index)),
+            key=lambda index: (
+                0 if unit is None else round(unit._deficit(index)),
+                self._deficit(index),
+            ),
         )
         self._assigned[server] += length
         if unit is not None:
             unit._assigned[server] += length
         return server
 
-    def _lack(self, index: int) -> float:
+    def _deficit(self, index: int) -> float:
         return self._weights[index] * self._total - self._assigned[index]
 
 
 def _without(weights: tuple[float, ...], gone: Set[int]) -> tuple[float, ...]:
     """The weights of the remaining servers; equal ones if they had none."""
-    left = tuple(0.0 if place in gone else weight for place, weight in enumerate(weights))
+    left = tuple(0.0 if index in gone else weight for index, weight in enumerate(weights))
     if sum(left) > 0:
         return left
-    return tuple(float(place not in gone) for place in range(len(weights)))
+    return tuple(float(index not in gone) for index in range(len(weights)))

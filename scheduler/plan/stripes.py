@@ -62,21 +62,17 @@ class StripePolicy(Policy):
 class _Striped(Layout):
     """Assigns slices to stripes, in the same way on both levels."""
 
-    __slots__ = ("_stripes",)
-
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:
         self._stripes = Shares((1.0,) * stripes)
         super().__init__(table, **options)
 
     def _assign_stripes(self, unit: Unit) -> list[tuple[Slice, int]]:
-        coded = self._stripes.anew() if numbers_of(unit.wire) > 1 else None
-        return [(slice_, self._stripes.deal(slice_.length, coded)) for slice_ in unit.slices]
+        coded = self._stripes.empty_copy() if numbers_of(unit.wire) > 1 else None
+        return [(slice_, self._stripes.assign(slice_.length, coded)) for slice_ in unit.slices]
 
 
 class InnerLayout(_Striped):
     """The layout inside a machine: each slice goes to the current process of its shard."""
-
-    __slots__ = ("_shards",)
 
     def __init__(
         self, table: Table, stripes: int, shards: Sequence[Machine], **options: Any
@@ -89,8 +85,8 @@ class InnerLayout(_Striped):
         for slice_, stripe in self._assign_stripes(unit):
             shard = self._shards[stripe % len(self._shards)]
             moved = any(unit.key < known for _, known, _ in shard.lost)
-            place = local_server_index(shard, len(shard.relays) - 1)
-            slices.append(slice_._replace(server=place, moved=moved))
+            index = local_server_index(shard, len(shard.relays) - 1)
+            slices.append(slice_._replace(server=index, moved=moved))
         super()._store(unit._replace(slices=tuple(slices)))
 
 
@@ -100,8 +96,6 @@ class OuterLayout(_Striped):
     The first of them keeps the key; the others add multiples of KEY_STRIDE. ``outer`` maps the id
     of a slice inside a machine to its id here, and ``inner`` maps it back.
     """
-
-    __slots__ = ("inner", "outer")
 
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:
         self.inner: dict[SliceId, SliceId] = {}

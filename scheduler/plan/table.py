@@ -70,8 +70,6 @@ class TensorSpec(NamedTuple):
 class Table:
     """Append-only list of specs; a tensor's key is its index."""
 
-    __slots__ = ("_digests", "_keys", "_specs", "nbytes", "running")
-
     def __init__(self) -> None:
         self.nbytes = 0  # of all tensors together, as they are sent
         self.running = ""  # the first running value

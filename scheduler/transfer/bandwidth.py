@@ -20,26 +20,26 @@ BREAK_EVEN: Final = 256 << 10  # bytes of a frame that cost about as much as its
 class FrameCostMeter:
     """Measures the fixed CPU ``seconds`` per frame; DEFAULT_FRAME_SECONDS until it is known."""
 
-    __slots__ = ("_before", "_samples", "seconds")
-
     def __init__(self) -> None:
         self.seconds = DEFAULT_FRAME_SECONDS
         self._before: tuple[float, int, int] | None = None
         self._samples: dict[int, deque[float]] = {}  # by log2 of the mean frame size
 
-    def look(self, worked: float, frames: int, nbytes: int) -> float:
+    def update(self, worked: float, frames: int, nbytes: int) -> float:
         """The seconds per frame. worked: processor time of the thread so far; frames, nbytes: what
         it has sent so far. It receives as much."""
         if self._before is None or frames < self._before[1]:  # the counters of another job
             self._before = worked, frames, nbytes
-        before, told, sent = self._before
-        if 2 * (frames - told) >= MIN_SAMPLE_FRAMES:
+        before, frames_before, sent = self._before
+        if 2 * (frames - frames_before) >= MIN_SAMPLE_FRAMES:
             self._before = worked, frames, nbytes
-            size = max(nbytes - sent, 0) / (frames - told)
+            size = max(nbytes - sent, 0) / (frames - frames_before)
             samples = self._samples.setdefault(
                 round(math.log2(size + 1)), deque(maxlen=COST_SAMPLES)
             )
-            samples.append((worked - before) / (2 * (frames - told)) / (1 + size / BREAK_EVEN))
+            samples.append(
+                (worked - before) / (2 * (frames - frames_before)) / (1 + size / BREAK_EVEN)
+            )
             self.seconds = min(map(median, self._samples.values()))
         return self.seconds
 
@@ -74,26 +74,24 @@ CAPACITY_TRIM: Final = 8  # the fastest 1/CAPACITY_TRIM of these samples are out
 class _Meter:
     """Samples of a rate, taken while bytes are in flight without a break."""
 
-    __slots__ = ("_lump", "_lumps", "_nbytes", "_since", "samples")
-
-    def __init__(self, keep: int, lumps: int) -> None:
+    def __init__(self, keep: int, min_arrivals: int) -> None:
         """lumps: how many times the largest arrival a sample must hold."""
         self.samples: deque[float] = deque(maxlen=keep)
-        self._lumps = lumps
+        self._min_arrivals = min_arrivals
         self.begin(0.0)
 
     def begin(self, now: float) -> None:
         """Start a sample."""
         self._since = now
-        self._nbytes = self._lump = 0
+        self._nbytes = self._largest = 0
 
     def add(self, nbytes: int, now: float) -> bool:
         """``nbytes`` more have arrived. Returns whether that has completed a sample."""
         self._nbytes += nbytes
-        self._lump = max(self._lump, nbytes)
+        self._largest = max(self._largest, nbytes)
         span = now - self._since
         if span < MIN_SAMPLE_SECONDS or self._nbytes < max(
-            MIN_SAMPLE_BYTES, self._lumps * self._lump
+            MIN_SAMPLE_BYTES, self._min_arrivals * self._largest
         ):
             return False
         self.samples.append(self._nbytes / span)
@@ -148,7 +146,7 @@ class Uplink:
             self._best.add(nbytes, now)
             sampled = self._rates.add(nbytes, now)
         if sampled or (alone and len(self._trips) < RATE_SAMPLES):
-            self._reckon()
+            self._update_estimates()
         self._empty = not left
         if not left:
             self._since = None
@@ -161,7 +159,7 @@ class Uplink:
         """Discard the round trips, which include the transfer of a larger slice."""
         self._trips.clear()
 
-    def _reckon(self) -> None:
+    def _update_estimates(self) -> None:
         """There is a new sample.
 
         The bound uses the best rates and slow round trips. With the usual ones a link whose
@@ -192,5 +190,5 @@ class Uplink:
 
     def describe(self, worked: float) -> dict[str, float]:
         """The counters for heartbeats. worked: processor time of the thread that sends."""
-        work = self._work.look(worked, self._frames, self._nbytes)
+        work = self._work.update(worked, self._frames, self._nbytes)
         return {"uplink": self.rate, "capacity": self.capacity, "work": work}

@@ -40,9 +40,9 @@ class Lane(Generic[T]):
 
     def overtakes(self) -> bool:
         """Return whether the first item is more urgent than all frames in flight."""
-        urgency = self.heap[0][0]
+        first = self.heap[0][0]
         for _, priority, _ in self.frames:
-            if priority <= urgency:
+            if priority <= first:
                 return False
         return True
 

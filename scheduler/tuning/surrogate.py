@@ -24,29 +24,29 @@ LENGTHS: Final = tuple(itertools.product((0.4, 0.8, 1.6, 4.0), repeat=3))
 JITTER: Final = 1e-4  # added to the covariance's diagonal, where values have variance 1
 
 
-class Guess(NamedTuple):
+class Posterior(NamedTuple):
     """Predicted mean and standard deviation of each point."""
 
     mean: Array
     deviation: Array
 
 
-def predict(tried: Array, values: Sequence[float], noise: Sequence[float], at: Array) -> Guess:
+def predict(tried: Array, values: Sequence[float], noise: Sequence[float], at: Array) -> Posterior:
     """The posterior at the rows of ``at``; noise: standard deviation of each measured value."""
     y = np.asarray(values, dtype=np.float64)
-    centre = float(y.mean())
+    center = float(y.mean())
     scale = max(float(y.std()), float(np.median(noise)), 1e-3)
     errors = np.diag((np.asarray(noise) / scale) ** 2 + JITTER)
-    y = (y - centre) / scale
+    y = (y - center) / scale
     length = max(LENGTHS, key=lambda it: _likelihood(_kernel(tried, tried, it) + errors, y))
     factor = np.linalg.cholesky(_kernel(tried, tried, length) + errors)
     cross = np.linalg.solve(factor, _kernel(tried, at, length))
     mean = cross.T @ np.linalg.solve(factor, y)
     variance = np.maximum(1.0 - (cross**2).sum(axis=0), 1e-12)
-    return Guess(mean * scale + centre, np.sqrt(variance) * scale)
+    return Posterior(mean * scale + center, np.sqrt(variance) * scale)
 
 
-def expected_gain(guess: Guess, best: float) -> Array:
+def expected_gain(guess: Posterior, best: float) -> Array:
     """The expected improvement of each point over ``best``, the lowest value."""
     z = (best - guess.mean) / guess.deviation
     density = np.exp(-0.5 * z**2) / math.sqrt(2 * math.pi)

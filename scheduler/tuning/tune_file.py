@@ -19,8 +19,6 @@ _LOG = logging.getLogger("gradsum.coordinator")
 class TuneFile:
     """The records that were in ``path`` at the start, and those added since."""
 
-    __slots__ = ("_path", "records")
-
     def __init__(self, path: Path) -> None:
         self._path = path
         self.records: dict[str, TuneRecord] = {}

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from gradsum.scheduler.tuning.surrogate import Array, Guess, expected_gain, predict
+from gradsum.scheduler.tuning.surrogate import Array, Posterior, expected_gain, predict
 
 SLICES: Final = tuple(1 << power for power in range(16, 23))  # grid: bytes of a slice
 WINDOWS: Final = (2, 4, 8, 16, 32)  # grid: slices that one sender may have in flight
@@ -114,22 +114,6 @@ GRID: Final = tuple(Setting(*it) for it in itertools.product(SLICES, WINDOWS, PA
 class Tuner:
     """The search of one job, which starts from the setting in force."""
 
-    __slots__ = (
-        "_asked",
-        "_budget",
-        "_chosen",
-        "_current",
-        "_first",
-        "_grid",
-        "_guess",
-        "_not_before",
-        "_points",
-        "_recent",
-        "_sample",
-        "_usual",
-        "state",
-    )
-
     def __init__(self, current: Setting, guess: Setting | None = None) -> None:
         """guess: tried first, since it was the best for an earlier job of this kind."""
         self.state = SearchState.SEARCHING
@@ -144,7 +128,7 @@ class Tuner:
         self._asked: Setting | None = None
         self._not_before = 0.0
         self._recent: deque[float] = deque(maxlen=SHIFT_SAMPLES)
-        self._usual: list[float] = []
+        self._baseline: list[float] = []
         self._chosen: Trial | None = None
 
     @property
@@ -172,14 +156,14 @@ class Tuner:
             raise LookupError("the first search has not ended")
         return self._chosen
 
-    def guess(self, settings: tuple[Setting, ...]) -> Guess:
+    def guess(self, settings: tuple[Setting, ...]) -> Posterior:
         """Predicted logarithms of the step times of these settings; needs a tried point."""
         points = self.points
         return predict(
-            _places(tuple(p.setting for p in points)),
+            _normalize(tuple(p.setting for p in points)),
             [math.log(p.seconds) for p in points],
             [p.noise for p in points],
-            _places(settings),
+            _normalize(settings),
         )
 
     def step(self, event: Event, now: float) -> list[Setting]:
@@ -193,23 +177,23 @@ class Tuner:
                 self._asked, self._not_before = None, now + RETRY_DELAY
                 return []
             case StepsMeasured(seconds, steps):
-                return self._took(seconds, steps, now)
+                return self._record_steps(seconds, steps, now)
 
-    def _took(self, seconds: float, steps: int, now: float) -> list[Setting]:
+    def _record_steps(self, seconds: float, steps: int, now: float) -> list[Setting]:
         if not (seconds > 0 and math.isfinite(seconds)) or steps < 1:
             return []
         if self.state is not SearchState.SEARCHING:
             if self._asked is None:
-                self._watch(seconds)
+                self._detect_shift(seconds)
             return []
         self._sample.steps += steps
         self._sample.seconds.append(seconds)
         if self._sample.steps < STEPS_PER_TRIAL or now < self._not_before:
             return []
-        self._keep()
-        return [] if self._asked is not None else self._ask(self._next())
+        self._record_trial()
+        return [] if self._asked is not None else self._propose(self._next())
 
-    def _keep(self) -> None:
+    def _record_trial(self) -> None:
         """Turn the sample into a point, which replaces an earlier one of this setting."""
         seconds = sorted(self._sample.seconds)
         middle = median(seconds)
@@ -221,7 +205,7 @@ class Tuner:
         """The next setting to try, or the one that the search ends with."""
         tried = len(self._points)
         if tried >= self._budget:
-            return self._settle()
+            return self._finish_search()
         for setting in self._design():
             if setting not in self._points:
                 return setting
@@ -239,39 +223,39 @@ class Tuner:
             packed = PACKS[pack] if self._first.pack_bytes else 0
             yield Setting(SLICES[size], WINDOWS[window], packed)
 
-    def _settle(self) -> Setting:
+    def _finish_search(self) -> Setting:
         """End the search: choose the best setting if its gain over the first one is worth it."""
         best, first = self._points[self.best], self._points[self._first]
         gain = math.log(first.seconds / best.seconds)
         worth = gain >= max(MIN_GAIN, math.hypot(first.noise, best.noise))
         self.state = SearchState.SETTLED if worth else SearchState.LEFT_ALONE
         self._chosen = best if worth else first
-        self._usual = []
+        self._baseline = []
         return self._chosen.setting
 
-    def _ask(self, setting: Setting) -> list[Setting]:
+    def _propose(self, setting: Setting) -> list[Setting]:
         if setting == self._current:
             return []
         self._asked = setting
         return [setting]
 
-    def _watch(self, seconds: float) -> None:
+    def _detect_shift(self, seconds: float) -> None:
         """Search again when steps have deviated from the baseline for a while."""
-        if len(self._usual) < BASELINE_SAMPLES:
-            self._usual.append(seconds)
-            broken = median(self._usual) > (1 + MAX_REGRESSION) * self.chosen.seconds
-            if broken and len(self._usual) == BASELINE_SAMPLES:
-                self._begin_anew()
+        if len(self._baseline) < BASELINE_SAMPLES:
+            self._baseline.append(seconds)
+            broken = median(self._baseline) > (1 + MAX_REGRESSION) * self.chosen.seconds
+            if broken and len(self._baseline) == BASELINE_SAMPLES:
+                self._restart_search()
             return
-        self._recent.append(math.log(seconds / median(self._usual)))
+        self._recent.append(math.log(seconds / median(self._baseline)))
         if len(self._recent) < SHIFT_SAMPLES:
             return
         slower = min(self._recent) > math.log1p(SHIFT)
         faster = max(self._recent) < -math.log1p(SHIFT)
         if slower or faster:
-            self._begin_anew()
+            self._restart_search()
 
-    def _begin_anew(self) -> None:
+    def _restart_search(self) -> None:
         """Start a shorter search from the setting in force."""
         self.state = SearchState.SEARCHING
         self._points = {}
@@ -281,10 +265,10 @@ class Tuner:
         self._recent.clear()
 
 
-def _places(settings: tuple[Setting, ...]) -> Array:
+def _normalize(settings: tuple[Setting, ...]) -> Array:
     """Settings as points of the unit cube, on a logarithmic scale."""
     low = np.log2(np.asarray(GRID[0], dtype=np.float64))
     high = np.log2(np.asarray(GRID[-1], dtype=np.float64))
     values = np.maximum(np.asarray(settings, dtype=np.float64), 1.0)
-    places: Array = (np.log2(values) - low) / (high - low)
-    return places
+    points: Array = (np.log2(values) - low) / (high - low)
+    return points

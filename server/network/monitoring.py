@@ -25,17 +25,17 @@ class Monitoring:
 
     def __init__(self, settings: Settings, role: str) -> None:
         self._group = "relays" if role == "relay" else "servers"
-        self._lack = f"not registered with the coordinator at {settings.coordinator} yet"
-        self._picture: dict[str, Any] = {"job": None, "lack": self._lack, self._group: []}
+        self._not_ready = f"not registered with the coordinator at {settings.coordinator} yet"
+        self._snapshot: dict[str, Any] = {"job": None, "lack": self._not_ready, self._group: []}
         self._server = open_for(settings)
         if self._server is None:
             return
         self._server.start(
             {
-                "/metrics": self._from(lambda picture: answers.metrics([picture])),
-                "/healthz": self._from(lambda picture: answers.alive()),
-                "/readyz": self._from(lambda picture: answers.ready(picture["lack"])),
-                "/status.json": self._from(answers.as_json),
+                "/metrics": self._make_route(lambda snapshot: answers.metrics([snapshot])),
+                "/healthz": self._make_route(lambda snapshot: answers.alive()),
+                "/readyz": self._make_route(lambda snapshot: answers.ready(snapshot["lack"])),
+                "/status.json": self._make_route(answers.as_json),
             }
         )
         sys.stdout.write(f"monitoring on http://{self._server.address}/metrics\n")
@@ -47,9 +47,9 @@ class Monitoring:
         """What the next heartbeat tells: ``info``, and figures of this process and of open rounds.
         The port shows the same from now on."""
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
-        info = info | process | engine.state.waiting()
+        info = info | process | engine.state.describe_waits()
         if welcome is None:
-            self._picture = {"job": None, "lack": self._lack, self._group: []}
+            self._snapshot = {"job": None, "lack": self._not_ready, self._group: []}
             return info
         member = {
             "index": welcome.rank,
@@ -60,7 +60,7 @@ class Monitoring:
             "info": info,
         }
         job = None if engine.plan is None else engine.plan.job
-        self._picture = {"job": job, "lack": "", self._group: [member]}
+        self._snapshot = {"job": job, "lack": "", self._group: [member]}
         return info
 
     def close(self) -> None:
@@ -68,8 +68,8 @@ class Monitoring:
         if self._server is not None:
             self._server.close()
 
-    def _from(self, answer: Callable[[dict[str, Any]], Answer]) -> Route:
+    def _make_route(self, answer: Callable[[dict[str, Any]], Answer]) -> Route:
         async def route() -> Answer:
-            return answer(self._picture)
+            return answer(self._snapshot)
 
         return route

@@ -32,8 +32,6 @@ def _ranks(plan: Plan | None, peers: Sequence[int]) -> tuple[int, ...]:
 class Recorder(FlightRecorder):
     """The recorder of one shard, used by the shard's thread. role: "server" or "relay"."""
 
-    __slots__ = ("_engine", "_pushes", "_sums")
-
     def __init__(self, folder: str | None, engine: Engine, role: str = "server") -> None:
         super().__init__(role, folder)
         self._engine = engine
@@ -51,7 +49,7 @@ class Recorder(FlightRecorder):
             if sums > self._sums:
                 self._events.append((monotonic(), "complete", key, index, version, None, ""))
         elif type(event) is not Records:
-            self._seldom(event)
+            self._record_rare_event(event)
         self._pushes, self._sums = pushes, sums
 
     def record_frames(self, frames: Sequence[Frame]) -> None:
@@ -59,7 +57,7 @@ class Recorder(FlightRecorder):
         for frame in frames:
             self._events.append((monotonic(), "sum", *frame.header[2:5], frame.peer, ""))
 
-    def _seldom(self, event: Event) -> None:
+    def _record_rare_event(self, event: Event) -> None:
         match event:
             case Adopt(plan):
                 self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")
@@ -83,7 +81,7 @@ class Recorder(FlightRecorder):
                 "members": tuple(sorted(plan.members.items())) if plan else (),
                 "rounds": tuple(
                     Round(key, engine.table.name(key), version, _ranks(plan, missing), slices)
-                    for (key, version, missing), slices in engine.state.lacking().items()
+                    for (key, version, missing), slices in engine.state.count_incomplete().items()
                 ),
                 "speaks_for": tuple(plan.peers) if plan and self.role == "relay" else (),
             }

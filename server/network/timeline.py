@@ -33,7 +33,7 @@ class Stepper(Protocol):
 KEPT: Final = 2  # versions of a slice in progress: one complete and still needed, one open
 
 
-class _Round:
+class _RoundTimes:
     """A version of a slice."""
 
     __slots__ = ("complete", "first", "readers", "writers")
@@ -54,7 +54,7 @@ class Timeline:
         self.trace = trace
         self._engine = engine
         self._clock = clock
-        self._rounds: dict[tuple[int, int, int], _Round] = {}
+        self._rounds: dict[tuple[int, int, int], _RoundTimes] = {}
         self._early: list[tuple[Header, int, float]] = []  # frames before their plan
 
     def step(self, frame: Frame, now: float, stepper: Stepper | None = None) -> list[Action]:
@@ -63,14 +63,14 @@ class Timeline:
         arrived, before = self._clock(), dict(self._engine.counters)
         actions = (stepper or self._engine).step(frame, now)
         after, end = self._engine.counters, self._clock()
-        self._settle(end)
+        self._flush_early(end)
         if after["pushes"] > before["pushes"] or after["parked"] > before["parked"]:
-            self._added(frame.header, frame.peer, arrived, end)
+            self._record_push(frame.header, frame.peer, arrived, end)
         if after["sums"] > before["sums"]:
-            self._completed(frame.header, end)
+            self._record_completion(frame.header, end)
         return actions
 
-    def _added(self, header: Header, rank: int, arrived: float, end: float) -> None:
+    def _record_push(self, header: Header, rank: int, arrived: float, end: float) -> None:
         round_ = self._round(header, arrived)
         plan = self._engine.plan
         early = plan is None or header.epoch > plan.epoch
@@ -84,7 +84,7 @@ class Timeline:
         flow = Flow("f", arrived, "push", self._arrow(rank, args, "push"))
         self.trace.add(Span("add", self._name(header), arrived, end, args, flow))
 
-    def _completed(self, header: Header, end: float) -> None:
+    def _record_completion(self, header: Header, end: float) -> None:
         round_ = self._round(header, end)
         if round_.complete is None:
             round_.complete = end
@@ -96,10 +96,12 @@ class Timeline:
         """Send a sum. A repeated one is a reply of its own, without an arrow."""
         header, rank = frame.header, frame.peer
         start = self._clock()
-        self._settle(start)
+        self._flush_early(start)
         send(frame)
         end = self._clock()
-        self._completed(header, start)  # if no frame completed it, but a plan or a joining rank
+        self._record_completion(
+            header, start
+        )  # if no frame completed it, but a plan or a joining rank
         round_ = self._round(header, start)
         args, name, flow = self._args(header, rank), self._name(header), None
         if rank not in round_.readers:
@@ -116,18 +118,18 @@ class Timeline:
             self._rounds.clear()
             self._early.clear()
 
-    def _settle(self, end: float) -> None:
+    def _flush_early(self, end: float) -> None:
         """Record frames whose plan has arrived; the others are tried again next time."""
         early, self._early = self._early, []
         for header, rank, arrived in early:
-            self._added(header, rank, arrived, end)
+            self._record_push(header, rank, arrived, end)
 
-    def _round(self, header: Header, now: float) -> _Round:
+    def _round(self, header: Header, now: float) -> _RoundTimes:
         key, index, version = header.key, header.slice, header.version
         round_ = self._rounds.get((key, index, version))
         if round_ is None:
             self._rounds.pop((key, index, version - KEPT), None)
-            round_ = self._rounds[key, index, version] = _Round(now)
+            round_ = self._rounds[key, index, version] = _RoundTimes(now)
         return round_
 
     def _name(self, header: Header) -> str:

@@ -9,7 +9,7 @@ from typing import Final
 from gradsum.errors import ProtocolError
 from gradsum.proto.data import Frame
 from gradsum.server.protocol.events import Records
-from gradsum.server.protocol.slot import Parking
+from gradsum.server.protocol.slot import ByteBudget
 
 MAX_MESSAGES: Final = 1 << 17  # of one peer
 TIMEOUT: Final = 10.0  # s after which a message that still fits no plan ends its generation
@@ -18,7 +18,7 @@ TIMEOUT: Final = 10.0  # s after which a message that still fits no plan ends it
 class Backlog:
     """Parked messages by peer, in order of arrival. fetch: requests the plan and the table."""
 
-    def __init__(self, parking: Parking, fetch: Callable[[], None]) -> None:
+    def __init__(self, parking: ByteBudget, fetch: Callable[[], None]) -> None:
         self.messages: dict[int, list[Frame | Records]] = {}
         self._parking = parking
         self._fetch = fetch
@@ -29,7 +29,7 @@ class Backlog:
         parked = self.messages.setdefault(rank, [])
         if len(parked) >= MAX_MESSAGES:
             raise ProtocolError(f"more than {MAX_MESSAGES} messages for an unknown plan or tensor")
-        if isinstance(message, Frame) and not self._parking.take(len(message.payload or b"")):
+        if isinstance(message, Frame) and not self._parking.reserve(len(message.payload or b"")):
             message = replace(message, payload=None, packed=None)
         parked.append(message)
         self._fetch()
@@ -38,7 +38,7 @@ class Backlog:
         """Remove and return the messages of a peer."""
         self._since.pop(rank, None)
         parked = self.messages.pop(rank, [])
-        self._parking.give(sum(len(m.payload or b"") for m in parked if isinstance(m, Frame)))
+        self._parking.release(sum(len(m.payload or b"") for m in parked if isinstance(m, Frame)))
         return parked
 
     def check_deadline(self, rank: int, now: float) -> None:

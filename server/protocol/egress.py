@@ -15,9 +15,9 @@ from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.events import Records
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Slot
+from gradsum.server.protocol.slot import CompletedRound, Slot
 
-Sum = tuple[Slot, Done]
+Sum = tuple[Slot, CompletedRound]
 
 
 class Egress:
@@ -35,7 +35,7 @@ class Egress:
 
     # -- sending -------------------------------------------------------------------------------
 
-    def enqueue(self, slot: Slot, done: Done) -> None:
+    def enqueue(self, slot: Slot, done: CompletedRound) -> None:
         """Queue a sum for the attached readers that lack it."""
         links, item = self.links, (slot, done)
         for rank in done.owed:
@@ -70,10 +70,10 @@ class Egress:
             elif done := slot.acknowledge(rank, version):
                 self.drop(slot, done)
 
-    def drop(self, slot: Slot, done: Done | None) -> None:
+    def drop(self, slot: Slot, done: CompletedRound | None) -> None:
         """Release a sum that no reader lacks any more."""
         if done is not None:
-            if self._level.all_used(slot, done):
+            if self._level.mark_consumed(slot, done):
                 self.announce_stable(slot, done.version)
             if slot.deferred:
                 self.request_deferred(slot)
@@ -104,7 +104,7 @@ class Egress:
         """Send a running value for a rank to keep; an empty one if it has the newest (R3)."""
         if slot.gathering is not None:
             self._postpone(rank, slot, record)
-        elif (spare := slot.spare(rank, record.known)) is not None:
+        elif (spare := slot.make_spare(rank, record.known)) is not None:
             self.enqueue(slot, spare)
 
     def request_deferred(self, slot: Slot) -> None:

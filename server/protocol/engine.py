@@ -37,7 +37,7 @@ from gradsum.server.protocol.events import (
     Event,
     Extend,
     FetchPlan,
-    FromAbove,
+    FromUpstream,
     Parted,
     Records,
     Reset,
@@ -46,7 +46,7 @@ from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.link_share import RETRY, LinkShare
 from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Parking
+from gradsum.server.protocol.slot import ByteBudget
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 
@@ -88,7 +88,7 @@ class Engine:
         self.state = state = ShardState()
         self._level = level = self._make_level(state)
         self._actions = level.actions
-        self._parking = Parking(self._park_bytes)
+        self._parking = ByteBudget(self._park_bytes)
         self._backlog = Backlog(self._parking, self._fetch)
         self._egress = Egress(state, level, self._backlog, self._bounds, self._schedule)
         self.links = self._egress.links
@@ -104,7 +104,7 @@ class Engine:
             parking=self._parking,
             counters=self.counters,
         )
-        self._coming: Adopt | None = None  # a plan that waits for the table
+        self._pending_plan: Adopt | None = None  # a plan that waits for the table
         self._link_due = math.inf  # when it may be this server's turn on a shared link
 
     # -- interface ---------------------------------------------------------------------------
@@ -148,8 +148,10 @@ class Engine:
                 self._receive_frame(event, now)
             case Records():
                 self._receive_records(event, now)
-            case FromAbove():
-                self._level.take(event, self._rounds.conclude, self._egress.announce_stable)
+            case FromUpstream():
+                self._level.handle_upstream(
+                    event, self._rounds.apply_global_sum, self._egress.announce_stable
+                )
             case Attached():
                 self._attach(event)
             case Detached():
@@ -159,7 +161,7 @@ class Engine:
             case Extend():
                 self._extend(event, now)
             case Parted():
-                self._rounds.part(event.ranks)
+                self._rounds.mark_left(event.ranks)
             case Reset():
                 self._reset()
         actions = self._actions[:]
@@ -176,7 +178,7 @@ class Engine:
             waiting = paused and any(lane.heap for lane in links.queue.lanes.values())
             self._link_due = now + RETRY if waiting else math.inf
             for frame in frames:
-                shared.moved(frame.peer, len(frame.packed or frame.payload or b""), now)
+                shared.charge(frame.peer, len(frame.packed or frame.payload or b""), now)
         self.counters["bytes_out"] = links.bytes_sent
         return frames
 
@@ -219,21 +221,21 @@ class Engine:
         if plan.epoch <= state.epoch:
             return
         if plan.message.packed > len(self.table):  # its packing names unknown keys (E8)
-            self._coming = event
+            self._pending_plan = event
             self._fetch()
             return
         forced = plan.follows(self.plan)
         self.links.clear()
-        for rank in state.succeed(plan) if forced else state.adopt(plan, event.index):
+        for rank in state.adopt_forced(plan) if forced else state.adopt(plan, event.index):
             self._disconnect(rank)
         parked = self._pop_backlog()
         if forced:  # rounds continue without the lost ranks (E2, E3)
             for rank in self.links.by_peer:
                 self._recover(rank)
-            self._rounds.dismiss()
+            self._rounds.remove_peers()
         else:  # the slots are gone, with the frames that were parked in them (E1)
             self.links.resize(plan.message.slice_bytes, plan.message.window)
-            self._level.renew()
+            self._level.reset()
             self._parking.used = 0
         self._replay(parked, now)
 
@@ -243,7 +245,7 @@ class Engine:
             self._fetch()
             return
         self.state.extend(event.start, event.specs)
-        coming, self._coming = self._coming, None
+        coming, self._pending_plan = self._pending_plan, None
         if coming is not None:
             self._adopt(coming, now)
         if len(self.table) > known:
@@ -275,7 +277,7 @@ class Engine:
         try:
             self.links.receive(frame, now)
             if self._link is not None:
-                self._link.moved(rank, len(frame.packed or frame.payload or b""), now)
+                self._link.charge(rank, len(frame.packed or frame.payload or b""), now)
             if frame.releases and epoch == self.state.epoch:
                 self._egress.acknowledge(rank, frame.releases)
             elif frame.releases:
@@ -328,7 +330,7 @@ class Engine:
         """Continue open rounds without ranks that have called ``join()`` (E7)."""
         self.links.tell(sender, record)
         ranks = set(record.ranks) if self.plan and sender in self.plan.relays else {sender}
-        if not ranks <= self.state.joined:
-            self.state.join(ranks)
-            self._level.joined()
-            self._rounds.standing(sender)
+        if not ranks <= self.state.exhausted:
+            self.state.mark_exhausted(ranks)
+            self._level.on_exhausted()
+            self._rounds.mark_exhausted(sender)

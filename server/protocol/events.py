@@ -65,19 +65,19 @@ class Reset:
     """Event: the job is over."""
 
 
-class FromAbove:
+class FromUpstream:
     """Event of a relay: news of the servers, see ``relay/events.py``."""
 
     __slots__ = ()
 
 
-class ToAbove:
+class ToUpstream:
     """Action of a relay: something for the servers, see ``relay/events.py``."""
 
     __slots__ = ()
 
 
-Event = Frame | Records | Attached | Adopt | Extend | Parted | Reset | Detached | FromAbove
+Event = Frame | Records | Attached | Adopt | Extend | Parted | Reset | Detached | FromUpstream
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,4 +97,4 @@ class FetchPlan:
     start: int
 
 
-Action = Disconnect | FetchPlan | ToAbove
+Action = Disconnect | FetchPlan | ToUpstream

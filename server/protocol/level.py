@@ -11,14 +11,14 @@ from collections.abc import Callable
 from gradsum.errors import ProtocolError
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.protocol.events import Action, FromAbove
+from gradsum.server.protocol.events import Action, FromUpstream
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Slot
+from gradsum.server.protocol.slot import CompletedRound, Slot
 
-Settle = Callable[[Slot, Done], None]
+OnSum = Callable[[Slot, CompletedRound], None]
 """What happens to a sum that has come from the level above."""
 
-Announce = Callable[[Slot, int], None]
+OnStable = Callable[[Slot, int], None]
 """Tells the workers that a version is stable."""
 
 
@@ -29,17 +29,17 @@ class Level:
         self.state = state
         self.actions: list[Action] = []
 
-    def take(self, event: FromAbove, complete: Settle, stable: Announce) -> None:
+    def handle_upstream(self, event: FromUpstream, complete: OnSum, stable: OnStable) -> None:
         """News of the level above. complete, stable: what to do with such a sum."""
         raise ProtocolError(f"{type(event).__name__} for a server that is no relay")
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """A planned epoch begins: all rounds are over (E1)."""
 
-    def joined(self) -> None:
+    def on_exhausted(self) -> None:
         """Ranks have joined (E7)."""
 
-    def complete(self, slot: Slot, policy: Policy) -> Done | None:
+    def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
         """All writers have contributed to the open round. Returns the sum, if that is known now."""
         contributed = {} if slot.open is None else slot.open.contributed
         return slot.complete(self.state.members(policy, contributed), slot.roster.readers)
@@ -48,12 +48,12 @@ class Level:
         """The ranks that the open round waits for; None if they are not known."""
         return slot.missing(self.state.writers(policy))
 
-    def orphaned(self, policy: Policy, place: tuple[int, int]) -> bool:
+    def is_root_lost(self, policy: Policy, slice_id: tuple[int, int]) -> bool:
         """Whether the only rank that can write this slice is lost, and its round never complete."""
         plan = self.state.plan
         return policy.kind != SUM and plan is not None and policy.root not in plan.members
 
-    def all_used(self, slot: Slot, done: Done) -> bool:
+    def mark_consumed(self, slot: Slot, done: CompletedRound) -> bool:
         """No reader lacks this round any more. Returns whether it is stable: all have it (S4)."""
         return True
 
@@ -66,8 +66,8 @@ class Level:
         (E4)."""
         return False
 
-    def told_stable(self, slot: Slot, version: int) -> None:
+    def mark_stable(self, slot: Slot, version: int) -> None:
         """A rank says that a version is stable."""
 
-    def reopened(self, slot: Slot, version: int, done: Done | None) -> None:
+    def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
         """A slice that was taken over is open. done: its last sum, if that was needed."""

@@ -21,7 +21,7 @@ from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Parking, Push, Slot, Verdict
+from gradsum.server.protocol.slot import ByteBudget, CompletedRound, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.reduce.buffers import wider
@@ -39,7 +39,7 @@ class Rounds:
         backlog: Backlog,
         *,
         adder: Adder,
-        parking: Parking,
+        parking: ByteBudget,
         counters: dict[str, int],
     ) -> None:
         self._state = state
@@ -74,7 +74,7 @@ class Rounds:
         elif slot.gathering is not None:
             slot.deferred[rank] = header.version
         else:
-            verdict = slot.judge(rank, header.version, slot.unit.policy.kind == SUM)
+            verdict = slot.classify(rank, header.version, slot.unit.policy.kind == SUM)
             if verdict is Verdict.COUNTED:
                 self._contribute(slot, frame)
             else:
@@ -104,7 +104,7 @@ class Rounds:
             and len(header.mask) == slot.mask_bytes
             and rank in roster.may_push
         )
-        if not ordinary and (why := self._find_objection(slot, frame)):
+        if not ordinary and (why := self._validate_push(slot, frame)):
             self._links.tell(rank, peer.Nack(slot.key, slot.index, header.version, why))
             raise ProtocolError(f"{header}: {why}", tensor=self._state.table.name(slot.key))
         ranks = abs(header.members) if rank in self._state.relays else 1
@@ -116,7 +116,7 @@ class Rounds:
             wide,
         )
         push = tuple.__new__(Push, fields)
-        slot.plain |= header.members <= 0
+        slot.wants_sum |= header.members <= 0
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
         self._counters["pushes"] += 1
@@ -141,9 +141,9 @@ class Rounds:
         if open_ is None:
             return
         if open_.later:
-            for rank in slot.due():
+            for rank in slot.pop_due():
                 self._links.tell(rank, peer.Resend(slot.key, slot.index, slot.base + 1))
-        if open_.lifted:
+        if open_.forwarded:
             if not slot.roster.readers:
                 slot.open = None  # the ranks that waited for the sum of all machines are lost
         elif not open_.parked and open_.contributed.keys() >= slot.roster.required:
@@ -151,14 +151,14 @@ class Rounds:
             if done is not None:
                 self.finish(slot, done)
 
-    def conclude(self, slot: Slot, done: Done) -> None:
+    def apply_global_sum(self, slot: Slot, done: CompletedRound) -> None:
         """The sum of all machines is here, whatever has been pushed here meanwhile."""
         for _, nbytes in () if slot.open is None else slot.open.parked.values():
-            self.parking.give(nbytes)
-        slot.conclude(done)
+            self.parking.release(nbytes)
+        slot.apply_global_sum(done)
         self.finish(slot, done)
 
-    def finish(self, slot: Slot, done: Done) -> None:
+    def finish(self, slot: Slot, done: CompletedRound) -> None:
         """A round has its sum: readers get it."""
         self._counters["sums"] += 1
         self._egress.enqueue(slot, done)
@@ -168,48 +168,48 @@ class Rounds:
 
     # -- fewer writers -------------------------------------------------------------------------
 
-    def dismiss(self) -> None:
+    def remove_peers(self) -> None:
         """Ranks are no longer in the plan: all rounds continue without them (E3)."""
         for slot in list(self._state.slots.values()):
-            if self._gathers(slot):
+            if self._poll_takeover(slot):
                 continue
             policy = slot.unit.policy
             gone = {peer_ for peer_ in slot.peers if not self._state.domain(policy, peer_)}
             readers = self._state.readers(policy)  # a relay whose last ranks have joined is none
-            self._egress.drop(slot, slot.dismiss(gone, readers, self._adder, self.parking))
-            if not self._level.orphaned(policy, (slot.key, slot.index)):
+            self._egress.drop(slot, slot.remove_peers(gone, readers, self._adder, self.parking))
+            if not self._level.is_root_lost(policy, (slot.key, slot.index)):
                 self._progress(slot)
 
-    def part(self, ranks: frozenset[int]) -> None:
+    def mark_left(self, ranks: frozenset[int]) -> None:
         """Members have left. A job that has a running value goes on without them, and no slice of a
         lost server waits for their reports."""
         if ranks != self._state.left and self._state.table.running:
             self._state.left = ranks
             for slot in list(self._state.slots.values()):
-                self._gathers(slot)
+                self._poll_takeover(slot)
 
-    def standing(self, sender: int) -> None:
+    def mark_exhausted(self, sender: int) -> None:
         """Ranks that a peer speaks for have joined. Where all of them have, the peer counts as
         ABSENT, and reads no more sums (E7)."""
         for slot in list(self._state.slots.values()):
             policy = slot.unit.policy
             ranks = len(self._state.domain(policy, sender)) if policy.kind == SUM else 0
-            if not ranks or sender in self._state.writers(policy) or self._gathers(slot):
+            if not ranks or sender in self._state.writers(policy) or self._poll_takeover(slot):
                 continue
-            slot.standing(sender, ranks, self._adder, self.parking)
+            slot.mark_exhausted(sender, ranks, self._adder, self.parking)
             if slot.done is not None:
                 done = slot.acknowledge(sender, slot.done.version)
                 self._egress.drop(slot, done)
             self._progress(slot)
 
-    def _gathers(self, slot: Slot) -> bool:
+    def _poll_takeover(self, slot: Slot) -> bool:
         """Whether a slot still waits for reports; it may open now that fewer are needed (E4)."""
         if slot.gathering is None:
             return False
         self._takeover.try_open(slot)
         return True
 
-    def _find_objection(self, slot: Slot, frame: Frame) -> str | None:
+    def _validate_push(self, slot: Slot, frame: Frame) -> str | None:
         """Return why a push is invalid, or None."""
         header, wire = frame.header, slot.wire
         if frame.peer not in slot.roster.may_push or header.kind == data.SUM:

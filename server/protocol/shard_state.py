@@ -13,12 +13,12 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import ROUND, STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
-from gradsum.server.protocol.running_value import RunningValue
+from gradsum.server.protocol.running_slot import RunningSlot
 from gradsum.server.protocol.slot import Roster, Slot
 
-SLOT_TYPES: Final[Mapping[str, type[Slot]]] = {ROUND: Slot, STATE: RunningValue}  # by Policy.op
-SAMPLE: Final = 100  # open rounds that are asked for whom they wait
-LATE: Final = 8  # peers that are named
+SLOT_TYPES: Final[Mapping[str, type[Slot]]] = {ROUND: Slot, STATE: RunningSlot}  # by Policy.op
+SAMPLED_ROUNDS: Final = 100  # open rounds that are asked for whom they wait
+MAX_STRAGGLERS: Final = 8  # peers that are named
 
 
 class ShardState:
@@ -30,7 +30,7 @@ class ShardState:
         self.relays: frozenset[int] = frozenset()  # peers that represent several ranks
         self.index = -1
         self.table = Table()
-        self.joined: set[int] = set()
+        self.exhausted: set[int] = set()
         self.left: frozenset[int] = frozenset()  # members of the plan that have left all the same
         self.slots: dict[tuple[int, int], Slot] = {}
         self._layout: Layout | None = None
@@ -42,28 +42,30 @@ class ShardState:
         """Put a plan in force after a fence; all slots are dropped (E1). Returns the peers whose
         process is gone."""
         self.slots.clear()
-        gone = self._follow(plan)
+        gone = self._set_plan(plan)
         self.index = index
         self._layout = plan.layout(self.table)
         return gone
 
-    def succeed(self, plan: Plan) -> set[int]:
+    def adopt_forced(self, plan: Plan) -> set[int]:
         """Put a forced epoch in force; all slots stay (E2). Returns the peers whose process is
         gone: a lost worker, or a relay that may have a successor in its place."""
         if self.plan is None or plan.message.lost != self.plan.message.lost:
             self._layout = plan.layout(self.table)
-        return self._follow(plan)
+        return self._set_plan(plan)
 
-    def _follow(self, plan: Plan) -> set[int]:
+    def _set_plan(self, plan: Plan) -> set[int]:
         """Set the plan; returns the peers whose process is not in it, though another one may be."""
         before, members = ({}, {}) if self.plan is None else (self.plan.peers, self.plan.members)
         gone = {
             peer
-            for peer, (life, _) in before.items()
-            if peer not in plan.peers or plan.peers[peer].incarnation != life
+            for peer, (incarnation, _) in before.items()
+            if peer not in plan.peers or plan.peers[peer].incarnation != incarnation
         }
-        ended = {rank for rank, life in members.items() if plan.members.get(rank) != life}
-        self.joined = {absent for absent in self.joined if absent % MAX_RANKS not in ended}
+        ended = {
+            rank for rank, incarnation in members.items() if plan.members.get(rank) != incarnation
+        }
+        self.exhausted = {absent for absent in self.exhausted if absent % MAX_RANKS not in ended}
         self.plan, self.epoch = plan, plan.epoch
         self.relays = frozenset(peer for peer, each in plan.peers.items() if len(each.ranks) > 1)
         self._update_rosters()
@@ -75,9 +77,9 @@ class ShardState:
         if self._layout is not None:
             self._layout.extend()
 
-    def join(self, ranks: set[int]) -> None:
+    def mark_exhausted(self, ranks: set[int]) -> None:
         """Ranks have joined and count as ABSENT (E7)."""
-        self.joined |= ranks
+        self.exhausted |= ranks
         self._update_rosters()
 
     def _update_rosters(self) -> None:
@@ -145,7 +147,7 @@ class ShardState:
         if self.plan is None or policy.kind != SUM:
             return 1
         members = sum(contributed.values())
-        if self.joined:  # all other peers have contributed
+        if self.exhausted:  # all other peers have contributed
             silent = self.plan.peers.keys() - contributed
             members += sum(len(self.domain(policy, peer)) for peer in silent)
         return members
@@ -167,7 +169,7 @@ class ShardState:
         peers = () if self.plan is None else self.plan.peers
         return {peer for peer in peers if self.domain(policy, peer)} - self.left
 
-    def lacking(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
+    def count_incomplete(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
         """Slices of open rounds by key, version, and the ranks that have not contributed."""
         return Counter(
             (self.table.tensor_key(slot.key), slot.base + 1, awaited)
@@ -175,14 +177,17 @@ class ShardState:
             if (awaited := slot.find_awaited(self.writers(slot.unit.policy))) is not None
         )
 
-    def waiting(self) -> dict[str, Any]:
-        """For heartbeats: the number of open rounds, and of the first SAMPLE those that lack each
+    def describe_waits(self) -> dict[str, Any]:
+        """For heartbeats: the number of open rounds, and of the first SAMPLED_ROUNDS those that lack each
         peer's push, for the peers that most of them wait for."""
         rounds = [slot for slot in self.slots.values() if slot.open is not None]
         lacking: Counter[int] = Counter()
-        for slot in rounds[:SAMPLE]:
+        for slot in rounds[:SAMPLED_ROUNDS]:
             lacking.update(slot.missing(self.writers(slot.unit.policy)))
-        return {"rounds": len(rounds), "awaited": {str(r): n for r, n in lacking.most_common(LATE)}}
+        return {
+            "rounds": len(rounds),
+            "awaited": {str(r): n for r, n in lacking.most_common(MAX_STRAGGLERS)},
+        }
 
     def writers(self, policy: Policy) -> tuple[int, ...]:
         """Peers that contribute to each round."""
@@ -191,7 +196,8 @@ class ShardState:
                 peer
                 for peer in self.plan.peers
                 if any(
-                    policy.writes(r) and absent_id(r, self.plan.shard_of(peer)) not in self.joined
+                    policy.writes(r)
+                    and absent_id(r, self.plan.shard_of(peer)) not in self.exhausted
                     for r in self.domain(policy, peer)
                 )
             )

@@ -16,7 +16,7 @@ from gradsum.proto.data import Frame, Header, new_header
 from gradsum.proto.dtypes import code_of
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.reduce.adder import Accumulator, Adder
-from gradsum.server.reduce.buffers import Part
+from gradsum.server.reduce.buffers import PartialSum
 
 if TYPE_CHECKING:
     from gradsum.server.protocol.level import Level
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 class Push(NamedTuple):
     """What a peer contributes. payload None: ABSENT; ranks: how many it speaks for; present: how
-    many of them have pushed; wide: payload has the wider type, see ``Part``."""
+    many of them have pushed; wide: payload has the wider type, see ``PartialSum``."""
 
     payload: Any
     mask: int = 0
@@ -33,14 +33,14 @@ class Push(NamedTuple):
     wide: bool = False
 
 
-class Round:
+class OpenRound:
     """One open version of a slice. contributed: by peer, for how many ranks its push spoke. lifted:
     the sum of this machine is complete, and the one between machines awaited (L1)."""
 
     __slots__ = (
         "contributed",
+        "forwarded",
         "later",
-        "lifted",
         "mask",
         "order",
         "parked",
@@ -53,7 +53,7 @@ class Round:
     def __init__(self, version: int, order: tuple[int, ...] | None) -> None:
         self.version = version
         self.order = order
-        self.lifted = False
+        self.forwarded = False
         self.contributed: dict[int, int] = {}
         self.present = 0
         self.mask = 0
@@ -62,18 +62,19 @@ class Round:
         self.parked: dict[int, tuple[Push, int]] = {}
         self.later: set[int] = set()
 
-    def turn(self, rank: int) -> bool:
+    def is_next(self, rank: int) -> bool:
         """Whether all ranks before ``rank`` have contributed; always true without an order."""
         if self.order is None:
             return True
         return all(r in self.contributed for r in self.order if r < rank)
 
 
-class Done:
+class CompletedRound:
     """A complete version: immutable (S3), kept until no rank can ask for it (S4)."""
 
     __slots__ = (
         "exponent",
+        "header",
         "mask",
         "members",
         "nbytes",
@@ -81,11 +82,10 @@ class Done:
         "payload",
         "present",
         "priority",
-        "header",
         "version",
     )
 
-    def __init__(self, round_: Round, payload: Any, exponent: int, members: int) -> None:
+    def __init__(self, round_: OpenRound, payload: Any, exponent: int, members: int) -> None:
         self.version = round_.version
         self.priority = round_.priority
         self.present = round_.present
@@ -98,9 +98,11 @@ class Done:
         self.owed: set[int] = set()
 
     @classmethod
-    def given(cls, version: int, payload: Any, header: Header, owed: set[int]) -> Done:
+    def from_header(
+        cls, version: int, payload: Any, header: Header, owed: set[int]
+    ) -> CompletedRound:
         """A sum that a lost server had completed, as one of its readers has kept it (E4)."""
-        round_ = Round(version, None)
+        round_ = OpenRound(version, None)
         round_.present = header.present
         round_.mask = int.from_bytes(header.mask, "little")
         round_.priority = header.priority
@@ -135,28 +137,26 @@ class Roster(NamedTuple):
     paced: bool
 
 
-class Parking:
+class ByteBudget:
     """The byte budget that all parked frames of a shard share (S6)."""
-
-    __slots__ = ("limit", "used")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
 
-    def take(self, nbytes: int) -> bool:
+    def reserve(self, nbytes: int) -> bool:
         """Reserve bytes; False when they do not fit."""
         if self.used + nbytes > self.limit:
             return False
         self.used += nbytes
         return True
 
-    def give(self, nbytes: int) -> None:
+    def release(self, nbytes: int) -> None:
         """Return bytes."""
         self.used -= nbytes
 
 
-class Gathering:
+class TakeoverState:
     """Takeover of a lost server's slice: each peer's progress, and the sum that some lack (E4).
     used: what all ranks have consumed that a peer speaks for."""
 
@@ -186,10 +186,10 @@ class Slot:
         "length",
         "mask_bytes",
         "open",
-        "plain",
         "roster",
         "start",
         "unit",
+        "wants_sum",
         "wire",
     )
 
@@ -205,10 +205,10 @@ class Slot:
         self.deferred: dict[int, int] = {}  # by rank: the version of a push to request again (C4)
         self.base = base
         self.start = base  # the version at the last fence
-        self.open: Round | None = None
-        self.done: Done | None = None
-        self.plain = False  # whether a rank wants the sum of the open round, not its mean
-        self.gathering = Gathering() if unit.slices[index].moved else None
+        self.open: OpenRound | None = None
+        self.done: CompletedRound | None = None
+        self.wants_sum = False  # whether a rank wants the sum of the open round, not its mean
+        self.gathering = TakeoverState() if unit.slices[index].moved else None
 
     @property
     def peers(self) -> set[int]:
@@ -218,7 +218,7 @@ class Slot:
             found |= {*self.open.parked, *self.open.later, *(self.open.order or ())}
         return found
 
-    def judge(self, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         """Classify a push of ``version`` without side effects (S1)."""
         if version <= self.base:
             return Verdict.DUPLICATE
@@ -226,20 +226,25 @@ class Slot:
             return Verdict.GAP
         if self.open is not None and (rank in self.open.contributed or rank in self.open.parked):
             return Verdict.DUPLICATE
-        if not everybody_writes and self.done is not None and self.done.owed:
+        if not all_ranks_write and self.done is not None and self.done.owed:
             return Verdict.HELD
         return Verdict.COUNTED
 
     def contribute(
-        self, rank: int, push: Push, adder: Adder, parking: Parking, order: tuple[int, ...] | None
+        self,
+        rank: int,
+        push: Push,
+        adder: Adder,
+        parking: ByteBudget,
+        order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Take a push that ``judge`` found new."""
+        """Take a push that ``classify`` found new."""
         if self.open is None:
-            self.open = Round(self.base + 1, order)
+            self.open = OpenRound(self.base + 1, order)
         round_ = self.open
-        if push.payload is not None and round_.order and not round_.turn(rank):
+        if push.payload is not None and round_.order and not round_.is_next(rank):
             nbytes = memoryview(push.payload).nbytes
-            if not parking.take(nbytes):
+            if not parking.reserve(nbytes):
                 round_.later.add(rank)
                 return Verdict.LATER
             round_.parked[rank] = (push, nbytes)
@@ -249,7 +254,7 @@ class Slot:
             self._take_parked(round_, adder, parking)
         return Verdict.COUNTED
 
-    def _count(self, round_: Round, rank: int, push: Push, adder: Adder) -> None:
+    def _count(self, round_: OpenRound, rank: int, push: Push, adder: Adder) -> None:
         round_.contributed[rank] = push.ranks
         round_.later.discard(rank)
         if push.payload is None:
@@ -257,36 +262,39 @@ class Slot:
         round_.present += push.present
         round_.mask |= push.mask
         if round_.sum is None:
-            mean, turn = not self.plain, 1_000_003 * self.key + 8_191 * self.index + round_.version
+            mean, turn = (
+                not self.wants_sum,
+                1_000_003 * self.key + 8_191 * self.index + round_.version,
+            )
             round_.sum = adder.start(self.wire, push.payload, mean, wide=push.wide, turn=turn)
         else:
             round_.sum.add(push.payload, push.wide)
 
-    def _take_parked(self, round_: Round, adder: Adder, parking: Parking) -> None:
+    def _take_parked(self, round_: OpenRound, adder: Adder, parking: ByteBudget) -> None:
         for rank in sorted(round_.parked):
-            if not round_.turn(rank):
+            if not round_.is_next(rank):
                 return
             push, nbytes = round_.parked.pop(rank)
-            parking.give(nbytes)
+            parking.release(nbytes)
             self._count(round_, rank, push, adder)
 
-    def standing(self, rank: int, ranks: int, adder: Adder, parking: Parking) -> None:
+    def mark_exhausted(self, rank: int, ranks: int, adder: Adder, parking: ByteBudget) -> None:
         """All ``ranks`` that a peer speaks for have joined, and count as ABSENT (E7); earlier
         contributions stay."""
         if self.open is not None and rank not in self.open.contributed:
             self._count(self.open, rank, Push(None, ranks=ranks), adder)
             self._take_parked(self.open, adder, parking)
 
-    def dismiss(
-        self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: Parking
-    ) -> Done | None:
+    def remove_peers(
+        self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
+    ) -> CompletedRound | None:
         """Peers have left the plan, and what they have contributed stays (E3). Returns the complete
         round if no reader lacks it now."""
         round_ = self.open
         if round_ is not None:
             for rank in gone:
                 if rank in round_.parked:
-                    parking.give(round_.parked.pop(rank)[1])
+                    parking.release(round_.parked.pop(rank)[1])
                 round_.later.discard(rank)
             if round_.order is not None:
                 round_.order = tuple(rank for rank in round_.order if rank not in gone)
@@ -300,11 +308,11 @@ class Slot:
         self.done = None
         return done
 
-    def due(self) -> set[int]:
+    def pop_due(self) -> set[int]:
         """Return, once, the ranks whose push was not kept and whose turn has come (S6)."""
         if self.open is None or not self.open.later:
             return set()
-        due = {rank for rank in self.open.later if self.open.turn(rank)}
+        due = {rank for rank in self.open.later if self.open.is_next(rank)}
         self.open.later -= due
         return due
 
@@ -315,34 +323,34 @@ class Slot:
         here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
         return tuple(rank for rank in required if rank not in here)
 
-    def complete(self, members: int, readers: tuple[int, ...]) -> Done:
+    def complete(self, members: int, readers: tuple[int, ...]) -> CompletedRound:
         """Complete the open round: its sum is immutable and is owed to ``readers``."""
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
         if round_.sum is None:
-            done = Done(round_, None, 0, members)
+            done = CompletedRound(round_, None, 0, members)
         else:
-            done = Done(round_, *round_.sum.finish(members, not self.plain))
+            done = CompletedRound(round_, *round_.sum.finish(members, not self.wants_sum))
         done.owed = set(readers)
-        self.base, self.open, self.done, self.plain = round_.version, None, done, False
+        self.base, self.open, self.done, self.wants_sum = round_.version, None, done, False
         return done
 
-    def lift(self) -> Part | None:
+    def take_partial_sum(self) -> PartialSum | None:
         """All ranks of this machine have contributed: their sum, None if none pushed. The round
         stays open until the sum between machines is here."""
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
-        part = None if round_.sum is None else round_.sum.part()
-        round_.lifted, round_.sum = True, None
+        part = None if round_.sum is None else round_.sum.partial_sum()
+        round_.forwarded, round_.sum = True, None
         return part
 
-    def conclude(self, done: Done) -> None:
+    def apply_global_sum(self, done: CompletedRound) -> None:
         """The sum between machines is here."""
-        self.base, self.open, self.done, self.plain = done.version, None, done, False
+        self.base, self.open, self.done, self.wants_sum = done.version, None, done, False
 
-    def acknowledge(self, rank: int, version: int) -> Done | None:
+    def acknowledge(self, rank: int, version: int) -> CompletedRound | None:
         """The rank no longer needs ``version``; returns the round if no other rank does (S4)."""
         done = self.done
         if done is None or done.version != version:
@@ -355,7 +363,7 @@ class Slot:
 
     # -- replies -------------------------------------------------------------------------------
 
-    def make_header(self, done: Done, epoch: int) -> Header:
+    def make_header(self, done: CompletedRound, epoch: int) -> Header:
         """Return the header of a sum."""
         mask = done.mask.to_bytes(self.mask_bytes, "little") if self.mask_bytes else b""
         return new_header(
@@ -375,7 +383,7 @@ class Slot:
             )
         )
 
-    def build_frame(self, done: Done, rank: int, epoch: int, local: bool) -> Frame:
+    def build_frame(self, done: CompletedRound, rank: int, epoch: int, local: bool) -> Frame:
         """Return the frame that carries a sum to ``rank``, and cache its header for other readers.
 
         ``local`` is True if the rank shares memory with this server.
@@ -383,15 +391,15 @@ class Slot:
         done.header = self.make_header(done, epoch)
         return Frame(rank, done.header, done.payload)
 
-    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterable[Done]:
+    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterable[CompletedRound]:
         """Return the replies that a new push triggers outside of a round; none by default."""
         return ()
 
-    def reply_to_duplicate(self, rank: int, priority: int) -> Done | None:
+    def reply_to_duplicate(self, rank: int, priority: int) -> CompletedRound | None:
         """Return the reply to a retransmitted push. Sums need none, as C5 resends them."""
         return None
 
-    def spare(self, rank: int, known: int) -> Done | None:
+    def make_spare(self, rank: int, known: int) -> CompletedRound | None:
         """Return a backup copy of the slot's value for ``rank``. Sums need none (R3)."""
         return None
 
@@ -402,7 +410,7 @@ class Slot:
             return None
         if version > self.base + 1:
             return peer.Nack(*name, "gap")
-        if level.orphaned(policy, name[:2]):
+        if level.is_root_lost(policy, name[:2]):
             return peer.Nack(*name, "gone")
         missing = level.missing(self, policy)
         return None if missing is None else peer.Open(*name, missing)
@@ -424,8 +432,8 @@ class Slot:
         """Return the number by which workers' reports identify the sum with this header."""
         return header.version
 
-    def reopen(self, version: int, done: Done | None, level: Level) -> None:
+    def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
         """Finish the takeover at ``version``. ``done`` is its sum, if that was fetched."""
         self.base, self.gathering = version, None
         self.done = done if done is not None and done.owed else None
-        level.reopened(self, version, done)
+        level.on_reopened(self, version, done)

@@ -17,7 +17,7 @@ from gradsum.proto.dtypes import fits
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Gathering, Slot
+from gradsum.server.protocol.slot import CompletedRound, Slot, TakeoverState
 
 
 class Takeover:
@@ -69,14 +69,14 @@ class Takeover:
             raise ProtocolError(f"{header} is not a sum of {slot.length} bytes of {slot.wire}")
         if slot.mask_bytes and len(header.mask) != slot.mask_bytes:
             raise ProtocolError(f"{header} lacks the mask of its packed buffer")
-        done = Done.given(header.version, payload, header, set(gathering.lagging))
+        done = CompletedRound.from_header(header.version, payload, header, set(gathering.lagging))
         self._open(slot, gathering, header.version, done)
 
     def open_stable(self, slot: Slot, version: int) -> None:
         """Open a slot whose requested sum is stable, so that no rank keeps or needs it."""
         gathering = slot.gathering
         if gathering is not None and gathering.fetching and gathering.fetching[1] == version:
-            self._level.told_stable(slot, version)
+            self._level.mark_stable(slot, version)
             self._open(slot, gathering, version, None)
 
     def recover(self, rank: int) -> None:
@@ -86,7 +86,9 @@ class Takeover:
             if fetching is not None and fetching[0] == rank:
                 self._tell(rank, peer.Fetch(slot.key, slot.index, fetching[1]))
 
-    def _open(self, slot: Slot, gathering: Gathering, version: int, done: Done | None) -> None:
+    def _open(
+        self, slot: Slot, gathering: TakeoverState, version: int, done: CompletedRound | None
+    ) -> None:
         slot.reopen(version, done, self._level)
         if slot.done is not None:
             self._egress.enqueue(slot, slot.done)

@@ -24,18 +24,18 @@ from gradsum.proto.dtypes import HALVES
 from gradsum.proto.kernels import FLOAT32
 from gradsum.server.reduce.buffers import (
     WIDER,
+    Allocator,
     Array,
-    Part,
-    Take,
-    Total,
-    elements,
-    make_total,
-    nowhere,
-    owned,
+    PartialSum,
+    SumResult,
+    as_array,
+    ensure_owned,
+    make_result,
+    no_shared_memory,
     wider,
 )
-from gradsum.server.reduce.coded_sums import Coded
-from gradsum.server.reduce.half_floats import Blocks, Halves
+from gradsum.server.reduce.coded_sums import CompressedSum
+from gradsum.server.reduce.half_floats import HalfConverter, HalfSum
 from gradsum.server.reduce.integer_means import IntegerMean
 
 _WIDER: Final = {"float32": "f8", "float64": "longdouble"}
@@ -47,26 +47,26 @@ class Accumulator(Protocol):
     """The growing sum of one round of one slice."""
 
     def add(self, payload: Any, wide: bool = False) -> None:
-        """Add the next contribution: a buffer of the slice's elements; wide: see ``Part``."""
+        """Add the next contribution: a buffer of the slice's elements; wide: see ``PartialSum``."""
 
-    def part(self) -> Part:
+    def partial_sum(self) -> PartialSum:
         """The sum of this machine, for the one between machines; instead of ``finish``."""
 
-    def finish(self, members: int, mean: bool) -> Total:
+    def finish(self, members: int, mean: bool) -> SumResult:
         """The sum, or possibly the ``mean`` if all readers want that; the last call."""
 
 
-class _Exact:
+class _SameDtypeSum:
     """A sum in the numbers' own type: integers wrap around, floats become infinite."""
 
-    __slots__ = ("_added", "_payload", "_spare", "_take", "_wide", "_wire")
+    __slots__ = ("_added", "_payload", "_scratch", "_allocate", "_wide", "_wire")
 
-    def __init__(self, wire: str, payload: Any, take: Take, spare: Array) -> None:
+    def __init__(self, wire: str, payload: Any, allocate: Allocator, scratch: Array) -> None:
         """spare: working memory for one block."""
         self._wire = wire
-        self._take = take
+        self._allocate = allocate
         self._payload = payload
-        self._spare = spare
+        self._scratch = scratch
         self._added = False
         self._wide: Array | None = None  # the sum, once a _Floats has overflowed
 
@@ -74,7 +74,7 @@ class _Exact:
         out = before = self._payload
         if not self._added:  # the sum goes to shared memory, else over the payload, else to new
             view = memoryview(before)
-            block = self._take(view.nbytes) if view.nbytes else None
+            block = self._allocate(view.nbytes) if view.nbytes else None
             if block is not None:
                 out = block.data
             elif view.readonly:
@@ -87,12 +87,12 @@ class _Exact:
             or self._wide is not None
             or not native.add(out, FLOAT32, before, FLOAT32, payload, FLOAT32, 1)
         ):
-            total = elements(before, self._wire)
-            result = total if out is before else elements(out, self._wire)
+            total = as_array(before, self._wire)
+            result = total if out is before else as_array(out, self._wire)
             if wide:
-                self._add_wide(total, elements(payload, WIDER[self._wire]), result)
+                self._add_wide(total, as_array(payload, WIDER[self._wire]), result)
             else:
-                self._add(total, elements(payload, self._wire), result)
+                self._add(total, as_array(payload, self._wire), result)
         self._payload, self._added = out, True
 
     def _add_wide(self, total: Array, given: Array, out: Array) -> None:
@@ -106,26 +106,26 @@ class _Exact:
         with np.errstate(all="ignore"):
             np.add(total, given, out=out)
 
-    def finish(self, members: int, mean: bool) -> Total:
+    def finish(self, members: int, mean: bool) -> SumResult:
         if not self._added:
-            self._payload = owned(self._payload, self._take)
+            self._payload = ensure_owned(self._payload, self._allocate)
         elif self._wide is not None:
-            out = elements(self._payload, self._wire)
+            out = as_array(self._payload, self._wire)
             with np.errstate(all="ignore"):
                 np.copyto(out, self._wide / (members if mean else 1), casting="unsafe")
-            return Total(self._payload, 0, 1 if mean else members)
-        return make_total((self._payload, 0, members))
+            return SumResult(self._payload, 0, 1 if mean else members)
+        return make_result((self._payload, 0, members))
 
-    def part(self) -> Part:
+    def partial_sum(self) -> PartialSum:
         payload, wide = self.finish(1, False).payload, self._wide
         if wide is not None and wide.dtype == WIDER[self._wire]:
-            fits = np.isfinite(elements(payload, self._wire)) | ~np.isfinite(wide)
+            fits = np.isfinite(as_array(payload, self._wire)) | ~np.isfinite(wide)
             if not fits.all():
-                return Part(wide.view(np.uint8).data, True)
-        return Part(payload, False)
+                return PartialSum(wide.view(np.uint8).data, True)
+        return PartialSum(payload, False)
 
 
-class _Floats(_Exact):
+class _FloatMean(_SameDtypeSum):
     """The mean of float32 or float64: summed in the own type until a number would overflow."""
 
     __slots__ = ()
@@ -133,7 +133,7 @@ class _Floats(_Exact):
     def _add(self, total: Array, given: Array, out: Array) -> None:
         added = 0
         if self._wide is None:
-            added = _add_finite(total, given, out, self._spare.view(self._wire))
+            added = _add_finite(total, given, out, self._scratch.view(self._wire))
             if added == given.size:
                 return
         self._add_wide(total, given, out, added)
@@ -146,7 +146,7 @@ class _Floats(_Exact):
             np.add(rest, given[start:], out=rest)
 
 
-def _add_finite(one: Array, other: Array, out: Array, spare: Array) -> int:
+def _add_finite(one: Array, other: Array, out: Array, scratch: Array) -> int:
     """Write the sum to ``out``, which may be ``one``, up to the first block with an overflow.
     Returns how many numbers were added; the rest of ``one`` is unchanged."""
     with np.errstate(over="raise", invalid="ignore"):
@@ -159,7 +159,7 @@ def _add_finite(one: Array, other: Array, out: Array, spare: Array) -> int:
         for start in range(0, one.size, BLOCK):
             block = one[start : start + BLOCK]
             try:
-                total = np.add(block, other[start : start + BLOCK], out=spare[: block.size])
+                total = np.add(block, other[start : start + BLOCK], out=scratch[: block.size])
             except FloatingPointError:
                 return start
             block[:] = total
@@ -169,13 +169,11 @@ def _add_finite(one: Array, other: Array, out: Array, spare: Array) -> int:
 class Adder:
     """Creates the accumulator for a wire dtype."""
 
-    __slots__ = ("_blocks", "_spare", "_take")
-
-    def __init__(self, take: Take = nowhere) -> None:
+    def __init__(self, allocate: Allocator = no_shared_memory) -> None:
         """take: allocates shared memory for sums that readers on this host can map."""
-        self._take = take
-        self._blocks: dict[str, Blocks] = {}
-        self._spare = np.empty(BLOCK, "f8")
+        self._allocate = allocate
+        self._blocks: dict[str, HalfConverter] = {}
+        self._scratch = np.empty(BLOCK, "f8")
 
     def start(
         self, wire: str, payload: Any, mean: bool = False, *, wide: bool = False, turn: int = 0
@@ -184,7 +182,7 @@ class Adder:
         see ``Coding.encode``."""
         form = None if wire in WIDER else form_of(wire)
         if form is not None:
-            return Coded(form, payload, self._take, wide=wide, turn=turn)
+            return CompressedSum(form, payload, self._allocate, wide=wide, turn=turn)
         if wide:
             nbytes = memoryview(payload).nbytes // wider(wire)[1]
             empty = self.start(wire, bytearray(nbytes), mean)
@@ -192,10 +190,10 @@ class Adder:
             return empty
         if wire in HALVES:
             if wire not in self._blocks:
-                self._blocks[wire] = Blocks(wire)
-            return Halves(self._blocks[wire], payload, self._take)
+                self._blocks[wire] = HalfConverter(wire)
+            return HalfSum(self._blocks[wire], payload, self._allocate)
         if not mean:
-            return _Exact(wire, payload, self._take, self._spare)
+            return _SameDtypeSum(wire, payload, self._allocate, self._scratch)
         if wire in _WIDER:
-            return _Floats(wire, payload, self._take, self._spare)
-        return IntegerMean(wire, payload, self._take)
+            return _FloatMean(wire, payload, self._allocate, self._scratch)
+        return IntegerMean(wire, payload, self._allocate)

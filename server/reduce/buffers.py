@@ -15,11 +15,11 @@ import numpy as np
 from gradsum.proto.dtypes import size_of
 
 Array = np.ndarray[Any, Any]
-Take = Callable[[int], Array | None]
+Allocator = Callable[[int], Array | None]
 """Allocates bytes that readers can map; None if no reader would, or no memory is left."""
 
 
-class Total(NamedTuple):
+class SumResult(NamedTuple):
     """What readers receive: ``payload * 2**exponent``, which they divide by ``divisor``."""
 
     payload: Any
@@ -27,11 +27,11 @@ class Total(NamedTuple):
     divisor: int
 
 
-make_total: Final[Callable[[tuple[Any, int, int]], Total]] = partial(tuple.__new__, Total)
+make_result: Final[Callable[[tuple[Any, int, int]], SumResult]] = partial(tuple.__new__, SumResult)
 """Builds a Total from a tuple, without the Python call of its constructor."""
 
 
-class Part(NamedTuple):
+class PartialSum(NamedTuple):
     """The sum of one machine, to be added to those of others. wide: it did not fit the wire type,
     and is in the next wider one."""
 
@@ -59,20 +59,20 @@ def wider(wire: str) -> tuple[str, int]:
     return WIDER[wire], 2 if wire == "int64" else size_of(WIDER[wire]) // size_of(wire)
 
 
-def nowhere(nbytes: int) -> Array | None:
+def no_shared_memory(nbytes: int) -> Array | None:
     """Allocate no shared memory."""
     return None
 
 
-def elements(payload: Any, dtype: Any) -> Array:
+def as_array(payload: Any, dtype: Any) -> Array:
     """A payload as a one-dimensional array."""
     view = memoryview(payload)
     return np.frombuffer(view, dtype) if view.nbytes else np.empty(0, dtype)
 
 
-def room(nbytes: int, take: Take, used: Any = b"") -> Array:
+def allocate_output(nbytes: int, allocate: Allocator, used: Any = b"") -> Array:
     """Memory for a sum; this may be that of ``used``, if it is writable."""
-    block = take(nbytes) if nbytes else None
+    block = allocate(nbytes) if nbytes else None
     if block is not None:
         return block
     view = memoryview(used)
@@ -80,11 +80,11 @@ def room(nbytes: int, take: Take, used: Any = b"") -> Array:
     return np.frombuffer(view, np.uint8) if writable else np.empty(nbytes, np.uint8)
 
 
-def owned(payload: Any, take: Take) -> Any:
+def ensure_owned(payload: Any, allocate: Allocator) -> Any:
     """A payload that is the whole sum: copied if it lies in its sender's memory."""
     view = memoryview(payload)
     if not view.readonly or not view.nbytes:
         return payload
-    mine = room(view.nbytes, take)
+    mine = allocate_output(view.nbytes, allocate)
     np.copyto(mine, np.frombuffer(view, np.uint8))
     return mine.data

@@ -11,61 +11,73 @@ import numpy as np
 
 from gradsum.proto.codings.coding import CHUNK_ELEMENTS, Array
 from gradsum.proto.codings.names import CodingSpec
-from gradsum.server.reduce.buffers import Part, Take, Total, elements, room
+from gradsum.server.reduce.buffers import (
+    Allocator,
+    PartialSum,
+    SumResult,
+    allocate_output,
+    as_array,
+)
 
 
-class Coded:
+class CompressedSum:
     """The sum of one round of one slice."""
 
-    __slots__ = ("_coding", "_first", "_take", "_total", "_turn")
+    __slots__ = ("_coding", "_first", "_allocate", "_total", "_turn")
 
     def __init__(
-        self, form: CodingSpec, payload: Any, take: Take, *, wide: bool = False, turn: int = 0
+        self,
+        form: CodingSpec,
+        payload: Any,
+        allocate: Allocator,
+        *,
+        wide: bool = False,
+        turn: int = 0,
     ) -> None:
         """wide: the payload is float32. turn: see ``Coding.encode``."""
         self._coding = form.coding
-        self._take = take
+        self._allocate = allocate
         self._turn = turn & 0xFFFFFFFF
         self._first: Array | None = None  # the first coded payload
         if wide:
-            self._total = elements(payload, "f4").reshape(-1, self._coding.block).copy()
+            self._total = as_array(payload, "f4").reshape(-1, self._coding.block).copy()
             return
         self._first = self._blocks(payload)
         self._total = np.zeros((len(self._first), self._coding.block), "f4")
         self.add(payload)
 
     def _blocks(self, payload: Any) -> Array:
-        return elements(payload, np.uint8).reshape(-1, self._coding.block_bytes)
+        return as_array(payload, np.uint8).reshape(-1, self._coding.block_bytes)
 
     def add(self, payload: Any, wide: bool = False) -> None:
         with np.errstate(all="ignore"):
             if wide:
-                self._total += elements(payload, "f4").reshape(self._total.shape)
+                self._total += as_array(payload, "f4").reshape(self._total.shape)
                 return
             coded, rows = self._blocks(payload), max(CHUNK_ELEMENTS // self._coding.block, 1)
             for first in range(0, len(coded), rows):
                 here = slice(first, first + rows)
                 self._coding.add(coded[here], self._total[here])
 
-    def part(self) -> Part:
+    def partial_sum(self) -> PartialSum:
         """The machine's sum, coded like a push."""
         if self._first is None:
             coded = self._coding.encode(self._total, self._turn).reshape(-1)
         else:
             coded = self._coding.encode_partial(self._total, self._first)
-        return Part(self._laid(coded), False)
+        return PartialSum(self._copy_out(coded), False)
 
-    def finish(self, members: int, mean: bool) -> Total:
+    def finish(self, members: int, mean: bool) -> SumResult:
         if mean:
             np.divide(self._total, np.float32(members), out=self._total)
         first = self._first
         if first is None:
             first = self._coding.encode(self._total, self._turn)
         coded = self._coding.reply(self._total, first)
-        return Total(self._laid(coded), 0, 1 if mean else members)
+        return SumResult(self._copy_out(coded), 0, 1 if mean else members)
 
-    def _laid(self, coded: Array) -> Any:
+    def _copy_out(self, coded: Array) -> Any:
         """In memory that readers can map, if there is any."""
-        out = room(coded.nbytes, self._take)
+        out = allocate_output(coded.nbytes, self._allocate)
         np.copyto(out, coded)
         return out.data

@@ -16,14 +16,14 @@ from gradsum.proto import kernels
 from gradsum.proto.kernels import FLOAT32
 from gradsum.server.reduce.buffers import (
     WIDER,
+    Allocator,
     Array,
-    Part,
-    Take,
-    Total,
-    elements,
-    make_total,
-    owned,
-    room,
+    PartialSum,
+    SumResult,
+    allocate_output,
+    as_array,
+    ensure_owned,
+    make_result,
 )
 
 BLOCK: Final = 1 << 16  # elements converted at once: few calls, and the data stays in the cache
@@ -35,7 +35,7 @@ def _constant(value: int, dtype: str = "u4") -> Array:
 
 
 _ONE, _THIRTEEN, _SIXTEEN = map(_constant, (1, 13, 16))
-_SIGN, _SIZE, _DIGITS = map(_constant, (0x8000, 0x7FFF, 0x8FFFE000))
+_SIGN, _MAGNITUDE, _DIGITS = map(_constant, (0x8000, 0x7FFF, 0x8FFFE000))
 
 
 @cache
@@ -45,15 +45,13 @@ def _float16() -> Array:
         return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(2.0**-112)
 
 
-class Blocks:
+class HalfConverter:
     """Conversions of one half type, and working memory for its sums.
 
     The bits of a float16, shifted to their places in a float32, are 2**-112 times the number. They
     are added and divided in this form, without a table or a branch. Sums are exact nevertheless:
     the smallest numbers still have 13 more binary digits than a float16.
     """
-
-    __slots__ = ("_dropped", "_half", "code", "limit", "next", "scale", "total", "wider")
 
     def __init__(self, wire: str) -> None:
         bfloat16 = wire == "bfloat16"
@@ -82,35 +80,37 @@ class Blocks:
 
     def narrow(self, wide: Array, out: Array) -> None:
         """Round a block of float32 below ``limit``. Overwrites ``wide`` and ``next``."""
-        bits, spare = wide.view("u4"), self.next[: wide.size].view("u4")
-        np.right_shift(bits, self._dropped, out=spare)
-        np.bitwise_and(spare, _ONE, out=spare)
-        np.add(spare, self._half, out=spare)  # just below half a unit, plus the last digit kept:
-        np.add(bits, spare, out=bits)  # ties go to even
+        bits, scratch = wide.view("u4"), self.next[: wide.size].view("u4")
+        np.right_shift(bits, self._dropped, out=scratch)
+        np.bitwise_and(scratch, _ONE, out=scratch)
+        np.add(
+            scratch, self._half, out=scratch
+        )  # just below half a unit, plus the last digit kept:
+        np.add(bits, scratch, out=bits)  # ties go to even
         if self._dropped is _SIXTEEN:
             np.right_shift(bits, _SIXTEEN, out=bits)
         else:
-            np.right_shift(bits, _THIRTEEN, out=spare)
-            np.bitwise_and(spare, _SIZE, out=spare)
+            np.right_shift(bits, _THIRTEEN, out=scratch)
+            np.bitwise_and(scratch, _MAGNITUDE, out=scratch)
             np.right_shift(bits, _SIXTEEN, out=bits)
             np.bitwise_and(bits, _SIGN, out=bits)
-            np.bitwise_or(bits, spare, out=bits)
+            np.bitwise_or(bits, scratch, out=bits)
         np.copyto(out, bits, casting="unsafe")
 
 
-class Halves:
+class HalfSum:
     """A sum of half numbers. The latest payload waits for the next one or for the end, so that the
     sum of two ranks is added, divided and rounded in one pass.
 
     Earlier payloads are summed in ``_partial`` by the kernels, or in ``_wide`` by numpy, which
-    scales them (see ``Blocks``). Once numpy has taken a sum over, it finishes it.
+    scales them (see ``HalfConverter``). Once numpy has taken a sum over, it finishes it.
     """
 
-    __slots__ = ("_blocks", "_partial", "_size", "_take", "_waiting", "_wide")
+    __slots__ = ("_blocks", "_partial", "_size", "_allocate", "_waiting", "_wide")
 
-    def __init__(self, blocks: Blocks, payload: Any, take: Take) -> None:
+    def __init__(self, blocks: HalfConverter, payload: Any, allocate: Allocator) -> None:
         self._blocks = blocks
-        self._take = take
+        self._allocate = allocate
         self._waiting = [payload]
         self._size = memoryview(payload).nbytes // 2
         self._partial: Array | None = None
@@ -122,40 +122,40 @@ class Halves:
         elif (self._partial is not None or len(self._waiting) == 2) and not self._fold_natively():
             self._fold()
         if wide and self._wide is not None:
-            self._wide = self._wide + elements(payload, self._blocks.wider) * self._blocks.scale
+            self._wide = self._wide + as_array(payload, self._blocks.wider) * self._blocks.scale
         else:
             self._waiting.append(payload)
 
-    def part(self) -> Part:
+    def partial_sum(self) -> PartialSum:
         """Rounded once, unless a number would overflow the type."""
         if self._wide is None and self._partial is None and len(self._waiting) == 1:
-            return Part(owned(self._waiting[0], self._take), False)
+            return PartialSum(ensure_owned(self._waiting[0], self._allocate), False)
         if (rounded := self._round_natively(1)) is not None:
-            return Part(rounded, False)
-        out = room(2 * self._size, self._take)
+            return PartialSum(rounded, False)
+        out = allocate_output(2 * self._size, self._allocate)
         if self._round(out, 1, strict=True):
-            return Part(out.data, False)
+            return PartialSum(out.data, False)
         self._fold()
         wide = np.asarray(self._wide) / self._blocks.scale
-        return Part(wide.astype(self._blocks.wider, copy=False).view(np.uint8).data, True)
+        return PartialSum(wide.astype(self._blocks.wider, copy=False).view(np.uint8).data, True)
 
-    def finish(self, members: int, mean: bool) -> Total:
+    def finish(self, members: int, mean: bool) -> SumResult:
         """A sum that overflows its type is scaled, for readers whose tensors have a wider type than
         the wire; other readers get infinity."""
         if self._wide is None and self._partial is None and len(self._waiting) == 1:
-            return Total(owned(self._waiting[0], self._take), 0, members)
+            return SumResult(ensure_owned(self._waiting[0], self._allocate), 0, members)
         if (rounded := self._round_natively(members if mean else 1)) is not None:
-            return make_total((rounded, 0, 1 if mean else members))
+            return make_result((rounded, 0, 1 if mean else members))
         exponent = 0
         if mean:  # block by block, so it can overwrite one of its operands
-            out = room(2 * self._size, self._take, *self._waiting[:1])
+            out = allocate_output(2 * self._size, self._allocate, *self._waiting[:1])
             self._round(out, members)
         else:
-            out = room(2 * self._size, self._take)
+            out = allocate_output(2 * self._size, self._allocate)
             if not self._round(out, 1, strict=True):
                 exponent = max(members - 1, 0).bit_length()
                 self._round(out, 2**exponent)
-        return Total(out.data, exponent, 1 if mean else members)
+        return SumResult(out.data, exponent, 1 if mean else members)
 
     def _fold_natively(self) -> bool:
         """Add the waiting payloads to the partial sum. Returns False if numpy must do it."""
@@ -175,7 +175,7 @@ class Halves:
         native, code, partial = kernels.native, self._blocks.code, self._partial
         if native is None or self._wide is not None or not self._size:
             return None
-        block = self._take(2 * self._size)
+        block = self._allocate(2 * self._size)
         out = memoryview(self._waiting[0]).cast("B") if block is None else block.data
         if out.readonly:
             out = np.empty(2 * self._size, np.uint8).data
@@ -210,7 +210,7 @@ class Halves:
             total = self._sum(start)
             if divisor != 1:
                 np.divide(total, divisor, out=total)
-            if strict and self._leaves(total):
+            if strict and self._overflows(total):
                 return False
             self._blocks.narrow(total.astype("f4", copy=False), halves[start : start + BLOCK])
         return True
@@ -219,7 +219,7 @@ class Halves:
         """One block of the sum so far, in float64 if it is too large for float32, as a sum of large
         bfloat16 numbers can be."""
         wide = None if self._wide is None else self._wide[start : start + BLOCK]
-        parts = [elements(each, "u2")[start : start + BLOCK] for each in self._waiting]
+        parts = [as_array(each, "u2")[start : start + BLOCK] for each in self._waiting]
         size = min(BLOCK, self._size - start)
         if wide is None or wide.dtype == self._blocks.total.dtype:
             try:
@@ -244,7 +244,7 @@ class Halves:
             np.copyto(total, wide)
         return total
 
-    def _leaves(self, total: Array) -> bool:
+    def _overflows(self, total: Array) -> bool:
         size = np.abs(total)
         beyond = np.fmax.reduce(size) >= self._blocks.limit
         return bool(beyond and (np.isfinite(size) & (size >= self._blocks.limit)).any())

@@ -7,7 +7,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.server.reduce.buffers import WIDER, Array, Part, Take, Total, elements, owned, room
+from gradsum.server.reduce.buffers import (
+    WIDER,
+    Allocator,
+    Array,
+    PartialSum,
+    SumResult,
+    allocate_output,
+    as_array,
+    ensure_owned,
+)
 
 _LOWER: Final = 0xFFFFFFFF
 
@@ -15,17 +24,17 @@ _LOWER: Final = 0xFFFFFFFF
 class IntegerMean:
     """An exact sum of integers."""
 
-    __slots__ = ("_payload", "_take", "_wide", "_wire")
+    __slots__ = ("_payload", "_allocate", "_wide", "_wire")
 
-    def __init__(self, wire: str, payload: Any, take: Take) -> None:
+    def __init__(self, wire: str, payload: Any, allocate: Allocator) -> None:
         self._wire = wire
         self._payload = payload
-        self._take = take
+        self._allocate = allocate
         self._wide: Array | None = None
 
     def _widen(self, payload: Any) -> Array:
         """Numbers with room for the sum of 65536 ranks; an int64 becomes its two halves."""
-        given = elements(payload, self._wire)
+        given = as_array(payload, self._wire)
         if self._wire == "int64":
             return np.stack((given >> 32, given & _LOWER))
         return given.astype(WIDER[self._wire])
@@ -34,13 +43,13 @@ class IntegerMean:
         if self._wide is None:
             self._wide = self._widen(self._payload)
         if wide:
-            self._wide += elements(payload, WIDER[self._wire]).reshape(self._wide.shape)
+            self._wide += as_array(payload, WIDER[self._wire]).reshape(self._wide.shape)
         else:
             self._wide += self._widen(payload)
 
-    def part(self) -> Part:
+    def partial_sum(self) -> PartialSum:
         if self._wide is None:
-            return Part(owned(self._payload, self._take), False)
+            return PartialSum(ensure_owned(self._payload, self._allocate), False)
         total = self._wide
         if self._wire == "int64":
             upper = total[0] + (total[1] >> 32)
@@ -49,16 +58,18 @@ class IntegerMean:
         else:
             bounds = np.iinfo(self._wire)
             fits = bounds.min <= total.min(initial=0) and total.max(initial=0) <= bounds.max
-        return Part(_bytes(total.astype(self._wire) if fits else total, self._take), not fits)
+        return PartialSum(
+            _bytes(total.astype(self._wire) if fits else total, self._allocate), not fits
+        )
 
-    def finish(self, members: int, mean: bool) -> Total:
+    def finish(self, members: int, mean: bool) -> SumResult:
         """Means are rounded down; sums wrap around."""
         if self._wide is None:
-            return Total(owned(self._payload, self._take), 0, members)
-        result = room(memoryview(self._payload).nbytes, self._take)
+            return SumResult(ensure_owned(self._payload, self._allocate), 0, members)
+        result = allocate_output(memoryview(self._payload).nbytes, self._allocate)
         divided = self._divide(self._wide, members if mean else 1)
         np.copyto(result.view(self._wire), divided, casting="unsafe")
-        return Total(result.data, 0, 1 if mean else members)
+        return SumResult(result.data, 0, 1 if mean else members)
 
     def _divide(self, wide: Array, divisor: int) -> Array:
         if self._wire != "int64":
@@ -68,8 +79,8 @@ class IntegerMean:
         return result
 
 
-def _bytes(numbers: Array, take: Take) -> Any:
+def _bytes(numbers: Array, allocate: Allocator) -> Any:
     """The numbers in memory that readers can map."""
-    found = room(numbers.nbytes, take)
+    found = allocate_output(numbers.nbytes, allocate)
     np.copyto(found.view(numbers.dtype), numbers.reshape(-1))
     return found.data

@@ -15,16 +15,16 @@ from gradsum.proto import data
 from gradsum.proto.data import Frame, Header
 from gradsum.scheduler.plan.slicing import Slice
 from gradsum.server.relay.events import (
-    Ask,
-    GoneAbove,
-    Joined,
-    MissingAbove,
-    PushPart,
-    Ready,
+    PlanSynced,
+    PushPartialSum,
+    QueryRound,
+    RanksExhausted,
     Reopened,
-    StableAbove,
-    SumAbove,
-    Used,
+    SumConsumed,
+    UpstreamMissing,
+    UpstreamRootLost,
+    UpstreamStable,
+    UpstreamSum,
 )
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import Delivery
@@ -40,7 +40,7 @@ class MachineRound(UnitRound):
 
     def __init__(self, stream: Stream, version: int) -> None:
         super().__init__(stream, version, ())
-        self.parts: dict[int, PushPart] = {}
+        self.parts: dict[int, PushPartialSum] = {}
 
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
         part = self.parts[slice_.number]
@@ -73,12 +73,12 @@ class RelayCore(Core, Delivery):
         super().__init__(rank, delivery=self, **options)
         self.resumed: set[tuple[int, int]] = set()  # slices taken over from a lost relay
         self._handlers |= {
-            PushPart: self._push,
-            Used: self._use,
-            Ask: self._ask,
-            Joined: lambda event, now: self._declare_absent(event.ranks),
+            PushPartialSum: self._push,
+            SumConsumed: self._use,
+            QueryRound: self._ask,
+            RanksExhausted: lambda event, now: self._declare_absent(event.ranks),
             Reopened: self._reopen,
-            Ready: self._ready,
+            PlanSynced: self._ready,
         }
 
     def _adopt(self, event: Adopt, now: float) -> None:
@@ -90,14 +90,14 @@ class RelayCore(Core, Delivery):
                 stream.round = stream.last = None
         super()._adopt(event, now)
 
-    def _ready(self, event: Ready, now: float) -> None:
+    def _ready(self, event: PlanSynced, now: float) -> None:
         """Continue with the reports and sums that have waited for the engine's plan and table."""
         self._failover.report_all()
         self._open_all(now)
 
     # -- from the ranks here -------------------------------------------------------------------
 
-    def _push(self, event: PushPart, now: float) -> None:
+    def _push(self, event: PushPartialSum, now: float) -> None:
         """The ranks here have contributed to a slice."""
         stream = self.operations.stream(event.key)
         if stream is None or event.version <= stream.base:
@@ -117,7 +117,7 @@ class RelayCore(Core, Delivery):
             stream.round.pull_due = math.inf  # until a rank here asks
         return stream.round
 
-    def _use(self, event: Used, now: float) -> None:
+    def _use(self, event: SumConsumed, now: float) -> None:
         stream = self.operations.stream(event.key)
         for round_ in (stream.last, stream.round) if stream is not None else ():
             if round_ is not None and round_.version == event.version:
@@ -125,7 +125,7 @@ class RelayCore(Core, Delivery):
                 if flight.advance(Trigger.USE):
                     self._sender.acknowledge(flight)
 
-    def _ask(self, event: Ask, now: float) -> None:
+    def _ask(self, event: QueryRound, now: float) -> None:
         """A rank waits for a sum."""
         stream = self.operations.stream(event.key)
         if stream is None or event.version <= stream.base:
@@ -148,7 +148,7 @@ class RelayCore(Core, Delivery):
             self._resume_round(stream, event, now)
         else:  # a broadcast that the lost relay may not have passed on
             payload = None if event.payload is None else memoryview(event.payload)
-            part = PushPart(
+            part = PushPartialSum(
                 event.key,
                 event.slice,
                 event.version,
@@ -190,19 +190,21 @@ class RelayCore(Core, Delivery):
     def sum(self, flight: Flight, header: Header, payload: memoryview | None) -> Iterable[Any]:
         if isinstance(flight.round, MachineRound):
             flight.round.parts.pop(flight.slice.number, None)
-        return (SumAbove(flight.round.stream.unit.key, flight.slice.number, header, payload),)
+        return (UpstreamSum(flight.round.stream.unit.key, flight.slice.number, header, payload),)
 
     def stable(self, flight: Flight) -> Iterable[Any]:
         round_ = flight.round
-        return (StableAbove(round_.stream.unit.key, flight.slice.number, round_.version),)
+        return (UpstreamStable(round_.stream.unit.key, flight.slice.number, round_.version),)
 
     def missing(self, flight: Flight, ranks: tuple[int, ...]) -> Iterable[Any]:
         round_ = flight.round
-        return (MissingAbove(round_.stream.unit.key, flight.slice.number, round_.version, ranks),)
+        return (
+            UpstreamMissing(round_.stream.unit.key, flight.slice.number, round_.version, ranks),
+        )
 
     def gone(self, flight: Flight) -> Iterable[Any]:
         round_ = flight.round
-        return (GoneAbove(round_.stream.unit.key, flight.slice.number, round_.version),)
+        return (UpstreamRootLost(round_.stream.unit.key, flight.slice.number, round_.version),)
 
     def handle_unrequested_sum(self, header: Header) -> None:
         """A broadcast of another machine, or a sum to which a lost relay has contributed."""

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradsum.proto.data import Header
-from gradsum.server.protocol.events import FromAbove, ToAbove
+from gradsum.server.protocol.events import FromUpstream, ToUpstream
 
 
 @dataclass(slots=True)
-class PushPart(ToAbove):
+class PushPartialSum(ToUpstream):
     """All ranks of this machine have contributed: push their sum. The other fields are those of the
     push's header."""
 
@@ -29,7 +29,7 @@ class PushPart(ToAbove):
 
 
 @dataclass(slots=True)
-class Used(ToAbove):
+class SumConsumed(ToUpstream):
     """All ranks of this machine have used a sum."""
 
     key: int
@@ -38,7 +38,7 @@ class Used(ToAbove):
 
 
 @dataclass(slots=True)
-class Ask(ToAbove):
+class QueryRound(ToUpstream):
     """A rank waits for a round that this machine has done its part of."""
 
     key: int
@@ -47,14 +47,14 @@ class Ask(ToAbove):
 
 
 @dataclass(slots=True)
-class Joined(ToAbove):
+class RanksExhausted(ToUpstream):
     """These ranks of this machine have joined (E7)."""
 
     ranks: tuple[int, ...]
 
 
 @dataclass(slots=True)
-class Reopened(ToAbove):
+class Reopened(ToUpstream):
     """This relay has taken over a slice from a lost one, and knows how far its ranks are. header,
     payload: the last sum that one of them has used, None if all others are sure to have it; used:
     whether all ranks have used it."""
@@ -68,12 +68,12 @@ class Reopened(ToAbove):
 
 
 @dataclass(slots=True)
-class Ready(ToAbove):
+class PlanSynced(ToUpstream):
     """The engine has the plan and the table that the core has."""
 
 
 @dataclass(slots=True)
-class SumAbove(FromAbove):
+class UpstreamSum(FromUpstream):
     """The sum of all machines."""
 
     key: int
@@ -83,7 +83,7 @@ class SumAbove(FromAbove):
 
 
 @dataclass(slots=True)
-class StableAbove(FromAbove):
+class UpstreamStable(FromUpstream):
     """All machines have used a sum."""
 
     key: int
@@ -92,7 +92,7 @@ class StableAbove(FromAbove):
 
 
 @dataclass(slots=True)
-class MissingAbove(FromAbove):
+class UpstreamMissing(FromUpstream):
     """The servers still wait for these ranks."""
 
     key: int
@@ -102,7 +102,7 @@ class MissingAbove(FromAbove):
 
 
 @dataclass(slots=True)
-class GoneAbove(FromAbove):
+class UpstreamRootLost(FromUpstream):
     """The root of a broadcast is lost, and its value with it."""
 
     key: int

@@ -16,30 +16,28 @@ from gradsum.proto.dtypes import code_of
 from gradsum.scheduler.plan.levels import absent_id
 from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.scheduler.plan.stripes import OuterLayout
-from gradsum.server.protocol.events import FromAbove
-from gradsum.server.protocol.level import Announce, Level, Settle
+from gradsum.scheduler.plan.stripes import OuterLayout, SliceId
+from gradsum.server.protocol.events import FromUpstream
+from gradsum.server.protocol.level import Level, OnStable, OnSum
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Slot
+from gradsum.server.protocol.slot import CompletedRound, Slot
 from gradsum.server.reduce.buffers import WIDER
 from gradsum.server.relay.events import (
-    Ask,
-    GoneAbove,
-    Joined,
-    MissingAbove,
-    PushPart,
+    PushPartialSum,
+    QueryRound,
+    RanksExhausted,
     Reopened,
-    StableAbove,
-    SumAbove,
-    Used,
+    SumConsumed,
+    UpstreamMissing,
+    UpstreamRootLost,
+    UpstreamStable,
+    UpstreamSum,
 )
 
 if TYPE_CHECKING:
     from gradsum.server.protocol.engine import Engine
     from gradsum.server.relay.core import RelayCore
 
-Place = tuple[int, int]
-"""Key and number of a slice."""
 
 NONE: Final = -1
 
@@ -49,40 +47,45 @@ class RelayLevel(Level):
 
     def __init__(self, state: ShardState) -> None:
         super().__init__(state)
-        self.renew()
+        self.reset()
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """A planned epoch begins: all rounds are over."""
-        self._stable: dict[Place, int] = {}  # the last version that is stable above
-        self._used: dict[Place, Done] = {}  # used by all ranks here, not stable yet
-        self._missing: dict[Place, tuple[int, tuple[int, ...]]] = {}  # version and ranks
-        self._gone: set[Place] = set()
+        self._stable: dict[SliceId, int] = {}  # the last version that is stable above
+        self._used: dict[SliceId, CompletedRound] = {}  # used by all ranks here, not stable yet
+        self._missing: dict[SliceId, tuple[int, tuple[int, ...]]] = {}  # version and ranks
+        self._gone: set[SliceId] = set()
 
     # -- what the engine asks ------------------------------------------------------------------
 
-    def complete(self, slot: Slot, policy: Policy) -> Done | None:
+    def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
         round_ = slot.open
         if round_ is None or (policy.kind == SUM and not slot.roster.required):
             return super().complete(slot, policy)  # all that it concerns are lost
         members = self.state.members(policy, round_.contributed)
-        plain, present, mask, priority = slot.plain, round_.present, round_.mask, round_.priority
+        wants_sum, present, mask, priority = (
+            slot.wants_sum,
+            round_.present,
+            round_.mask,
+            round_.priority,
+        )
         done, wide = None, False
         if policy.kind == SUM:
-            part = slot.lift()
+            part = slot.take_partial_sum()
             payload = None if part is None else part.payload
             wide = part is not None and part.wide
         else:  # the root is here: its machine has the value, the others get it
             done = slot.complete(members, self.state.readers(policy))
             payload = done.payload
         self.actions.append(
-            PushPart(
+            PushPartialSum(
                 slot.key,
                 slot.index,
                 round_.version,
                 priority,
                 None if payload is None else memoryview(payload),
                 code_of(WIDER[slot.wire]) if wide else slot.encoding,
-                -members if plain else members,
+                -members if wants_sum else members,
                 present,
                 mask.to_bytes(slot.mask_bytes, "little"),
             )
@@ -91,17 +94,17 @@ class RelayLevel(Level):
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
         """The relay's own part may be done: then others are missing, as the servers say."""
-        lifted = slot.open is not None and slot.open.lifted
-        if not lifted and self._begins_here(policy):
+        forwarded = slot.open is not None and slot.open.forwarded
+        if not forwarded and self._begins_here(policy):
             return super().missing(slot, policy)
         version, ranks = self._missing.get((slot.key, slot.index), (NONE, ()))
-        self.actions.append(Ask(slot.key, slot.index, slot.base + 1))
+        self.actions.append(QueryRound(slot.key, slot.index, slot.base + 1))
         return (ranks or None) if version == slot.base + 1 else None
 
-    def orphaned(self, policy: Policy, place: Place) -> bool:
+    def is_root_lost(self, policy: Policy, slice_id: SliceId) -> bool:
         """The servers decide that for the broadcasts of other machines: they may have the value."""
-        return place in self._gone or (
-            self._begins_here(policy) and super().orphaned(policy, place)
+        return slice_id in self._gone or (
+            self._begins_here(policy) and super().is_root_lost(policy, slice_id)
         )
 
     def _begins_here(self, policy: Policy) -> bool:
@@ -109,8 +112,8 @@ class RelayLevel(Level):
         plan = self.state.plan
         return policy.kind == SUM or (plan is not None and policy.root in plan.shards[0].ranks)
 
-    def all_used(self, slot: Slot, done: Done) -> bool:
-        self.actions.append(Used(slot.key, slot.index, done.version))
+    def mark_consumed(self, slot: Slot, done: CompletedRound) -> bool:
+        self.actions.append(SumConsumed(slot.key, slot.index, done.version))
         if self.is_stable(slot, done.version):
             return True
         self._used[slot.key, slot.index] = done
@@ -120,20 +123,20 @@ class RelayLevel(Level):
         known = self._stable.get((slot.key, slot.index), NONE)
         return version <= known or version <= slot.start
 
-    def joined(self) -> None:
+    def on_exhausted(self) -> None:
         plan = self.state.plan
-        here = self.state.joined & (plan.peers.keys() if plan is not None else set())
+        here = self.state.exhausted & (plan.peers.keys() if plan is not None else set())
         shard = 0 if plan is None else self.state.index % len(plan.shards)
-        self.actions.append(Joined(tuple(absent_id(rank, shard) for rank in sorted(here))))
+        self.actions.append(RanksExhausted(tuple(absent_id(rank, shard) for rank in sorted(here))))
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
         """Other machines may lack the sum, and the relay that had it is lost."""
         return version > self.state.base(unit)
 
-    def told_stable(self, slot: Slot, version: int) -> None:
+    def mark_stable(self, slot: Slot, version: int) -> None:
         self._stable[slot.key, slot.index] = version
 
-    def reopened(self, slot: Slot, version: int, done: Done | None) -> None:
+    def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
         header = None if done is None else slot.make_header(done, self.state.epoch)
         payload = None if done is None else done.payload
         used = done is None or not done.owed
@@ -141,51 +144,52 @@ class RelayLevel(Level):
 
     # -- what comes from above -----------------------------------------------------------------
 
-    def take(self, event: FromAbove, complete: Settle, stable: Announce) -> None:
+    def handle_upstream(self, event: FromUpstream, complete: OnSum, stable: OnStable) -> None:
         match event:
-            case SumAbove():
-                self._arrived(event, complete, stable)
-            case StableAbove():
+            case UpstreamSum():
+                self._deliver_sum(event, complete, stable)
+            case UpstreamStable():
                 slot = self.state.slots.get((event.key, event.slice))
                 if slot is not None:
-                    self._settle(slot, event.version, stable)
-            case MissingAbove():
+                    self._apply_stable(slot, event.version, stable)
+            case UpstreamMissing():
                 self._missing[event.key, event.slice] = (event.version, event.ranks)
-            case GoneAbove():
+            case UpstreamRootLost():
                 self._gone.add((event.key, event.slice))
 
-    def _arrived(self, event: SumAbove, complete: Settle, stable: Announce) -> None:
+    def _deliver_sum(self, event: UpstreamSum, complete: OnSum, stable: OnStable) -> None:
         slot, header = self.state.slot(event.key, event.slice), event.header
         if slot is not None and header.version > slot.base:
             complete(
-                slot, Done.given(header.version, event.payload, header, set(slot.roster.readers))
+                slot,
+                CompletedRound.from_header(
+                    header.version, event.payload, header, set(slot.roster.readers)
+                ),
             )
-            self._settle(slot, header.version - 1, stable)
+            self._apply_stable(slot, header.version - 1, stable)
 
-    def _settle(self, slot: Slot, version: int, stable: Announce) -> None:
+    def _apply_stable(self, slot: Slot, version: int, stable: OnStable) -> None:
         """Record that a version is stable above, and announce it unless a rank here lacks it."""
-        place = (slot.key, slot.index)
-        if version <= self._stable.get(place, NONE):
+        slice_id = (slot.key, slot.index)
+        if version <= self._stable.get(slice_id, NONE):
             return
-        self._stable[place] = version
-        if place in self._used and self._used[place].version <= version:
-            del self._used[place]
+        self._stable[slice_id] = version
+        if slice_id in self._used and self._used[slice_id].version <= version:
+            del self._used[slice_id]
         if slot.done is None or slot.done.version != version:
             stable(slot, version)
 
 
-class Unsure:
+class UnrecoveredSlices:
     """The slices that this relay has not taken over yet from a lost one: how far its ranks are is
     not known. Those of other shards count as such, too, so that they are never reported."""
-
-    __slots__ = ("_core", "_engine")
 
     def __init__(self, engine: Engine, core: RelayCore) -> None:
         self._engine = engine
         self._core = core
 
-    def __contains__(self, place: object) -> bool:
-        key, index = place if isinstance(place, tuple) else (NONE, NONE)
+    def __contains__(self, slice_id: object) -> bool:
+        key, index = slice_id if isinstance(slice_id, tuple) else (NONE, NONE)
         state, plan = self._engine.state, self._core.plan
         if plan is None or state.epoch < plan.epoch:
             return True
@@ -194,4 +198,4 @@ class Unsure:
         unit = state.unit(key)
         if unit is None or unit.slices[index].server != state.index:
             return True
-        return unit.slices[index].moved and place not in self._core.resumed
+        return unit.slices[index].moved and slice_id not in self._core.resumed

@@ -12,11 +12,11 @@ from typing import Any
 
 from gradsum.scheduler.plan.stripes import OuterLayout, SliceId
 from gradsum.server.protocol.engine import Engine
-from gradsum.server.protocol.events import Adopt, Event, Extend, FromAbove, ToAbove
+from gradsum.server.protocol.events import Adopt, Event, Extend, FromUpstream, ToUpstream
 from gradsum.server.relay.core import RelayCore
-from gradsum.server.relay.events import Ready
-from gradsum.server.relay.level import Unsure
-from gradsum.worker.protocol import events as working
+from gradsum.server.relay.events import PlanSynced
+from gradsum.server.relay.level import UnrecoveredSlices
+from gradsum.worker.protocol import events as worker_events
 
 
 class Relay:
@@ -25,34 +25,34 @@ class Relay:
     def __init__(self, engine: Engine, core: RelayCore) -> None:
         self.engine = engine
         self.core = core
-        core.operations.unsure = Unsure(engine, core)
+        core.operations.unsure = UnrecoveredSlices(engine, core)
 
-    def inside(self, event: Event, now: float) -> list[Any]:
+    def step_local(self, event: Event, now: float) -> list[Any]:
         """An event of the engine. Plan and table are for the core as well, which has them first:
         what the engine has kept for them may go on at once."""
         first: list[Any] = []
         if isinstance(event, Adopt) and event.above is not None:
-            first = self.core.step(working.Adopt(event.above), now)
+            first = self.core.step(worker_events.Adopt(event.above), now)
         elif isinstance(event, Extend):
-            first = self.core.step(working.Extend(event.start, event.specs), now)
-        last = [Ready()] if isinstance(event, Adopt | Extend) else []
-        return self._settle([*first, *self.engine.step(event, now), *last], now)
+            first = self.core.step(worker_events.Extend(event.start, event.specs), now)
+        last = [PlanSynced()] if isinstance(event, Adopt | Extend) else []
+        return self._dispatch([*first, *self.engine.step(event, now), *last], now)
 
-    def above(self, event: Any, now: float) -> list[Any]:
+    def step_upstream(self, event: Any, now: float) -> list[Any]:
         """An event of the core."""
-        return self._settle(self.core.step(event, now), now)
+        return self._dispatch(self.core.step(event, now), now)
 
-    def _settle(self, actions: list[Any], now: float) -> list[Any]:
+    def _dispatch(self, actions: list[Any], now: float) -> list[Any]:
         """Pass on what is for the other half, until nothing is left; returns the other actions."""
         waiting, found = deque(actions), []
         layout = self.core.operations.layout
         striped = layout if isinstance(layout, OuterLayout) else None
         while waiting:
             action = waiting.popleft()
-            if isinstance(action, ToAbove):
+            if isinstance(action, ToUpstream):
                 action = _renumber(action, striped.outer) if striped else action
                 waiting.extend(self.core.step(action, now))
-            elif isinstance(action, FromAbove):
+            elif isinstance(action, FromUpstream):
                 action = _renumber(action, striped.inner) if striped else action
                 waiting.extend(self.engine.step(action, now))
             else:

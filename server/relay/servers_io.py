@@ -72,7 +72,7 @@ class ServersIO:
             return self._engine.step(event, now)
         if self._relay is None:
             self._relay = self._make_relay(welcome)
-        return self._sort(self._relay.inside(event, now), now)
+        return self._run_upstream_actions(self._relay.step_local(event, now), now)
 
     def _make_relay(self, welcome: Welcome) -> Relay:
         settings = self._settings
@@ -97,25 +97,27 @@ class ServersIO:
         if self._relay is None:
             return
         if isinstance(event, Frame) and event.payload is not None:
-            event.payload = self._shared(event.payload)
-        self._carry_out(self._sort(self._relay.above(event, now), now), now)
+            event.payload = self._copy_to_shared(event.payload)
+        self._carry_out(self._run_upstream_actions(self._relay.step_upstream(event, now), now), now)
 
-    def _shared(self, payload: memoryview) -> memoryview:
+    def _copy_to_shared(self, payload: memoryview) -> memoryview:
         block = self._memory.take(payload.nbytes) if payload.nbytes else None
         if block is None:
             return payload
         np.copyto(block, np.frombuffer(payload, np.uint8))
         return block.data
 
-    def _sort(self, actions: list[Any], now: float) -> list[Action]:
+    def _run_upstream_actions(self, actions: list[Any], now: float) -> list[Action]:
         """Carry out what concerns the servers; returns the rest."""
-        mine: list[Action] = []
+        remaining: list[Action] = []
         for action in actions:
             if isinstance(action, Reconnect) and self._servers is not None:
                 self._servers.reconnect(action, now)
             else:
-                mine.append(FetchPlan(action.start) if isinstance(action, FetchTable) else action)
-        return mine
+                remaining.append(
+                    FetchPlan(action.start) if isinstance(action, FetchTable) else action
+                )
+        return remaining
 
     # -- for the shard's loop ------------------------------------------------------------------
 

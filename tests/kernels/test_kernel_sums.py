@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.proto import kernels
 from gradsum.server.reduce.adder import BLOCK, Adder
-from gradsum.server.reduce.buffers import WIDER, nowhere
+from gradsum.server.reduce.buffers import WIDER, no_shared_memory
 from tests.kernels.payloads import FORMATS, KINDS, needs_kernels, payload, python_calls, random_bits
 
 pytestmark = needs_kernels
@@ -22,12 +22,12 @@ def take_pages(nbytes):
 
 def reduce(wire, rows, end, members, shift=0, readonly=False, shared=False):
     """Rows of floats are the wide sums of machines. "mixed": a late reader asks for the sum."""
-    adder = Adder(take_pages if shared else nowhere)
+    adder = Adder(take_pages if shared else no_shared_memory)
     (first, wide), *rest = [(payload(r, shift, readonly), r.dtype.kind == "f") for r in rows]
     total = adder.start(wire, first, end != "sum", wide=wide)
     for each, wide in rest:
         total.add(each, wide)
-    result, *fields = total.part() if end == "part" else total.finish(members, end == "mean")
+    result, *fields = total.partial_sum() if end == "part" else total.finish(members, end == "mean")
     return bytes(result), fields
 
 

@@ -8,16 +8,16 @@ import pytest
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator import cluster as clusters
-from gradsum.scheduler.estimator.clock import Clock, Event, Stuck
+from gradsum.scheduler.estimator.clock import Deadlock, Event, VirtualClock
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Cost
 from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
-from gradsum.scheduler.estimator.job import Piece, describe
-from gradsum.scheduler.estimator.members import Shard
-from gradsum.scheduler.estimator.network import Machine, Network
+from gradsum.scheduler.estimator.job import SliceVersion, build_job
+from gradsum.scheduler.estimator.members import SimulatedServer
+from gradsum.scheduler.estimator.network import Network, SimulatedMachine
 from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
 from gradsum.scheduler.estimator.run import simulate
-from gradsum.scheduler.estimator.threads import Hands
+from gradsum.scheduler.estimator.threads import BatchingThread
 from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
@@ -34,21 +34,21 @@ def shaped(name: str, workers: int, servers: int, busy: float = 1.0) -> Profile:
 
 
 def test_events_happen_in_order_and_a_clock_without_any_is_stuck() -> None:
-    clock, seen = Clock(), list[tuple[float, str]]()
+    clock, seen = VirtualClock(), list[tuple[float, str]]()
     for when, what in ((2.0, "c"), (1.0, "a"), (1.0, "b")):
         clock.at(when, lambda what=what: seen.append((clock.now, what)))  # type: ignore[misc]
     clock.run(lambda: len(seen) == 3)
     assert seen == [(1.0, "a"), (1.0, "b"), (2.0, "c")]
-    with pytest.raises(Stuck, match=r"nothing happens after 2\.0"):
+    with pytest.raises(Deadlock, match=r"nothing happens after 2\.0"):
         clock.run(lambda: False)
 
 
 def test_a_frame_takes_its_bytes_once_and_waits_for_those_before_it_on_both_ways() -> None:
-    clock, arrived = Clock(), dict[str, float]()
+    clock, arrived = VirtualClock(), dict[str, float]()
     network = Network(clock, latency=0.5)
-    one, two, three = Machine(10.0), Machine(10.0), Machine(5.0)
+    one, two, three = SimulatedMachine(10.0), SimulatedMachine(10.0), SimulatedMachine(5.0)
 
-    def send(name: str, source: Machine, target: Machine, nbytes: float) -> None:
+    def send(name: str, source: SimulatedMachine, target: SimulatedMachine, nbytes: float) -> None:
         def deliver() -> None:
             arrived[name] = clock.now
 
@@ -64,8 +64,8 @@ def test_a_frame_takes_its_bytes_once_and_waits_for_those_before_it_on_both_ways
 
 
 def test_a_group_keeps_its_part_of_the_bytes_at_home() -> None:
-    clock, done = Clock(), list[float]()
-    group = Machine(10.0, count=4)
+    clock, done = VirtualClock(), list[float]()
+    group = SimulatedMachine(10.0, count=4)
     Network(clock, 0.0).send(group, group, 40.0, 40.0, lambda: done.append(clock.now))
     clock.run(lambda: bool(done))
     assert done == [3.0]
@@ -101,20 +101,20 @@ class Reader:
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
-        self.machine = Machine(RATE)
+        self.machine = SimulatedMachine(RATE)
         self.workers = 1
-        self.outlet = self
-        self.sums: list[Piece] = []
+        self.port = self
+        self.sums: list[SliceVersion] = []
 
-    def heard(self, *_: object) -> None:
+    def apply_grant(self, *_: object) -> None:
         """Ignore grants."""
 
-    def arrive(self, _shard: int, piece: Piece, _offset: int) -> None:
+    def arrive(self, _shard: int, piece: SliceVersion, _offset: int) -> None:
         self.sums.append(piece)
 
 
 def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
-    job = describe(
+    job = build_job(
         Profile("x", (Layer("a", (1000,), 0.1, 0.2),)),
         SCHEDULES["gradsum"],
         barrier=False,
@@ -123,21 +123,29 @@ def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
         pack_bytes=0,
         weights=(1.0,),
     )
-    clock, readers = Clock(), [Reader(rank) for rank in range(3)]
-    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, Cost()), readers)  # type: ignore[arg-type]
-    piece = Piece(0, job.units[0].slices[0], 1)
+    clock, readers = VirtualClock(), [Reader(rank) for rank in range(3)]
+    shard = SimulatedServer(
+        0,
+        clock,
+        Network(clock, 0.0),
+        SimulatedMachine(RATE),
+        job,
+        BatchingThread(clock, Cost()),
+        readers,
+    )  # type: ignore[arg-type]
+    piece = SliceVersion(0, job.units[0].slices[0], 1)
     for rank, reader in enumerate(readers):
         assert not any(each.sums for each in readers)
         shard.arrive(rank, piece, 4256)
         if reader is not readers[-1]:
-            with pytest.raises(Stuck):
+            with pytest.raises(Deadlock):
                 clock.run(lambda: any(each.sums for each in readers))
     clock.run(lambda: all(each.sums == [piece] for each in readers))
 
 
 def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None:
     """One is held back, near the other that has sent less: looked at again, but not for ever."""
-    job = describe(
+    job = build_job(
         Profile("x", (Layer("a", (1 << 20,), 0.1, 0.2),)),
         SCHEDULES["gradsum"],
         barrier=False,
@@ -146,12 +154,20 @@ def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None
         pack_bytes=0,
         weights=(1.0,),
     )
-    clock, readers = Clock(), [Reader(rank) for rank in range(2)]
-    shard = Shard(0, clock, Network(clock, 0.0), Machine(RATE), job, Hands(clock, Cost()), readers)  # type: ignore[arg-type]
+    clock, readers = VirtualClock(), [Reader(rank) for rank in range(2)]
+    shard = SimulatedServer(
+        0,
+        clock,
+        Network(clock, 0.0),
+        SimulatedMachine(RATE),
+        job,
+        BatchingThread(clock, Cost()),
+        readers,
+    )  # type: ignore[arg-type]
     for number, piece in enumerate(job.units[0].slices[:12]):
         for rank in (0, 1) if number < 2 else (0,):
-            shard.arrive(rank, Piece(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST))
-    with pytest.raises(Stuck):
+            shard.arrive(rank, SliceVersion(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST))
+    with pytest.raises(Deadlock):
         clock.run(lambda: False)
     assert {len(reader.sums) for reader in readers} == {2}
 
@@ -237,7 +253,12 @@ def test_a_link_whose_receivers_are_busy_at_times_is_used_all_the_same(
         return lambda: network._clock.at(network._clock.now + rng.expovariate(500), event)
 
     def send_late(
-        network: Network, source: Machine, target: Machine, out: float, into: float, event: Event
+        network: Network,
+        source: SimulatedMachine,
+        target: SimulatedMachine,
+        out: float,
+        into: float,
+        event: Event,
     ) -> None:
         send(network, source, target, out, into, busy(network, event))
 

@@ -308,11 +308,11 @@ def test_places_that_do_not_exist_are_refused_before_anything_is_counted() -> No
 
 def test_a_heartbeat_names_the_ranks_that_open_rounds_wait_for() -> None:
     server = OneServer()
-    assert server.engine.state.waiting() == {"rounds": 0, "awaited": {}}
+    assert server.engine.state.describe_waits() == {"rounds": 0, "awaited": {}}
     server.push(0, 1, array(1, 1, 1, 1))
-    assert server.engine.state.waiting() == {"rounds": 1, "awaited": {"1": 1}}
+    assert server.engine.state.describe_waits() == {"rounds": 1, "awaited": {"1": 1}}
     server.push(1, 1, array(1, 1, 1, 1))
-    assert server.engine.state.waiting() == {"rounds": 0, "awaited": {}}
+    assert server.engine.state.describe_waits() == {"rounds": 0, "awaited": {}}
 
 
 def test_bytes_sent_count_on_over_jobs() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.server.protocol.link_share import AHEAD, LATELY, LinkShare
+from gradsum.server.protocol.link_share import IDLE_TIMEOUT, MAX_LEAD_BYTES, LinkShare
 
 FRAME = 64 << 10
 
@@ -26,7 +26,7 @@ class Link:
             self.now += 1e-6
             for place in (*[0] * greed * (0 in who), *who):
                 if frames and self.shares[place].may_send(0.0, self.now):
-                    self.shares[place].moved(0, FRAME, self.now)
+                    self.shares[place].charge(0, FRAME, self.now)
                     self.sent[place] += 1
                     self.now += 0.001
                     frames -= 1
@@ -53,23 +53,23 @@ def test_a_job_that_stalls_holds_the_others_up_for_a_moment_only() -> None:
     link = Link(1.0, 1.0)
     link.run(100, 0, 1)
     while link.shares[0].may_send(0.0, link.now):
-        link.shares[0].moved(0, FRAME, link.now)
-    assert not link.shares[0].may_send(0.0, link.now + LATELY / 2)
-    assert link.shares[0].may_send(0.0, link.now + LATELY)
+        link.shares[0].charge(0, FRAME, link.now)
+    assert not link.shares[0].may_send(0.0, link.now + IDLE_TIMEOUT / 2)
+    assert link.shares[0].may_send(0.0, link.now + IDLE_TIMEOUT)
 
 
 def test_a_fast_link_may_be_further_ahead() -> None:
     link = Link(1.0, 1.0)
     for place in (1, 0):
-        link.shares[place].moved(0, 1, link.now)
-    link.shares[0].moved(0, 2 * AHEAD, link.now)
+        link.shares[place].charge(0, 1, link.now)
+    link.shares[0].charge(0, 2 * MAX_LEAD_BYTES, link.now)
     assert not link.shares[0].may_send(0.0, link.now)
-    assert link.shares[0].may_send(300.0 * AHEAD, link.now)
+    assert link.shares[0].may_send(300.0 * MAX_LEAD_BYTES, link.now)
 
 
 def test_memory_is_no_link() -> None:
     link = Link(1.0, 1.0)
-    link.shares[1].moved(0, 1, link.now)
+    link.shares[1].charge(0, 1, link.now)
     link.shares[0].open(3, here=True)
-    link.shares[0].moved(3, 100 * AHEAD, link.now)
+    link.shares[0].charge(3, 100 * MAX_LEAD_BYTES, link.now)
     assert link.shares[0].may_send(0.0, link.now)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gradsum.server.reduce.adder import Adder
-from gradsum.server.reduce.buffers import Total, wider
+from gradsum.server.reduce.buffers import SumResult, wider
 
 LARGE = {
     "int8": [100, 127, -128],
@@ -34,7 +34,7 @@ def bytes_of(values: Any, wire: str) -> bytearray:
     return bytearray(np.asarray(values, wire).tobytes())
 
 
-def result(total: Total, wire: str) -> list[float]:
+def result(total: SumResult, wire: str) -> list[float]:
     found = np.frombuffer(total.payload, wire)
     if np.issubdtype(found.dtype, np.integer):
         return (found // total.divisor).tolist()  # type: ignore[no-any-return]
@@ -49,7 +49,7 @@ def test_l1_machines_give_what_their_ranks_give_alone(wire: str, mean: bool) -> 
     flat = add(wire, [(bytes_of(row, wire), False) for row in ranks], mean=mean)
     parts = []
     for here in (ranks[:3], ranks[3:4], ranks[4:]):
-        one = add(wire, [(bytes_of(row, wire), False) for row in here], mean=mean).part()
+        one = add(wire, [(bytes_of(row, wire), False) for row in here], mean=mean).partial_sum()
         size = memoryview(one.payload).nbytes
         assert size == len(ranks[0]) * np.dtype(wire).itemsize * (wider(wire)[1] if one.wide else 1)
         parts.append((one.payload, one.wide))
@@ -62,14 +62,16 @@ def test_a_part_that_fits_takes_no_more_bytes() -> None:
     """Also of integers, though they are added in a wider type."""
     for wire, values in {"int8": [3, 4], "int64": [5, -6], "float16": [1.5, 2.0]}.items():
         given = [(bytes_of(values, wire), False)] * 2
-        part = add(wire, given, mean=True).part()
+        part = add(wire, given, mean=True).partial_sum()
         assert not part.wide
         assert np.frombuffer(part.payload, wire).tolist() == [2 * value for value in values]
 
 
 def test_bfloat16_parts_are_rounded_once_for_each_machine() -> None:
     one = bytearray(np.array([1.0, 3.0], "f4").view("u4").__rshift__(16).astype("u2").tobytes())
-    part = add("bfloat16", [(bytearray(one), False), (bytearray(one), False)], mean=True).part()
+    part = add(
+        "bfloat16", [(bytearray(one), False), (bytearray(one), False)], mean=True
+    ).partial_sum()
     total = add("bfloat16", [(part.payload, part.wide), (bytearray(one), False)], mean=True)
     payload, exponent, divisor = total.finish(3, True)
     bits = np.frombuffer(payload, "u2").astype("u4") << 16

@@ -66,7 +66,7 @@ def test_r2_who_comes_before_the_root_waits_for_it() -> None:
     server.push(2, 1, array(4, 40), mean=False)
     server.say(2, peer.Pull(0, 0, 1))
     assert server.heard(2, peer.Open) == [peer.Open(0, 0, 1, (0,))]
-    assert server.engine.state.lacking() == {(0, 1, (0,)): 1}
+    assert server.engine.state.count_incomplete() == {(0, 1, (0,)): 1}
     assert not server.sums
     server.push(0, 1, array(1, 10), mean=False)
     assert sorted(answers(server)) == [(0, 1, 2, [5, 50]), (2, 1, 2, [5, 50])]

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
-from gradsum.server.protocol.slot import Parking, Push, Slot, Verdict
+from gradsum.server.protocol.slot import ByteBudget, Push, Slot, Verdict
 from gradsum.server.reduce.adder import Adder
 from tests.sim.build import OneServer, array, spec, values
 
@@ -23,36 +23,36 @@ def give(
     one: Slot,
     rank: int,
     *payload: float,
-    parking: Parking | None = None,
+    parking: ByteBudget | None = None,
     order: tuple[int, ...] | None = None,
 ) -> Verdict:
     push = Push(array(*payload)) if payload else Push(None)
-    return one.contribute(rank, push, ADDER, parking or Parking(1 << 20), order)
+    return one.contribute(rank, push, ADDER, parking or ByteBudget(1 << 20), order)
 
 
 def test_s1_the_table_of_verdicts() -> None:
     one = slot(base=4)
     give(one, 0, 1.0)
-    judged = {version: one.judge(0, version, True) for version in (3, 4, 5, 6)}
+    judged = {version: one.classify(0, version, True) for version in (3, 4, 5, 6)}
     assert judged == {
         3: Verdict.DUPLICATE,
         4: Verdict.DUPLICATE,
         5: Verdict.DUPLICATE,
         6: Verdict.GAP,
     }
-    assert one.judge(1, 5, True) is Verdict.COUNTED
-    assert one.judge(1, 6, True) is Verdict.GAP
+    assert one.classify(1, 5, True) is Verdict.COUNTED
+    assert one.classify(1, 6, True) is Verdict.GAP
 
 
 def test_s4_a_broadcast_is_held_while_the_last_one_is_owed() -> None:
     one = slot()
     give(one, 0, 1.0)
     one.complete(1, (1, 2))
-    assert one.judge(0, 2, False) is Verdict.HELD
+    assert one.classify(0, 2, False) is Verdict.HELD
     one.acknowledge(1, 1)
-    assert one.judge(0, 2, False) is Verdict.HELD
+    assert one.classify(0, 2, False) is Verdict.HELD
     one.acknowledge(2, 1)
-    assert one.judge(0, 2, False) is Verdict.COUNTED
+    assert one.classify(0, 2, False) is Verdict.COUNTED
 
 
 def test_a_round_counts_each_rank_once_and_knows_who_is_missing() -> None:
@@ -96,16 +96,16 @@ def test_nothing_is_completed_that_nobody_opened() -> None:
 def test_masks_are_merged() -> None:
     one = slot()
     for rank, mask in ((0, 0b0101), (1, 0b0110)):
-        one.contribute(rank, Push(array(1.0), mask), ADDER, Parking(100), None)
+        one.contribute(rank, Push(array(1.0), mask), ADDER, ByteBudget(100), None)
     assert one.complete(2, ()).mask == 0b0111
 
 
 def test_s6_parked_frames_are_taken_up_in_rank_order() -> None:
-    one, parking, order = slot(), Parking(100), (0, 1, 2, 3)
+    one, parking, order = slot(), ByteBudget(100), (0, 1, 2, 3)
     assert give(one, 3, 8.0, parking=parking, order=order) is Verdict.PARKED
     assert give(one, 1, 2.0, parking=parking, order=order) is Verdict.PARKED
     assert parking.used == 8
-    assert one.judge(1, 1, True) is Verdict.DUPLICATE
+    assert one.classify(1, 1, True) is Verdict.DUPLICATE
     assert one.missing(order) == (0, 2)
     assert give(one, 0, 1.0, parking=parking, order=order) is Verdict.COUNTED
     assert parking.used == 4
@@ -115,22 +115,22 @@ def test_s6_parked_frames_are_taken_up_in_rank_order() -> None:
 
 
 def test_s6_the_budget_is_shared_and_later_ranks_are_asked_once() -> None:
-    one, other, parking, order = slot(), slot(), Parking(8), (0, 1, 2)
+    one, other, parking, order = slot(), slot(), ByteBudget(8), (0, 1, 2)
     assert give(other, 2, 1.0, parking=parking, order=order) is Verdict.PARKED
     assert give(one, 1, 1.0, parking=parking, order=order) is Verdict.PARKED
     assert give(one, 2, 1.0, parking=parking, order=order) is Verdict.LATER
-    assert one.due() == set()
+    assert one.pop_due() == set()
     give(one, 0, 1.0, parking=parking, order=order)
-    assert one.due() == {2}
-    assert one.due() == set()
+    assert one.pop_due() == {2}
+    assert one.pop_due() == set()
     assert give(one, 2, 1.0, parking=parking, order=order) is Verdict.COUNTED
 
 
 def test_e7_a_standing_absence_opens_the_turn_of_those_behind() -> None:
-    one, parking, order = slot(), Parking(100), (0, 1, 2)
+    one, parking, order = slot(), ByteBudget(100), (0, 1, 2)
     give(one, 2, 4.0, parking=parking, order=order)
     give(one, 0, 1.0, parking=parking, order=order)
-    one.standing(1, 1, ADDER, parking)
+    one.mark_exhausted(1, 1, ADDER, parking)
     assert one.missing(order) == ()
     assert values(one.complete(3, ()).payload) == [5.0]
 
@@ -151,7 +151,7 @@ class Clocks(RuleBasedStateMachine):
         version = self.clock[rank] + step
         if version < 1:
             return
-        verdict = self.slot.judge(rank, version, True)
+        verdict = self.slot.classify(rank, version, True)
         open_version = min(self.clock.values()) + 1
         if version > open_version:
             assert verdict is Verdict.GAP

@@ -93,7 +93,7 @@ class InsidePort(ServerPort):
 
     def step(self, event: Any) -> None:
         if not self.killed:
-            self.process.carry_out(self.process.relay.inside(event, self.clock.now))
+            self.process.carry_out(self.process.relay.step_local(event, self.clock.now))
 
 
 class AbovePort(WorkerPort):
@@ -105,7 +105,7 @@ class AbovePort(WorkerPort):
 
     def step(self, event: Any) -> None:
         if not self.killed:
-            self.process.carry_out(self.process.relay.above(event, self.clock.now))
+            self.process.carry_out(self.process.relay.step_upstream(event, self.clock.now))
 
 
 class Machines:

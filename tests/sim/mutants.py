@@ -20,9 +20,9 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Adopt as ServerAdopt
 from gradsum.server.protocol.rounds import Rounds
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import Done, Parking, Push, Round, Slot, Verdict
-from gradsum.server.reduce.adder import Adder, _Exact
-from gradsum.server.reduce.buffers import Total
+from gradsum.server.protocol.slot import ByteBudget, CompletedRound, OpenRound, Push, Slot, Verdict
+from gradsum.server.reduce.adder import Adder, _SameDtypeSum
+from gradsum.server.reduce.buffers import SumResult
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.delivery import scatter as scatter_of
 from gradsum.worker.protocol.operations import Operations
@@ -69,21 +69,21 @@ def relabel(patch, owner, name, fields):
 
 
 def s1_same_version_counted_twice(patch: Patch) -> None:
-    def judge(self: Slot, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self: Slot, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         if version <= self.base:
             return Verdict.DUPLICATE
         return Verdict.COUNTED if version == self.base + 1 else Verdict.GAP
 
-    patch.setattr(Slot, "judge", judge)
+    patch.setattr(Slot, "classify", classify)
 
 
 def s1_old_versions_counted(patch: Patch) -> None:
-    def judge(self: Slot, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self: Slot, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         if self.open is not None and rank in self.open.contributed:
             return Verdict.DUPLICATE
         return Verdict.COUNTED if version <= self.base + 1 else Verdict.GAP
 
-    patch.setattr(Slot, "judge", judge)
+    patch.setattr(Slot, "classify", classify)
 
 
 def s1_frames_of_a_newer_epoch_taken(patch: Patch) -> None:
@@ -94,7 +94,7 @@ def s3_one_buffer_for_two_rounds(patch: Patch) -> None:
     buffers: dict[int, bytearray] = {}
     real = Slot._count
 
-    def count(self: Slot, round_: Round, rank: int, push: Push, adder: Adder) -> None:
+    def count(self: Slot, round_: OpenRound, rank: int, push: Push, adder: Adder) -> None:
         if push.payload is not None and round_.sum is None:
             buffer = buffers.setdefault(id(self), bytearray(len(push.payload)))
             if len(buffer) != len(push.payload):
@@ -109,7 +109,7 @@ def s3_one_buffer_for_two_rounds(patch: Patch) -> None:
 def s4_sum_dropped_before_all_have_read(patch: Patch) -> None:
     real = Slot.acknowledge
 
-    def acknowledge(self: Slot, rank: int, version: int) -> Done | None:
+    def acknowledge(self: Slot, rank: int, version: int) -> CompletedRound | None:
         if self.done is not None and self.done.version == version:
             self.done.owed.clear()
         return real(self, rank, version)
@@ -123,8 +123,10 @@ def s4_stable_never_said(patch: Patch) -> None:
 
 def s4_broadcast_goes_on_before_stable(patch: Patch) -> None:
     go_on_when_stored(patch)
-    judge = Slot.judge
-    patch.setattr(Slot, "judge", lambda self, rank, version, _: judge(self, rank, version, True))
+    classify = Slot.classify
+    patch.setattr(
+        Slot, "classify", lambda self, rank, version, _: classify(self, rank, version, True)
+    )
 
 
 def go_on_when_stored(patch: Patch) -> None:
@@ -145,26 +147,26 @@ def s5_no_pull(patch: Patch) -> None:
 
 
 def s6_parked_twice_added_twice(patch: Patch) -> None:
-    judged, contributed = Slot.judge, Slot.contribute
+    judged, contributed = Slot.classify, Slot.contribute
 
-    def judge(self: Slot, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self: Slot, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         again = self.open is not None and rank in self.open.parked and version == self.base + 1
-        return Verdict.COUNTED if again else judged(self, rank, version, everybody_writes)
+        return Verdict.COUNTED if again else judged(self, rank, version, all_ranks_write)
 
     def contribute(
-        self: Slot, rank: int, push: Push, adder: Adder, parking: Parking, order: Any
+        self: Slot, rank: int, push: Push, adder: Adder, parking: ByteBudget, order: Any
     ) -> Verdict:
         if self.open is not None and rank in self.open.parked and push.payload is not None:
             self._count(self.open, rank, push, adder)
             return Verdict.COUNTED
         return contributed(self, rank, push, adder, parking, order)
 
-    patch.setattr(Slot, "judge", judge)
+    patch.setattr(Slot, "classify", classify)
     patch.setattr(Slot, "contribute", contribute)
 
 
 def s6_later_is_the_end(patch: Patch) -> None:
-    patch.setattr(Slot, "due", lambda self: set())
+    patch.setattr(Slot, "pop_due", lambda self: set())
 
 
 def f1_only_the_first_credit_record_counts(patch: Patch) -> None:
@@ -220,7 +222,7 @@ def v2_next_version_before_the_sum(patch: Patch) -> None:
 
 
 def e7_standing_forgets_open_rounds(patch: Patch) -> None:
-    patch.setattr(Rounds, "standing", lambda self, rank: None)
+    patch.setattr(Rounds, "mark_exhausted", lambda self, rank: None)
 
 
 def s3_shared_memory_of_a_sum_returns_when_it_is_sent(patch: Patch) -> None:
@@ -236,13 +238,15 @@ def s3_shared_memory_of_a_sum_returns_when_it_is_sent(patch: Patch) -> None:
 
 
 def s2_a_lonely_payload_stays_in_its_senders_memory(patch: Patch) -> None:
-    patch.setattr(_Exact, "finish", lambda self, members, _: Total(self._payload, 0, members))
+    patch.setattr(
+        _SameDtypeSum, "finish", lambda self, members, _: SumResult(self._payload, 0, members)
+    )
 
 
 def e7_joined_ranks_leave_the_divisor(patch: Patch) -> None:
     real = Slot.complete
 
-    def complete(self: Slot, members: int, readers: tuple[int, ...]) -> Done:
+    def complete(self: Slot, members: int, readers: tuple[int, ...]) -> CompletedRound:
         return real(self, len(readers) if members > 1 else members, readers)
 
     patch.setattr(Slot, "complete", complete)
@@ -260,7 +264,7 @@ def s4_a_sum_goes_to_ranks_outside_of_its_domain(patch: Patch) -> None:
         plan = self.plan
         everybody = [rank for rank in sorted(plan.members if plan else ()) if rank != policy.root]
         if policy.kind == "sum":
-            everybody = [rank for rank in everybody if rank not in self.joined]
+            everybody = [rank for rank in everybody if rank not in self.exhausted]
         return tuple(everybody)
 
     patch.setattr(ShardState, "readers", readers)
@@ -293,41 +297,41 @@ def e3_ranks_that_are_gone_leave_the_divisor(patch: Patch) -> None:
 
 
 def e3_ranks_that_are_gone_are_still_owed_sums(patch: Patch) -> None:
-    real = Slot.dismiss
+    real = Slot.remove_peers
 
-    def dismiss(self: Slot, gone: Any, *rest: Any) -> Done | None:
+    def remove_peers(self: Slot, gone: Any, *rest: Any) -> CompletedRound | None:
         done, self.done = self.done, None
         try:
             return real(self, gone, *rest)
         finally:
             self.done = done
 
-    patch.setattr(Slot, "dismiss", dismiss)
+    patch.setattr(Slot, "remove_peers", remove_peers)
 
 
 def e3_what_a_rank_has_added_is_forgotten_with_it(patch: Patch) -> None:
     """A slice whose only payload is of a rank that is gone begins anew."""
-    real = Slot.dismiss
+    real = Slot.remove_peers
 
-    def dismiss(self: Slot, gone: Any, *rest: Any) -> Done | None:
+    def remove_peers(self: Slot, gone: Any, *rest: Any) -> CompletedRound | None:
         if self.open is not None and self.open.contributed.keys() & set(gone):
             self.open = None
         return real(self, gone, *rest)
 
-    patch.setattr(Slot, "dismiss", dismiss)
+    patch.setattr(Slot, "remove_peers", remove_peers)
 
 
 def e3_parked_frames_of_ranks_that_are_gone_are_kept(patch: Patch) -> None:
-    real = Slot.dismiss
+    real = Slot.remove_peers
 
-    def dismiss(self: Slot, gone: Any, *rest: Any) -> Done | None:
+    def remove_peers(self: Slot, gone: Any, *rest: Any) -> CompletedRound | None:
         parked = {} if self.open is None else dict(self.open.parked)
         found = real(self, gone, *rest)
         if self.open is not None:
             self.open.parked |= {rank: frame for rank, frame in parked.items() if rank in gone}
         return found
 
-    patch.setattr(Slot, "dismiss", dismiss)
+    patch.setattr(Slot, "remove_peers", remove_peers)
 
 
 def e8_plan_adopted_without_its_table(patch: Patch) -> None:

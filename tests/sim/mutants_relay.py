@@ -11,7 +11,7 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.relay.core import RelayCore
-from gradsum.server.relay.level import RelayLevel, Unsure
+from gradsum.server.relay.level import RelayLevel, UnrecoveredSlices
 from tests.sim.mutants import Mutant, Patch, carries, skip
 
 
@@ -69,7 +69,7 @@ def l4_the_successor_of_a_relay_is_owed_nothing(patch: Patch) -> None:
 
 def l4_the_successor_begins_at_the_fence(patch: Patch) -> None:
     """It does not ask its ranks how far they are."""
-    patch.setattr(Unsure, "__contains__", lambda self, place: False)
+    patch.setattr(UnrecoveredSlices, "__contains__", lambda self, place: False)
     patch.setattr(RelayCore, "_reopen", lambda self, event, now: None)
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from gradsum.server.protocol.running_value import RunningValue
-from gradsum.server.protocol.slot import Done, Parking, Push, Slot, Verdict
+from gradsum.server.protocol.running_slot import RunningSlot
+from gradsum.server.protocol.slot import ByteBudget, CompletedRound, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol import failover
@@ -15,20 +15,20 @@ from tests.sim.mutants import Mutant, Patch
 
 
 def r1_a_repeated_push_counts_again(patch: Patch) -> None:
-    def judge(self: RunningValue, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self: RunningSlot, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         clock = self.clock(rank, version)
         if version == clock:
             self._clocks[rank] -= 1
         return Verdict.COUNTED if version in (clock, clock + 1) else Verdict.DUPLICATE
 
-    patch.setattr(RunningValue, "judge", judge)
+    patch.setattr(RunningSlot, "classify", classify)
 
 
 def r1_a_sum_changes_while_it_is_on_its_way(patch: Patch) -> None:
-    real = RunningValue.contribute
+    real = RunningSlot.contribute
 
     def contribute(
-        self: RunningValue, rank: int, push: Push, adder: Adder, parking: Parking, order: Any
+        self: RunningSlot, rank: int, push: Push, adder: Adder, parking: ByteBudget, order: Any
     ) -> Verdict:
         before = self._value
         verdict = real(self, rank, push, adder, parking, order)
@@ -37,16 +37,18 @@ def r1_a_sum_changes_while_it_is_on_its_way(patch: Patch) -> None:
             self._value = before
         return verdict
 
-    patch.setattr(RunningValue, "contribute", contribute)
+    patch.setattr(RunningSlot, "contribute", contribute)
 
 
 def r2_who_comes_first_does_not_wait_for_the_seed(patch: Patch) -> None:
-    real = RunningValue.reply_to_push
+    real = RunningSlot.reply_to_push
 
-    def reply_to_push(self: RunningValue, rank: int, priority: int, root: int) -> Iterator[Done]:
+    def reply_to_push(
+        self: RunningSlot, rank: int, priority: int, root: int
+    ) -> Iterator[CompletedRound]:
         return real(self, rank, priority, rank)
 
-    patch.setattr(RunningValue, "reply_to_push", reply_to_push)
+    patch.setattr(RunningSlot, "reply_to_push", reply_to_push)
 
 
 def r3_the_first_answer_that_is_reported_is_adopted(patch: Patch) -> None:
@@ -54,7 +56,7 @@ def r3_the_first_answer_that_is_reported_is_adopted(patch: Patch) -> None:
 
     def look(self: Takeover, slot: Slot) -> None:
         gathering = slot.gathering
-        if isinstance(slot, RunningValue) and gathering is not None:
+        if isinstance(slot, RunningSlot) and gathering is not None:
             if self._state.reporters(slot.unit.policy) <= gathering.reports.keys():
                 lowest = min((at for at in gathering.reports.values() if at), default=0)
                 for rank, at in gathering.reports.items():
@@ -73,21 +75,23 @@ def r3_nobody_keeps_what_only_a_lost_rank_has_read(patch: Patch) -> None:
 
 
 def r3_what_an_adopted_value_has_is_added_again(patch: Patch) -> None:
-    def clock(self: RunningValue, rank: int, version: int) -> int:
+    def clock(self: RunningSlot, rank: int, version: int) -> int:
         return self._clocks.setdefault(rank, version - 1 if self._adopted else self.base)
 
-    patch.setattr(RunningValue, "clock", clock)
+    patch.setattr(RunningSlot, "clock", clock)
 
 
 def r3_memory_that_a_rank_reads_is_used_again(patch: Patch) -> None:
-    real = RunningValue.read
+    real = RunningSlot.read
 
-    def read(self: RunningValue, done: Done, rank: int, *, here: bool) -> tuple[Any, bytes]:
+    def read(
+        self: RunningSlot, done: CompletedRound, rank: int, *, here: bool
+    ) -> tuple[Any, bytes]:
         found = real(self, done, rank, here=here)
         self._kept[rank] = {done.version: found[0]}
         return found
 
-    patch.setattr(RunningValue, "read", read)
+    patch.setattr(RunningSlot, "read", read)
 
 
 RUNNING: dict[str, Mutant] = {

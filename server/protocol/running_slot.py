@@ -16,14 +16,22 @@ from typing import TYPE_CHECKING, Any
 from gradsum.proto import peer
 from gradsum.proto.data import Frame, Header
 from gradsum.scheduler.plan.slicing import Unit
-from gradsum.server.protocol.slot import Done, Parking, Push, Roster, Round, Slot, Verdict
+from gradsum.server.protocol.slot import (
+    ByteBudget,
+    CompletedRound,
+    OpenRound,
+    Push,
+    Roster,
+    Slot,
+    Verdict,
+)
 from gradsum.server.reduce.adder import Adder
 
 if TYPE_CHECKING:
     from gradsum.server.protocol.level import Level
 
 
-class RunningValue(Slot):
+class RunningSlot(Slot):
     """seeded: the root's first push is in it, so that it can be read. answers: the last one of each
     rank."""
 
@@ -46,7 +54,7 @@ class RunningValue(Slot):
         super().__init__(unit, index, base, roster)
         self.count = 0
         self.seeded = False
-        self.answers: dict[int, Done] = {}
+        self.answers: dict[int, CompletedRound] = {}
         self._value: Any = None
         self._clocks: dict[int, int] = {}  # by rank: its last push that is in the value
         self._odd = 0  # bit r: the clock of rank r is odd
@@ -70,7 +78,7 @@ class RunningValue(Slot):
             self._clocks[rank] = known
         return known
 
-    def judge(self, rank: int, version: int, everybody_writes: bool) -> Verdict:
+    def classify(self, rank: int, version: int, all_ranks_write: bool) -> Verdict:
         """Classify a push (S1)."""
         clock = self.clock(rank, version)
         if version <= clock:
@@ -78,9 +86,14 @@ class RunningValue(Slot):
         return Verdict.COUNTED if version == clock + 1 else Verdict.GAP
 
     def contribute(
-        self, rank: int, push: Push, adder: Adder, parking: Parking, order: tuple[int, ...] | None
+        self,
+        rank: int,
+        push: Push,
+        adder: Adder,
+        parking: ByteBudget,
+        order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Add a push that ``judge`` found new."""
+        """Add a push that ``classify`` found new."""
         if self._value is None:
             grown = adder.start(self.wire, push.payload)
         else:
@@ -106,16 +119,16 @@ class RunningValue(Slot):
         lost = plan is not None and root not in plan.members
         return peer.Nack(*name, "gone") if lost else peer.Open(*name, (root,))
 
-    def build_frame(self, done: Done, rank: int, epoch: int, local: bool) -> Frame:
+    def build_frame(self, done: CompletedRound, rank: int, epoch: int, local: bool) -> Frame:
         """Return a frame with the current value. Its header changes, so it is never cached."""
         payload, mask = self.read(done, rank, here=local)
         return Frame(rank, self.make_header(done, epoch)._replace(mask=mask), payload)
 
-    def reply_to_duplicate(self, rank: int, priority: int) -> Done | None:
+    def reply_to_duplicate(self, rank: int, priority: int) -> CompletedRound | None:
         """Return a new reply to a retransmitted push, or None before the root's first push."""
         return self.answer(rank, priority) if self.seeded else None
 
-    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterator[Done]:
+    def reply_to_push(self, rank: int, priority: int, root: int) -> Iterator[CompletedRound]:
         """A rank's push is in the value. Returns the answers that can be sent now: none before the
         root's first push, and with that those to all who wait for it."""
         self._waiting[rank] = priority
@@ -123,31 +136,31 @@ class RunningValue(Slot):
         while self.seeded and self._waiting:
             yield self.answer(*self._waiting.popitem())
 
-    def answer(self, rank: int, priority: int = 0) -> Done:
+    def answer(self, rank: int, priority: int = 0) -> CompletedRound:
         """An answer to the last push of a rank that is in the value; ``read`` fills it."""
-        round_ = Round(self._clocks[rank], None)
+        round_ = OpenRound(self._clocks[rank], None)
         round_.priority = priority
-        done = Done(round_, self._value, 0, 1)
+        done = CompletedRound(round_, self._value, 0, 1)
         done.payload, done.owed = None, {rank}
         if rank in self.answers:
             self.answers[rank].owed.clear()
         self.answers[rank] = done
         return done
 
-    def spare(self, rank: int, known: int) -> Done:
+    def make_spare(self, rank: int, known: int) -> CompletedRound:
         """The value for a rank that keeps it for others; an empty answer if nobody has read it yet,
         or if this rank has it: that with ``known`` pushes."""
         fresh = self.seeded and self.count != known
-        done = Done(Round(0, None), self._value if fresh else None, 0, 1)
+        done = CompletedRound(OpenRound(0, None), self._value if fresh else None, 0, 1)
         done.payload, done.owed = None, {rank}
         return done
 
-    def newest(self, done: Done) -> Any:
+    def newest(self, done: CompletedRound) -> Any:
         """The value that an answer would have now; None for an empty one."""
         fits = self.seeded and done.nbytes == memoryview(self._value).nbytes
         return self._value if fits else None
 
-    def read(self, done: Done, rank: int, *, here: bool) -> tuple[Any, bytes]:
+    def read(self, done: CompletedRound, rank: int, *, here: bool) -> tuple[Any, bytes]:
         """The value for an answer that leaves now, and the bits that say which clocks are odd.
 
         here: the rank reads it in this server's memory. It keeps the value until it has one of a
@@ -170,9 +183,9 @@ class RunningValue(Slot):
         """Those who have pushed to this slice."""
         return {*self._clocks, *self._kept}
 
-    def dismiss(
-        self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: Parking
-    ) -> Done | None:
+    def remove_peers(
+        self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
+    ) -> CompletedRound | None:
         """Ranks have left the plan. What they have pushed stays (E3)."""
         for rank in gone:
             for about in (self.answers, self._waiting, self._kept):
@@ -192,7 +205,7 @@ class RunningValue(Slot):
         """Return the number of pushes in a value, which reports use as its version (R3)."""
         return header.present
 
-    def reopen(self, version: int, done: Done | None, level: Level) -> None:
+    def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
         """Finish the takeover by restoring ``done``, the newest value that any rank holds (E4).
 
         If ``done`` is None, no rank has received a reply yet, and all of them push again.
