@@ -1,5 +1,6 @@
-"""The summation service: CPU processes that add tensors.
+"""The summation server: CPU processes that add the tensors that workers push.
 
-``adder`` adds bytes, ``slot`` holds one slice's rounds, ``engine`` is the protocol without I/O,
-``shard`` is the thread that gives it sockets, ``daemon`` the process around the shards.
+``reduce`` does the arithmetic, ``protocol`` holds the state machines, ``network`` connects them to
+sockets, ``relay`` sums the workers of one machine, and ``daemon`` and ``agent`` manage the
+processes.
 """

@@ -1,12 +1,13 @@
-"""Agent: ``gradsum server --jobs N`` has one server process wait for the next job of a service.
+"""The supervisor behind ``gradsum server --jobs N``, which keeps one idle server process ready.
 
-- Every job gets a process of its own, with its own ports and memory, which ends with the job. A job
-  that crashes or fills its server harms no other.
-- Processes are forked, since a new interpreter takes a second to import what they need. The agent
-  has no threads and no sockets.
-- The process that waits tells when a job has taken it. Then the next one is started. A coordinator
-  of one job takes its server at once, and gets no second one.
-- An error ends the agent only if no coordinator has ever answered: then the command is wrong.
+- Each job gets its own process, ports and memory, and the process exits with the job. A job that
+  crashes its server or exhausts its memory does not affect the others.
+- Processes are forked, because a new interpreter needs a second for its imports. The agent has no
+  threads or sockets.
+- When the idle process reports that it was assigned a job, the next one is started. A single-job
+  coordinator claims its server immediately and gets no second one.
+- A failed process terminates the agent only if no coordinator has ever responded, which indicates a
+  wrong command line.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from gradsum.server.protocol.coordinator_protocol import SERVES
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.system.parent_death import end_with_parent
 
-_RESTART_DELAY: Final = 1.0  # s until a process that has failed is replaced
-_GRACE: Final = 5.0  # s for all processes to exit before they are killed
+_RESTART_DELAY: Final = 1.0  # seconds until a process that has failed is replaced
+_GRACE: Final = 5.0  # seconds for all processes to exit before they are killed
 
 Tell = Callable[[str], object]
 Serve = Callable[[Tell, LinkShare], int]
@@ -35,14 +36,19 @@ Serve = Callable[[Tell, LinkShare], int]
 @dataclass(slots=True)
 class _Child:
     pid: int
-    pipe: int  # on which it tells its state
-    index: int  # of its clock
+    pipe: int  # on which it reports its state
+    index: int  # of its LinkShare clock
     state: str = ""
 
 
 class Agent:
-    """Runs ``serve`` in up to ``jobs`` processes. It is given a function to tell its state, and its
-    share of the link, and returns an exit code."""
+    """Runs one server process per job.
+
+    Args:
+        serve: Runs in each child. It receives a callback for reporting its state and its share of
+            the link, and returns an exit code.
+        jobs: Maximum number of processes.
+    """
 
     def __init__(self, serve: Serve, jobs: int) -> None:
         self._serve = serve
@@ -55,8 +61,10 @@ class Agent:
         self._next = 0.0  # when a process may be started
 
     def run(self) -> int:
-        """Serve until SIGTERM or SIGINT; returns the exit code. It also returns in every process
-        that was started, when that has ended its work."""
+        """Supervise server processes until SIGTERM or SIGINT, and return the exit code.
+
+        The call also returns in each forked child when its server exits.
+        """
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._terminate)
         signal.signal(signal.SIGUSR1, lambda number, frame: self._send(number))
@@ -73,12 +81,12 @@ class Agent:
         return code
 
     def _should_start(self) -> bool:
-        """Whether no process waits, and another one may be started."""
+        """Return whether no server process is idle and another one may be started."""
         taken = all(child.state == SERVES for child in self._children)
         return taken and len(self._children) < self._jobs and time.monotonic() >= self._next
 
     def _start(self) -> tuple[Tell, LinkShare] | None:
-        """Fork. The new process gets what ``serve`` needs, the agent None."""
+        """Fork a server. Return the arguments for ``serve`` in the child and None in the parent."""
         agent, (reader, writer) = os.getpid(), os.pipe()
         index = min(set(range(self._jobs)) - {child.index for child in self._children})
         pid = os.fork()
@@ -95,8 +103,7 @@ class Agent:
         return lambda state: tell(f"{state}\n".encode()), LinkShare(self._clocks, index)
 
     def _read_state(self, child: _Child) -> int:
-        """Take the state of a process, or its end; returns the agent's exit code if it has to
-        end."""
+        """Read a child's state, or reap it. Return a nonzero exit code if the agent must exit."""
         states = os.read(child.pipe, 4096).decode().splitlines()
         if states:
             child.state, self._connected = states[-1], True
@@ -115,7 +122,7 @@ class Agent:
         self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:
-        for child in self._children:  # each is there until it is waited for
+        for child in self._children:  # a pid stays valid until it is reaped
             os.kill(child.pid, number)
 
     def _wait(self) -> None:

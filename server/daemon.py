@@ -25,7 +25,7 @@ from gradsum.system.allocator import keep_freed_memory
 from gradsum.system.parent_death import end_with_parent
 from gradsum.system.service_notify import notify
 
-_GRACE: Final = 5.0  # s for a child to exit before it is killed
+_GRACE: Final = 5.0  # seconds for a child to exit before it is killed
 
 
 def run(
@@ -38,37 +38,42 @@ def run(
     jobs: int = 0,
     shard: int | None = None,
 ) -> int:
-    """Serve until SIGTERM, or with ``once`` until one job has ended; returns the exit code.
+    """Run a server or relay until SIGTERM, and return the exit code.
 
-    port_file: receives the data address once it is bound. It needs a single shard. jobs: take part
-    in so many jobs of a service at once, each with a process of its own. shards: None chooses by
-    the usable cores. shard: run only this shard of a relay.
+    Args:
+        settings: The process's settings.
+        shards: Number of processes. None derives it from the available cores.
+        once: Exit after one job.
+        port_file: File to write the bound data address to. Requires a single shard.
+        relay: Run as this machine's relay.
+        jobs: Serve up to this many jobs concurrently, each in its own process.
+        shard: Run only this shard of a relay.
     """
     shards = count_shards(shards, relay=relay)
     if shard is not None and not (relay and shard < shards):
         raise ConfigError(
             f"--shard {shard} needs --relay, and --shards of at least {shard + 1}",
-            hint="leave out --shard to start all shards",
+            hint="omit --shard to start all shards",
         )
     processes = shards if shard is None else 1
     require_ports(settings.port_range, processes * max(jobs, 1))
     if port_file is not None and processes > 1:
         raise ConfigError(
             f"--port-file cannot be combined with --shards {shards}: each has its own address",
-            hint="leave out --port-file, or start each shard with a command of its own",
+            hint="omit --port-file, or start each shard separately",
         )
     if jobs and (once or relay or port_file is not None):
         raise ConfigError(
             "--jobs cannot be combined with --once, --relay or --port-file",
-            hint="it starts a server process for each job, with ports of its own",
+            hint="omit them: --jobs starts one server process per job, each with its own ports",
         )
     if jobs and settings.http and parse_address(settings.http).port:
         raise ConfigError(
             f"--http {settings.http} with --jobs: each job has a server process of its own",
-            hint="port 0 gives each a free one; the coordinator has the metrics of all",
+            hint="use port 0 to give each a free port, or read their metrics from the coordinator",
         )
     if settings.coordinator is None:
-        raise ConfigError("no coordinator", hint="--coordinator HOST:PORT")
+        raise ConfigError("no coordinator address is set", hint="pass --coordinator HOST:PORT")
     if processes > 1:
         return _supervise(shards, settings.http, relay=relay)
     keep_freed_memory()
@@ -106,7 +111,7 @@ def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) 
 
 
 def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
-    """Run one process per shard, with the same arguments; the first failure ends all."""
+    """Run one process per shard with the same arguments, and terminate all if one fails."""
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
     addresses = [monitoring_address(http, shard) for shard in range(shards)]
     follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
@@ -130,17 +135,19 @@ def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
 
 
 def monitoring_address(http: str | None, shard: int) -> str:
-    """Where one of several shards shows its metrics: each at the port after the last one's."""
+    """Return the address of a shard's metrics endpoint. Shards use consecutive ports."""
     if http is None:
         return "off"
     host, port = parse_address(http, "--http")
     if port + shard > 65_535:
-        raise ConfigError(f"--http {http}: no port is left for shard {shard}", hint="a lower port")
+        raise ConfigError(
+            f"--http {http}: no port is left for shard {shard}", hint="use a lower port"
+        )
     return str(Address(host, port + shard if port else 0))
 
 
 def _strip_shards_flag(arguments: list[str]) -> list[str]:
-    """The arguments without --shards."""
+    """Return the command-line arguments without ``--shards`` and its value."""
     kept: list[str] = []
     skip = False
     for argument in arguments:

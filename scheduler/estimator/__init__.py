@@ -1,1 +1,1 @@
-"""Simulator: the real queue, credit and layout in virtual time, over a model of the links."""
+"""Step time estimation: runs the real queue, flow control and layout on a simulated network."""

@@ -13,11 +13,11 @@ Event = Callable[[], None]
 
 
 class Deadlock(Exception):
-    """No event is left although the simulated job is not done: a bug."""
+    """Raised if the simulation runs out of events before the job finishes; always a bug."""
 
 
 class VirtualClock:
-    """Seconds since the start of the simulation, and the scheduled events."""
+    """The event queue of a simulation. ``now`` is the simulated time in seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -30,9 +30,9 @@ class VirtualClock:
         heapq.heappush(self._events, (max(when, self.now), self._count, event))
 
     def run(self, done: Callable[[], bool]) -> None:
-        """Run events until ``done``; Stuck if none is left before that."""
+        """Run events until ``done()`` is true. Raise Deadlock if the events run out first."""
         while not done():
             if not self._events:
-                raise Deadlock(f"nothing happens after {self.now:.6f} s")
+                raise Deadlock(f"the simulation ran out of events after {self.now:.6f} s")
             self.now, _, event = heapq.heappop(self._events)
             event()

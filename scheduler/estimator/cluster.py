@@ -25,7 +25,10 @@ that are not in its cache."""
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """``count`` equal machines with links of ``rate`` bytes/s and ``part`` of all bytes each."""
+    """``count`` identical machines with links of ``rate`` bytes/s.
+
+    Each sums the fraction ``part`` of all bytes.
+    """
 
     rate: float
     count: float
@@ -34,11 +37,16 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Rates of the links of workers and of CPU servers, in bytes/s. Every worker's machine also
-    runs a server, with the share that the placement gives it. latency: seconds between two
-    machines; frame: seconds that a member's thread works on each frame that it sends or receives.
-    per_machine: workers on each worker's machine. relays: they are summed there first, else each
-    pushes to the servers. processors: costs per frame and byte, which replace ``frame``.
+    """The hardware of a simulated job. Each worker machine also runs a co-located server.
+
+    Attributes:
+        workers: Link rate of each worker machine, in bytes/s.
+        servers: Link rate of each CPU server, in bytes/s.
+        latency: One-way latency between machines, in seconds.
+        frame: CPU seconds to send or receive one frame.
+        per_machine: Number of workers on each worker machine.
+        relays: Whether a relay sums each machine's workers before pushing to the servers.
+        processors: Detailed CPU costs, which override ``frame``.
     """
 
     workers: tuple[float, ...]
@@ -62,14 +70,14 @@ class Cluster:
         relays: bool = True,
         processors: Processors | None = None,
     ) -> Cluster:
-        """A cluster with equal links."""
+        """Return a cluster in which all links have the same rate."""
         return cls(
             (rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays, processors
         )
 
     @property
     def cpu(self) -> Processors:
-        """The processors to simulate."""
+        """The CPU cost model of the simulation."""
         return self.processors or Processors.per_frame(self.frame)
 
     @property
@@ -83,8 +91,7 @@ class Cluster:
         return self.relays and self.per_machine > 1 and not self.alone
 
     def slice_bytes(self, nbytes: int) -> int:
-        """The slice size that fits the links, the threads, and the copies of a slice that reach
-        its server. nbytes: of all gradients."""
+        """Return the slice size that gradsum would choose here for ``nbytes`` of gradients."""
         if self.alone:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
@@ -94,7 +101,7 @@ class Cluster:
         return ideal_slices(rate / max(load, 1), senders, self.cpu.frame, nbytes, busy=load >= BUSY)
 
     def _estimate_load(self, rate: float, size: int) -> float:
-        """Return the cores that full links need, divided by those that there are."""
+        """Return the ratio of the cores needed to saturate the links to the cores available."""
         cpu = self.cpu
         needs = [role.total.cores(rate, size) for role in (cpu.worker, cpu.server)]
         needed = sum(needs) * len(self.workers) if cpu.shared else max(needs)
@@ -102,14 +109,21 @@ class Cluster:
 
     @property
     def scale(self) -> float:
-        """Number of workers that one simulated machine stands for."""
+        """The number of real worker machines that one simulated machine represents."""
         return max(len(self.workers) / EXACT, 1.0)
 
     def groups(self) -> tuple[list[Group], list[Group]]:
-        """Workers' machines and CPU servers; ConfigError for a large cluster with unequal links."""
+        """Return the groups of worker machines and of CPU servers to simulate.
+
+        Raises:
+            ConfigError: If there are more than EXACT workers and the link rates differ.
+        """
         own, extra = shares(self.workers, self.servers)
         if self.scale > 1 and len({*self.workers, *self.servers}) > 1:
-            raise ConfigError(f"more than {EXACT} workers need equal links", hint="leave some out")
+            raise ConfigError(
+                f"more than {EXACT} workers need equal links",
+                hint="use one rate for all links, or simulate fewer workers",
+            )
         return self._grouped(self.workers, own), self._grouped(self.servers, extra)
 
     def _grouped(self, rates: tuple[float, ...], parts: tuple[float, ...]) -> list[Group]:

@@ -1,4 +1,4 @@
-"""The processor time that workers and servers need to send or receive a frame."""
+"""The CPU time that workers and servers need to send or receive a frame."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """Processor seconds per frame and per byte: the mean of sending and receiving."""
+    """CPU seconds per frame and per byte: the mean of sending and receiving."""
 
     frame: float = 0.0
     byte: float = 0.0
@@ -17,29 +17,31 @@ class Cost:
         return frames * self.frame + nbytes * self.byte
 
     def cores(self, rate: float, slice_bytes: int) -> float:
-        """Return the cores that ``rate`` bytes/s in both directions keep busy."""
+        """Return the number of cores needed to send and receive ``rate`` bytes/s."""
         return 2 * self.seconds(rate / slice_bytes, rate)
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessCosts:
-    """The costs in the one thread that runs the protocol, and in ZeroMQ's I/O threads."""
+    """The CPU costs of a process's protocol thread and of its ZeroMQ I/O threads."""
 
     protocol: Cost = Cost()
     io: Cost = Cost()
 
     @property
     def total(self) -> Cost:
-        """The costs of all threads."""
+        """The combined CPU cost of the protocol and I/O threads."""
         return Cost(self.protocol.frame + self.io.frame, self.protocol.byte + self.io.byte)
 
 
 @dataclass(frozen=True, slots=True)
 class Processors:
-    """The costs of each role, and the threads and cores that bear them.
+    """The CPU costs of workers and servers, and the threads and cores available to them.
 
-    shards: processes of each server or relay. io_threads: of each process. cores: of each machine,
-    or of all machines together if ``shared``; None gives every thread a core.
+    Attributes:
+        shards: Processes per server or relay.
+        io_threads: I/O threads per process.
+        cores: Cores per machine, or in total if ``shared``. None gives every thread its own core.
     """
 
     worker: ProcessCosts
@@ -51,10 +53,12 @@ class Processors:
 
     @classmethod
     def per_frame(cls, seconds: float) -> Processors:
-        """Return processors for which frames cost ``seconds`` and bytes nothing."""
+        """Return a cost model with ``seconds`` of CPU time per frame and no per-byte cost."""
         return cls(ProcessCosts(Cost(seconds)), ProcessCosts(Cost(seconds)))
 
     @property
     def frame(self) -> float:
-        """Seconds per frame of the slower protocol thread."""
+        """The CPU seconds per frame of the worker's or server's protocol thread, whichever is
+        higher.
+        """
         return max(self.worker.protocol.frame, self.server.protocol.frame)

@@ -24,7 +24,7 @@ TIMED: Final = 4  # steps after that, whose mean is the result
 
 
 def service_cost(workers: int, servers: int, rate: float) -> float:
-    """Seconds per byte for n workers, k CPU servers and links of ``rate`` bytes/s (BytePS, 3)."""
+    """Return the seconds per gradient byte with links of ``rate`` bytes/s (BytePS, section 3)."""
     n, k = workers, min(servers, workers)
     if n == 1:
         return 1 / rate if servers else 0.0
@@ -32,13 +32,13 @@ def service_cost(workers: int, servers: int, rate: float) -> float:
 
 
 def ring_cost(workers: int, rate: float) -> float:
-    """Seconds per byte of a ring all-reduce."""
+    """Return the seconds per gradient byte of a ring all-reduce."""
     return 2 * (workers - 1) / workers / rate
 
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """Bytes of one layer or bucket, which can be sent from ``ready`` on."""
+    """The gradients of one layer or bucket, which can be sent from time ``ready`` on."""
 
     ready: float
     layers: tuple[int, ...]
@@ -48,11 +48,14 @@ class Sent:
 def iteration(
     profile: Profile, cost: float, *, urgent: bool, barrier: bool, buckets: bool = False
 ) -> float:
-    """Seconds of a step in steady state.
+    """Return the steady-state step time in seconds.
 
-    urgent: the link carries the most urgent bytes first, with instant preemption; else the oldest.
-    barrier: the next forward pass waits for all sums; else each layer waits for its own. buckets:
-    bytes are sent in DistributedDataParallel's buckets.
+    Args:
+        profile: The model.
+        cost: Transfer time per byte, in seconds.
+        urgent: Send by priority with instant preemption, rather than in FIFO order.
+        barrier: Make the forward pass wait for all sums, rather than each layer for its own.
+        buckets: Group gradients into DistributedDataParallel's buckets.
     """
     count = len(profile.layers)
     arrived = [0.0] * count
@@ -91,10 +94,9 @@ def _buckets(profile: Profile, ready: list[float]) -> list[Sent]:
 def _carry(
     sent: list[Sent], cost: float, free: float, count: int, urgent: bool
 ) -> tuple[list[float], float]:
-    """When each layer's sum has arrived, and when the link is free again.
+    """Return the arrival time of each layer's sum, and the time at which the link becomes idle.
 
-    All bytes of a step have left before the next step's are ready, since its forward pass needs
-    them.
+    Transfers of different steps never overlap, since the next forward pass needs all sums.
     """
     waiting = sorted(sent, key=lambda each: each.ready)
     arrived = [0.0] * count
@@ -121,17 +123,17 @@ def _carry(
 
 
 def optimum(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Seconds of a step with instant preemption and no overhead."""
+    """Return the step time with priority scheduling, instant preemption and no overhead."""
     return iteration(profile, service_cost(workers, servers, rate), urgent=True, barrier=False)
 
 
 def fifo(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Seconds of a step through the same servers, oldest bytes first, with a barrier."""
+    """Return the step time with FIFO transfers to the servers and a barrier between steps."""
     return iteration(profile, service_cost(workers, servers, rate), urgent=False, barrier=True)
 
 
 def all_reduce(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Seconds of a step of DistributedDataParallel over a perfect ring; ``servers`` are unused."""
+    """Return the step time of DistributedDataParallel on an ideal ring. ``servers`` is ignored."""
     cost = ring_cost(workers, rate)
     return iteration(profile, cost, urgent=False, barrier=True, buckets=True)
 

@@ -1,4 +1,4 @@
-"""What all members of a simulated job share: the model's units, their priorities, the preset."""
+"""The static description of a simulated job: tensor layout, priorities and scheduling preset."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gradsum.scheduler.transfer.queue_presets import Schedule
 
 
 class SliceVersion(NamedTuple):
-    """A slice of one version, in flight."""
+    """One version of a slice, as it is sent through the simulated network."""
 
     unit: int
     slice: Slice
@@ -23,8 +23,13 @@ class SliceVersion(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SimulatedJob:
-    """layers_of, units_of: the layers of each unit, and the units of each layer; frame_bytes: size
-    of the real slices that a simulated one stands for."""
+    """The model and tensor layout that all members of a simulation share.
+
+    Attributes:
+        frame_bytes: Size of the real slices that a simulated slice represents.
+        layers_of: The layers in each unit.
+        units_of: The units of each layer.
+    """
 
     profile: Profile
     layout: Layout
@@ -36,16 +41,16 @@ class SimulatedJob:
     units_of: tuple[tuple[int, ...], ...]
 
     def priority(self, unit: int) -> int:
-        """Priority of a unit: that of its first layer in forward order."""
+        """Return the priority of a tensor or packed buffer: the index of its earliest layer."""
         return min(self.layers_of[unit])
 
     def frames(self, piece: SliceVersion, copies: float) -> float:
-        """Number of real frames that a simulated one with ``copies`` copies stands for."""
+        """Return how many real frames ``copies`` copies of a simulated slice represent."""
         return max(1.0, copies * piece.slice.length / self.frame_bytes)
 
     @property
     def units(self) -> dict[int, Unit]:
-        """Units by key."""
+        """The tensors and packed buffers, by key."""
         return self.layout.units
 
     @property
@@ -69,7 +74,7 @@ def build_job(
     pack_bytes: int,
     weights: tuple[float, ...],
 ) -> SimulatedJob:
-    """The job of a model: its table and layout, packed in the order of the backward pass."""
+    """Build the simulated job for a model, packing its tensors in backward order."""
     table, layer_of = Table(), []
     for number, layer in enumerate(profile.layers):
         for index, count in enumerate(layer.tensors):

@@ -1,8 +1,8 @@
-"""A simulated worker: computes by the profile, pushes ready gradients, and waits for sums.
+"""The simulated workers, relays and servers of a job.
 
-The forward pass of a layer waits for the sums of its own parameters; with a barrier the first layer
-waits for all. A layer's gradients can be sent when its backward pass ends, a shared buffer when the
-last of its tensors is ready.
+One client may represent several identical workers of a machine: its slices load the links once per
+worker, while each worker has its own thread. A simulated server machine may represent a different
+number of machines, and carries a slice once per worker for each of them (see cluster.py).
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from gradsum.scheduler.transfer.transfer_queue import TransferQueue
 
 
 class SliceReceiver(Protocol):
-    """A member that slices are sent to."""
+    """A simulated process that can receive slices."""
 
     machine: SimulatedMachine
 
     def arrive(self, sender: int, piece: SliceVersion, offset: int) -> None:
-        """A slice has arrived over the link."""
+        """Handle a slice that the network delivers."""
 
 
 class _Lane(NamedTuple):
@@ -38,7 +38,7 @@ class _Lane(NamedTuple):
 
 
 class SendPort:
-    """The queue and link of one member; ``number`` identifies it to receivers."""
+    """The send queue and link of a simulated process. ``number`` identifies it to receivers."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class SendPort:
         thread: BatchingThread,
         queue: TransferQueue[SliceVersion],
     ) -> None:
-        """hands: the thread that sends from this queue, and receives."""
+        """Attach ``queue`` to ``thread``, which both sends and receives."""
         self.thread = thread
         self._number = number
         self._clock = clock
@@ -65,21 +65,22 @@ class SendPort:
     def open(
         self, lane: int, receiver: SliceReceiver, *, out: float, into: float, frames: float
     ) -> None:
-        """Add a receiver, whose first window is free. out, into: how many times the bytes of a
-        slice load this machine's link, and the receiver's; frames: how many copies of it the thread
-        handles."""
+        """Add a receiver with one window of initial credit.
+
+        Each slice counts ``out`` times on this machine's link, ``into`` times on the receiver's,
+        and ``frames`` times for the thread.
+        """
         self._lanes[lane] = _Lane(receiver, out, into, frames)
         self._queue.open(lane, self._job.window)
 
     def push(self, lane: int, piece: SliceVersion, priority: int) -> None:
-        """Queue a slice."""
+        """Queue a slice for the receiver of ``lane``."""
         self._queue.push(lane, priority, piece)
 
     def take(
         self, lane: int, piece: SliceVersion, event: Callable[[], None], added: float = 0.0
     ) -> None:
-        """A slice has arrived from a lane's member: handle it when the thread is free. added: how
-        many copies of it the thread adds."""
+        """Run ``event`` once the thread has received a slice and summed ``added`` copies of it."""
         self.thread.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
 
     def _count_traffic(self, lane: int, piece: SliceVersion) -> Traffic:
@@ -89,7 +90,7 @@ class SendPort:
         return self._job.frames(piece, copies), remote * copies * piece.slice.length
 
     def apply_grant(self, lane: int, grant: Grant) -> None:
-        """Apply a receiver's grant."""
+        """Apply credit from a receiver and resume sending."""
         before = self._queue.arrived
         self._queue.grant(self._queue.lanes[lane], *grant)
         self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
@@ -117,14 +118,14 @@ class SendPort:
 
 
 class ServerEndpoint(SliceReceiver, Protocol):
-    """What a client knows of a server."""
+    """The interface of a simulated server that its clients use."""
 
     number: int
     port: SendPort
 
 
 class SimulatedClient:
-    """The connections of one member to all servers."""
+    """Pushes the slices of a simulated worker or relay to the servers and receives their sums."""
 
     def __init__(
         self,
@@ -137,7 +138,10 @@ class SimulatedClient:
         received: Callable[[SliceVersion], None],
         workers: int = 1,
     ) -> None:
-        """received: called with each sum. workers: how many this one stands for."""
+        """Create a client for ``workers`` identical workers.
+
+        ``received`` is called with each sum.
+        """
         self.rank = rank
         self.machine = machine
         self.workers = workers
@@ -150,7 +154,7 @@ class SimulatedClient:
         self.port = SendPort(rank, clock, network, machine, job, thread, queue)
 
     def connect(self, shards: Sequence[ServerEndpoint]) -> None:
-        """Know the servers, or the machine's relay alone; the first windows are free."""
+        """Connect to the servers, or to the machine's relay, with one window of credit each."""
         self._shards = shards
         for shard in shards:
             copies = self.workers * self.machine.count / shard.machine.count
@@ -162,7 +166,7 @@ class SimulatedClient:
         self.port.push(lane, piece, self._job.priority(piece.unit))
 
     def arrive(self, shard: int, piece: SliceVersion, offset: int) -> None:
-        """A sum has arrived over the link."""
+        """Handle a sum that the network delivers."""
         self.port.take(shard, piece, lambda: self._receive(shard, piece, offset))
 
     def _receive(self, shard: int, piece: SliceVersion, offset: int) -> None:
@@ -173,7 +177,9 @@ class SimulatedClient:
 
 
 class SimulatedServer:
-    """Adds slices. Grants credit on arrival, held to the slowest active sender (F1, F2)."""
+    """Sends each sum once all pushes have arrived, and grants credit as a real server does (F1,
+    F2).
+    """
 
     def __init__(
         self,
@@ -205,7 +211,7 @@ class SimulatedServer:
             self._added.append(copies - machines)
 
     def arrive(self, rank: int, piece: SliceVersion, offset: int) -> None:
-        """A push has arrived over the link."""
+        """Handle a push that the network delivers."""
         self.port.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
 
     def _receive(self, rank: int, piece: SliceVersion, offset: int) -> None:
@@ -220,7 +226,7 @@ class SimulatedServer:
         self.port.thread.pump()
 
     def _complete(self, piece: SliceVersion) -> None:
-        """The sum of all copies is here."""
+        """Send the sum of a slice that all clients have pushed."""
         self._answer(piece)
 
     def _answer(self, piece: SliceVersion) -> None:
@@ -230,7 +236,7 @@ class SimulatedServer:
             self.port.push(reader.rank, piece, priority)
 
     def _grants(self) -> None:
-        """Send the grants that have changed; check again while a sender is held back."""
+        """Send changed credit to the clients, and schedule a recheck while one is throttled."""
         self._skew.update(self._inflows, self._clock.now)
         for client in self._clients:
             self._tell(client)
@@ -256,7 +262,10 @@ class SimulatedServer:
 
 
 class SimulatedRelay(SimulatedServer):
-    """A server whose sums are complete when those of all machines have come from upstream."""
+    """Sums the slices of one machine's workers and pushes a single copy to the servers.
+
+    It shares a thread with the machine's server. Local transfers cost only CPU time.
+    """
 
     def __init__(
         self,
@@ -268,8 +277,7 @@ class SimulatedRelay(SimulatedServer):
         thread: BatchingThread,
         workers: SimulatedClient,
     ) -> None:
-        """rank: of the machine, among those that push to the servers. hands: the thread of the
-        machine's server. workers: all those of the machine."""
+        """Create the relay of machine ``rank`` for ``workers``, on the ``thread`` of its server."""
         super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, thread, [workers])
         self.upstream = SimulatedClient(rank, clock, network, machine, job, thread, self._answer)
         workers.connect([self])
@@ -279,7 +287,16 @@ class SimulatedRelay(SimulatedServer):
 
 
 class SimulatedWorker:
-    """begins: virtual start times of the steps; waited: seconds in which it computed nothing."""
+    """Runs forward and backward passes as profiled, pushes gradients and waits for their sums.
+
+    A layer's forward pass waits for its own sums; with a barrier, the first layer waits for all.
+    Gradients are sent when their layer's backward pass ends, and a packed buffer when its last
+    tensor is ready.
+
+    Attributes:
+        begins: The simulated start time of each step.
+        waited: Total seconds spent waiting for sums.
+    """
 
     def __init__(
         self,
@@ -291,7 +308,7 @@ class SimulatedWorker:
         thread: BatchingThread,
         workers: int = 1,
     ) -> None:
-        """workers: how many of the machine this one stands for."""
+        """Create a worker that represents ``workers`` identical workers of one machine."""
         self.client = SimulatedClient(
             rank, clock, network, machine, job, thread, self._received, workers=workers
         )
@@ -307,7 +324,7 @@ class SimulatedWorker:
         self._stopped: float | None = None
 
     def begin(self) -> None:
-        """Begin a step."""
+        """Start the next training step."""
         self.begins.append(self._clock.now)
         self._version += 1
         self._unready = {key: len(layers) for key, layers in self._job.layers_of.items()}
@@ -337,7 +354,7 @@ class SimulatedWorker:
         self._clock.at(self._clock.now + after, self._ready)
 
     def _ready(self) -> None:
-        """A layer's gradients are complete."""
+        """Push the gradients of the current layer and continue the backward pass."""
         for key in self._job.units_of[self._layer]:
             self._owed[self._layer] += 1
             self._unready[key] -= 1
@@ -357,7 +374,7 @@ class SimulatedWorker:
             self.client.push(SliceVersion(key, each, self._version))
 
     def _received(self, piece: SliceVersion) -> None:
-        """The sum of a slice is here."""
+        """Record the sum of a slice, and resume the forward pass if it was waiting for it."""
         self._missing[piece.unit] -= 1
         if not self._missing[piece.unit]:
             for layer in self._job.layers_of[piece.unit]:

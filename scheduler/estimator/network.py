@@ -22,7 +22,7 @@ class LinkDirection:
         self.carried = 0.0  # bytes in total
 
     def reserve(self, now: float, nbytes: float) -> tuple[float, float]:
-        """Occupy the link for a frame; returns when the frame begins and ends."""
+        """Occupy the link for a frame, and return the start and end times of its transfer."""
         begin = max(now, self.free)
         self.free = begin + nbytes / self.rate
         self.carried += nbytes
@@ -30,7 +30,7 @@ class LinkDirection:
 
 
 class SimulatedMachine:
-    """A link of ``rate`` bytes/s each way; ``count``: machines that this one stands for."""
+    """A machine with a duplex link of ``rate`` bytes/s, representing ``count`` identical ones."""
 
     def __init__(self, rate: float, count: float = 1) -> None:
         self.count = count
@@ -42,7 +42,7 @@ class Network:
     """Delivers frames between machines."""
 
     def __init__(self, clock: VirtualClock, latency: float) -> None:
-        """latency: seconds between two machines, in addition to the time for the bytes."""
+        """Create a network that adds ``latency`` seconds to each transfer between machines."""
         self._clock = clock
         self._latency = latency
 
@@ -70,5 +70,5 @@ class Network:
         self._clock.at(begin + self._latency, enter)
 
     def tell(self, deliver: Event) -> None:
-        """Send a control message: only latency counts."""
+        """Deliver a control message after the network latency, without using bandwidth."""
         self._clock.at(self._clock.now + self._latency, deliver)

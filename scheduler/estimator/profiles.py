@@ -1,4 +1,4 @@
-"""Model profiles: the bytes of each layer and its part of a step's computation.
+"""Model profiles: the bytes of each layer and its fraction of a step's computation.
 
 They are built from the architectures' shapes. Computation is counted in multiplications of the
 forward pass; a backward pass costs twice its forward pass. Layers are in forward order. All
@@ -21,7 +21,7 @@ BACKWARD: Final = 2.0  # time of a backward pass relative to its forward pass
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """tensors: elements of each parameter; forward, backward: seconds."""
+    """One layer: the element count of each parameter, and its forward and backward seconds."""
 
     name: str
     tensors: tuple[int, ...]
@@ -52,7 +52,7 @@ class Profile:
         return sum(layer.forward + layer.backward for layer in self.layers)
 
     def paced(self, seconds: float) -> Profile:
-        """The same profile with another computation time per step."""
+        """Return a copy scaled to ``seconds`` of computation per step."""
         factor = seconds / self.seconds
         return replace(
             self,
@@ -63,7 +63,7 @@ class Profile:
         )
 
     def shrunk(self, nbytes: int) -> Profile:
-        """The same profile with fewer bytes, each tensor in proportion, for slow links."""
+        """Return a copy with all tensors scaled to a total of about ``nbytes``, for slow links."""
         factor = nbytes / self.nbytes
         return replace(
             self,
@@ -77,7 +77,7 @@ class Profile:
 
 
 def _layers(rows: Iterator[tuple[str, tuple[int, ...], float]]) -> tuple[Layer, ...]:
-    """Layers from (name, tensors, multiplications), with one second of computation in total."""
+    """Build layers from (name, tensors, multiplications), scaled to one second per step."""
     every = list(rows)
     total = sum(work for _, _, work in every) * (1 + BACKWARD)
     return tuple(
@@ -147,17 +147,21 @@ MODELS: Final = tuple(_SOURCES)
 
 
 def profile(name: str) -> Profile:
-    """A model's profile, with one second of computation. ConfigError for an unknown name."""
+    """Return a built-in model profile, scaled to one second per step.
+
+    Raise ConfigError if the name is unknown.
+    """
     source = _SOURCES.get(name)
     if source is None:
-        raise ConfigError(f"no profile of {name!r}", hint=f"there are {', '.join(MODELS)}")
+        raise ConfigError(f"no profile of {name!r}", hint=f"choose one of {', '.join(MODELS)}")
     return Profile(name, _layers(source()))
 
 
 def parse(text: str, origin: str) -> Profile:
-    """A profile from JSON: a list of {"name", "tensors": [elements], "forward": s, "backward": s}.
+    """Parse a JSON list of {"name", "tensors": [elements], "forward": s, "backward": s}.
 
-    Raises ConfigError that names ``origin`` and the layer.
+    Raises:
+        ConfigError: If the profile is invalid. The message names ``origin`` and the layer.
     """
     try:
         rows = json.loads(text)
@@ -184,10 +188,8 @@ def _layer(row: Any, where: str) -> Layer:
     except (TypeError, KeyError, ValueError) as error:
         raise ConfigError(f"{where}: {error!r}", hint=_FORM) from None
     if min((layer.forward, layer.backward, *layer.tensors)) < 0:
-        raise ConfigError(f"{where}: a negative number", hint=_FORM)
+        raise ConfigError(f"{where}: a size or time is negative", hint=_FORM)
     return layer
 
 
-_FORM: Final = (
-    'such as [{"name": "fc", "tensors": [1000, 10], "forward": 0.001, "backward": 0.002}]'
-)
+_FORM: Final = 'e.g. [{"name": "fc", "tensors": [1000, 10], "forward": 0.001, "backward": 0.002}]'

@@ -1,8 +1,8 @@
-"""Simulation of a job: the time of a model's step on a cluster, by the code that sends its bytes.
+"""Discrete-event simulation of a model's training step on a cluster.
 
-Queue, credit, slicing, placement and bandwidth measurement are the product's own. Machines, links
-and computation are a model (network.py, replica.py, shard.py). Without latency and work per frame,
-the difference to the fluid model is the cost of slicing.
+Queueing, flow control, slicing, placement and bandwidth measurement use the production code.
+Machines, links and computation are modeled (network.py, members.py). Without latency and CPU costs,
+the difference from the fluid model is the cost of slicing.
 """
 
 from __future__ import annotations
@@ -33,9 +33,13 @@ PACK: Final = 1 << 20  # bytes of a buffer of packed tensors
 
 @dataclass(frozen=True, slots=True)
 class Simulated:
-    """seconds: time of a step on the slowest worker; waited: the part in which it computed nothing;
-    carried: bytes out of and into each machine per step, workers' machines first; slice_bytes: the
-    slice size that was used.
+    """The result of a simulation.
+
+    Attributes:
+        seconds: Step time of the slowest worker.
+        waited: Seconds per step spent waiting for sums.
+        carried: Bytes sent and received per step by each machine, worker machines first.
+        slice_bytes: The slice size used.
     """
 
     seconds: float
@@ -55,7 +59,10 @@ def simulate(
     warmup: int = WARMUP,
     steps: int = TIMED,
 ) -> Simulated:
-    """A step in steady state. slice_bytes None: that of the preset, or what fits the links."""
+    """Simulate training and return the steady-state step time and traffic.
+
+    ``slice_bytes`` defaults to the preset's size, or else to the best size for the cluster.
+    """
     size = slice_bytes or schedule.slice_bytes or cluster.slice_bytes(profile.nbytes)
     workers, extras = cluster.groups()
     job = build_job(

@@ -1,7 +1,4 @@
-"""The thread of a simulated member that sends and receives frames, each of which takes it a time.
-
-Arriving frames are handled in order.
-"""
+"""Simulated threads that spend CPU time on each frame. Frames are handled in arrival order."""
 
 from __future__ import annotations
 
@@ -16,20 +13,20 @@ Traffic = tuple[float, float]
 
 
 class Cores:
-    """Cores or threads that share their work evenly, in order of arrival."""
+    """A pool of simulated cores or threads that share work evenly, in FIFO order."""
 
     def __init__(self, count: float) -> None:
         self._count = count
         self._free = 0.0
 
     def reserve(self, now: float, seconds: float) -> float:
-        """Queue ``seconds`` of processor time and return when that work is done."""
+        """Queue ``seconds`` of CPU work and return its completion time."""
         self._free = max(self._free, now) + seconds / self._count
         return self._free
 
 
 class BatchingThread:
-    """A thread that handles all frames that have arrived before it sends any."""
+    """A simulated thread that handles all received frames before it sends any."""
 
     def __init__(
         self,
@@ -38,8 +35,15 @@ class BatchingThread:
         adds: float = inf,
         pools: Sequence[tuple[Cores, Cost, float]] = (),
     ) -> None:
-        """cost: of this thread. adds: bytes/s that it adds to a sum. pools: the I/O threads and
-        cores that its frames also wait for, each with its own ``cost`` and ``adds``."""
+        """Create an idle thread.
+
+        Args:
+            clock: The simulation's clock.
+            cost: This thread's CPU cost per frame and byte.
+            adds: Its summation throughput in bytes/s.
+            pools: The I/O threads and cores that frames also occupy, each with its ``cost`` and
+                ``adds``.
+        """
         self._pools = pools
         self._clock = clock
         self._cost = cost
@@ -49,13 +53,13 @@ class BatchingThread:
         self._planned = False
 
     def serve(self, send: Callable[[], Traffic | None]) -> None:
-        """Send the frames of one more queue: ``send()`` sends a frame and returns the traffic
-        that it stands for, or None."""
+        """Register a send queue. ``send()`` sends one frame and returns its traffic, or None."""
         self._senders.append(send)
 
     def take(self, traffic: Traffic, event: Event, added: float = 0.0) -> None:
-        """Frames have arrived, ``added`` bytes of which are to be added: run ``event`` when the
-        thread has done that."""
+        """Schedule ``event`` for when the thread has received ``traffic`` and summed ``added``
+        bytes.
+        """
         self._charge(traffic, added)
         self._clock.at(self._free, event)
 
@@ -83,14 +87,14 @@ class BatchingThread:
 
 
 class EagerThread(BatchingThread):
-    """A thread that sends what it may after each frame that it has handled.
+    """A simulated thread that sends after each received frame, as servers do.
 
-    Servers do. It matters where several workers of a machine keep one busy for as long as they have
-    gradients: no sum would leave before the last of them.
+    This matters when several local workers keep a server busy: otherwise no sum would be sent
+    before their last gradient.
     """
 
     def pump(self) -> None:
-        """Send all frames that may be sent; those that have arrived wait for it."""
+        """Send all frames that have credit now, ahead of any received frames."""
         for send in self._senders:
             while traffic := send():
                 self._charge(traffic)

@@ -1,10 +1,10 @@
-"""Levels: who is connected to whom when the workers of a machine are summed there first.
+"""The two-level topology of a job with relays.
 
-A machine with a relay has two levels. Inside, its workers push to the relay as to an only server.
-Between machines the relay is one peer of the servers and speaks for all of these workers. Both
-levels have the same slices, since slicing does not depend on the servers. Levels change at fences
-only (L4); a forced epoch may name another relay. A relay may consist of several shards, each of
-which is a server inside and a peer between machines (L5, stripes.py).
+Within a machine, workers push to the relay as their only server. Between machines, the relay is one
+peer of the servers and represents all of those workers. Both levels have the same slices, since
+slicing does not depend on the servers. The topology changes only at fences (L4), though a forced
+epoch may replace a relay. A relay may have several shards, each of which is a local server and an
+upstream peer (L5, stripes.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 
 
 class Peer(NamedTuple):
-    """A process that is connected to the servers of a plan, and the ranks that it speaks for."""
+    """A worker or relay that connects to the servers, and the ranks that it represents."""
 
     incarnation: int
     ranks: tuple[int, ...]
@@ -45,8 +45,10 @@ def local_plan(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
 
 
 def local_server_index(shard: Machine, generation: int) -> int:
-    """Return the place of ``shard.relays[life]`` among the servers inside its machine. Places are
-    interleaved, so that replacing one shard moves no other."""
+    """Return the index of ``shard.relays[generation]`` in its machine's local server list.
+
+    Indices are interleaved, so that replacing one shard does not move the others.
+    """
     return generation * shard.shards + shard.shard
 
 
@@ -57,13 +59,15 @@ def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
 
 
 def absent_id(rank: int, shard: int) -> int:
-    """Return the number by which a shard reports that a rank has joined (E7). Each shard reports
-    for its own stripes, since another one may still have pushes of that rank to forward."""
+    """Return the ID by which a relay shard reports that a rank has called ``join()`` (E7).
+
+    Each shard reports separately, since another may still have pushes of that rank to forward.
+    """
     return rank + shard * MAX_RANKS
 
 
 def speaks_for(message: PlanMessage, peer: int) -> tuple[int, ...]:
-    """The ranks that a peer of the servers speaks for: errors and warnings name these."""
+    """Return the ranks that a worker or relay represents, for use in errors and warnings."""
     members = dict(message.members)
     for machine in message.machines:
         if machine.peer == peer:
@@ -72,14 +76,16 @@ def speaks_for(message: PlanMessage, peer: int) -> tuple[int, ...]:
 
 
 def workers(message: PlanMessage, ranks: Iterable[int]) -> dict[int, Peer]:
-    """These members, each of which speaks for itself."""
+    """Return a single-rank Peer for each of ``ranks`` that is a member of the plan."""
     members = dict(message.members)
     return {rank: Peer(members[rank], (rank,)) for rank in ranks if rank in members}
 
 
 def server_peers(message: PlanMessage) -> dict[int, Peer]:
-    """Who is connected to the servers: relays, and workers without one. Their lowest ranks give the
-    order, in which sums are added if the setting ``deterministic`` asks for it."""
+    """Return the peers that connect to the servers: relays, and workers without a relay.
+
+    They are sorted by lowest rank, which is the order of additions in deterministic mode.
+    """
     members, found = dict(message.members), {}
     relayed: set[int] = set()
     for machine in message.machines:
@@ -93,8 +99,10 @@ def server_peers(message: PlanMessage) -> dict[int, Peer]:
 def after_fence(
     number: int, ranks: Iterable[int], relay: ServerInfo, before: Machine | None = None
 ) -> Machine:
-    """A machine in the plan that follows a fence. before: in the plan until then, whose lost relays
-    leave empty places."""
+    """Return a machine's entry for the plan that follows a fence.
+
+    ``before`` is its previous entry, whose lost relays become empty placeholders.
+    """
     entries = () if before is None else before.relays
     if entries and entries[-1].incarnation == relay.incarnation:
         entries = entries[:-1]
@@ -105,8 +113,10 @@ def after_fence(
 def replace_relay(
     message: PlanMessage, number: int, relay: ServerInfo, tensors: int
 ) -> PlanMessage:
-    """The same rounds with another relay for a machine whose last one is lost. tensors: the length
-    of the table."""
+    """Return the plan with ``relay`` replacing the lost relay of machine ``number``.
+
+    Open rounds carry over. ``tensors`` is the current length of the tensor table.
+    """
 
     def with_successor(machine: Machine) -> Machine:
         if machine.number != number:

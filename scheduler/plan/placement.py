@@ -21,10 +21,11 @@ def weights(
     server_hosts: Sequence[str],
     rates: Mapping[str, float] | None = None,
 ) -> tuple[float, ...]:
-    """The share of each server, in the order given; the shares sum to 1.
+    """Return the fraction of all bytes that each server should sum, in the order given.
 
-    A server on a worker's host is co-located, any other host is a CPU machine. Servers of one
-    machine share its weight equally. rates: of the hosts' links, in any unit; None: all equal.
+    A server on a worker's host is co-located; any other host is a CPU machine. Servers on one
+    machine split its share equally. ``rates`` are the hosts' link rates in any unit, equal by
+    default.
     """
     homes, extras = _machines(worker_hosts, server_hosts)
     given = rates or dict.fromkeys((*homes, *extras), 1.0)
@@ -44,8 +45,11 @@ def slowest(
     rates: Mapping[str, float],
     parts: Sequence[float],
 ) -> float:
-    """Seconds that the slowest link takes for one byte of every worker. parts: shares of the
-    servers, in the order given; rates: of the hosts' links, in bytes/s."""
+    """Return the seconds per gradient byte on the bottleneck link.
+
+    ``parts`` are the servers' shares in the order given, and ``rates`` the hosts' link rates in
+    bytes/s.
+    """
     homes, extras = _machines(worker_hosts, server_hosts)
     carried = dict.fromkeys((*homes, *extras), 0.0)
     for host, part in zip(server_hosts, parts, strict=True):
@@ -58,7 +62,7 @@ def slowest(
 def _machines(
     worker_hosts: Sequence[str], server_hosts: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """The machines of workers, and the CPU machines, without duplicates."""
+    """Return the distinct hosts that run workers, and those that run only servers."""
     homes = list(dict.fromkeys(worker_hosts))
     return homes, [host for host in dict.fromkeys(server_hosts) if host not in homes]
 
@@ -66,7 +70,7 @@ def _machines(
 def shares(
     workers: Sequence[float], extras: Sequence[float]
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Shares of the co-located servers and of the CPU machines, from the rates of their links."""
+    """Return the optimal shares of co-located servers and of CPU machines for these link rates."""
     n = len(workers)
     if n == 1:
         own, extra = [float(not extras)], list(extras)
@@ -82,7 +86,7 @@ def shares(
 
 
 def _time(workers: Sequence[float], extras: Sequence[float]) -> float:
-    """The shortest time in seconds to sum one byte of every worker."""
+    """Return the minimum time in seconds to sum one byte from every worker."""
     n, floor = len(workers), 1 / min(workers)  # every worker's own pushes
     if n == 2:
         return floor
@@ -91,7 +95,7 @@ def _time(workers: Sequence[float], extras: Sequence[float]) -> float:
 
 
 def seconds(workers: Sequence[float], extras: Sequence[float], parts: Sequence[float]) -> float:
-    """Seconds to sum one byte of every worker, with these shares (co-located servers first)."""
+    """Return the time to sum one byte from every worker with shares ``parts``, co-located first."""
     n = len(workers)
     own, extra = parts[:n], parts[n:]
     loads = [(1 + (n - 2) * part) / rate for part, rate in zip(own, workers, strict=True)]

@@ -1,4 +1,4 @@
-"""Plan: the members of one epoch and the server of each slice, immutable."""
+"""The immutable plan of a job: its members, its servers, and the server of each slice."""
 
 from __future__ import annotations
 
@@ -20,9 +20,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A PlanMessage with look-up tables. ``versions``: key -> version at the fence (V3); ``peers``:
-    who is connected to ``servers``, and for which ranks each of them speaks; ``relays``: all relay
-    shards by peer; ``shards``: inside a machine, those of its relay."""
+    """A PlanMessage with lookup tables.
+
+    Attributes:
+        members: The incarnation of each rank.
+        versions: The version of each tensor key at the last fence (V3).
+        peers: The workers and relays that connect to ``servers``, with their ranks.
+        relays: All relay shards, by peer ID.
+        shards: In a machine's local plan, the shards of its relay.
+    """
 
     message: PlanMessage
     members: Mapping[int, int]
@@ -39,7 +45,7 @@ class Plan:
         peers: Mapping[int, Peer] | None = None,
         shards: tuple[Machine, ...] = (),
     ) -> Plan:
-        """The plan that a message describes, as the servers see it."""
+        """Build the plan from a message, as the servers see it."""
         return cls(
             message,
             MappingProxyType(dict(message.members)),
@@ -52,19 +58,22 @@ class Plan:
 
     @classmethod
     def for_rank(cls, message: PlanMessage, rank: int) -> Plan:
-        """The plan as a worker sees it: if its machine has a relay, that is the only server."""
+        """Build a worker's view of the plan.
+
+        If its machine has a relay, that is its only server.
+        """
         shards = shards_of(message, rank)
         return cls.of(local_plan(message, shards) if shards else message, {}, shards)
 
     @classmethod
     def for_relay(cls, message: PlanMessage, machine: Machine) -> Plan:
-        """The plan as a relay sees it, to which only the workers of its machine push."""
+        """Build a relay's view of the plan, in which the local workers are the only peers."""
         shards = shards_of(message, machine.ranks[0])
         return cls.of(local_plan(message, shards), workers(message, machine.ranks), shards)
 
     @property
     def epoch(self) -> int:
-        """Number of this plan, increasing."""
+        """The plan version, which increases with every change."""
         return self.message.epoch
 
     @property
@@ -79,27 +88,29 @@ class Plan:
 
     @property
     def relayed(self) -> bool:
-        """Whether ``servers`` is the relay of a machine."""
+        """Whether ``servers`` lists a machine's relay rather than the job's servers."""
         return bool(self.shards)
 
     def carries(self, peer: int, policy: Policy) -> bool:
-        """Whether units of this policy go through a peer, and not through another shard (L5)."""
+        """Return whether slices of this policy use ``peer``, not another relay shard (L5)."""
         if not isinstance(policy, StripePolicy):
             return True
         relay = self.relays[peer]
         return policy.stripe % relay.shards == relay.shard
 
     def shard_of(self, peer: int) -> int:
-        """Return which shard of its relay a peer is; 0 for a worker."""
+        """Return a peer's shard index within its relay, or 0 for a worker."""
         return self.relays[peer].shard if peer in self.relays else 0
 
     def incarnation(self, peer: int) -> int:
-        """The incarnation of a process that is connected to the servers; 0 if there is none."""
+        """Return the ID of a peer's current process, or 0 if the peer is not in the plan."""
         return self.peers[peer].incarnation if peer in self.peers else 0
 
     def follows(self, other: Plan | None) -> bool:
-        """Whether this is a forced epoch on top of ``other``: there was no fence between them, so
-        rounds and their contributions carry over (E2)."""
+        """Return whether this plan replaces ``other`` without a fence, as it does after a failure.
+
+        Open rounds and their contributions then carry over (E2).
+        """
         return (
             other is not None
             and self.message.coordinator == other.message.coordinator
@@ -108,22 +119,24 @@ class Plan:
 
     @property
     def dead(self) -> frozenset[int]:
-        """Places of lost servers, before or since the fence."""
+        """The indices of all lost servers."""
         gone = {index for index, *_ in self.message.lost}
         return frozenset(gone | {p for p, s in enumerate(self.servers) if not s.incarnation})
 
     @property
     def alive(self) -> list[int]:
-        """Places of the remaining servers."""
+        """The indices of the remaining servers."""
         dead = self.dead
         return [index for index in range(len(self.servers)) if index not in dead]
 
     def base(self, key: int, table: Table) -> int:
-        """The version at which all clocks of a key start; the next one is pushed first."""
+        """Return a tensor's version at the last fence. The first push has the next version."""
         return self.versions.get(table.tensor_key(key), table[key].first - 1)
 
     def layout(self, table: Table) -> Layout:
-        """The units and slices of the table under this plan."""
+        """Return how this plan packs and slices the tensors of ``table`` and assigns them to
+        servers.
+        """
         message = self.message
         width = len(self.servers)
         empty = ((i, 0, width) for i, info in enumerate(self.servers) if not info.incarnation)

@@ -1,7 +1,6 @@
-"""Policy: which ranks sum a tensor, when its sum is complete, and which route it takes.
+"""Per-tensor policies: which ranks take part, and how their pushes are combined.
 
-A policy is data in the plan, not a code path of its own. Values that this release does not support
-are refused here, with field and value.
+A policy is data in the plan. Unsupported values are rejected here.
 """
 
 from __future__ import annotations
@@ -20,14 +19,19 @@ STATE: Final = "state"
 
 
 class Policy(NamedTuple):
-    """The domain, clock, operation and route of one tensor.
+    """Describes which ranks communicate a tensor and how their pushes are combined.
 
-    - ranks: the domain, ascending; () means all ranks of the job.
-    - kind "sum": all ranks of the domain write and read. kind "broadcast": ``root`` writes, the
-      rest of the domain reads.
-    - op "round": a push is answered by the sum of all ranks' pushes of its version. op "state": it
-      is added to a running value, which ``root`` seeds and by which it is answered (R1).
-    - pack: tensors of one packing group may share a buffer; "" is never packed.
+    Args:
+        kind: With ``"sum"``, all participating ranks push and receive. With ``"broadcast"``,
+            ``root`` pushes and the others receive.
+        root: The source rank of a broadcast, or the rank that initializes a running value.
+        window: Only 1 is supported.
+        slack: Only 0 is supported.
+        op: With ``"round"``, a push returns the sum of all ranks' pushes of the same version. With
+            ``"state"``, it is added to a running value on the server and returns that value (R1).
+        route: Only ``"service"`` is supported.
+        pack: Small tensors with the same group name may share a buffer. ``""`` disables packing.
+        ranks: The participating ranks (the domain) in ascending order. ``()`` means all ranks.
     """
 
     kind: str = SUM
@@ -40,24 +44,24 @@ class Policy(NamedTuple):
     ranks: tuple[int, ...] = ()
 
     def concerns(self, rank: int) -> bool:
-        """Whether the rank is in the domain."""
+        """Return whether ``rank`` takes part in this tensor's sum or broadcast."""
         return not self.ranks or rank in self.ranks
 
     def domain(self, ranks: Iterable[int]) -> list[int]:
-        """The ranks that are in the domain, in the given order."""
+        """Return those of ``ranks`` that take part, in the given order."""
         return [rank for rank in ranks if self.concerns(rank)]
 
     def writes(self, rank: int) -> bool:
-        """Whether the rank contributes to each round."""
+        """Return whether ``rank`` contributes to each round."""
         return self.concerns(rank) if self.kind == SUM else rank == self.root
 
     def reads(self, rank: int) -> bool:
-        """Whether the rank receives each round's sum."""
+        """Return whether ``rank`` receives each round's result."""
         return self.concerns(rank) and (self.kind == SUM or rank != self.root)
 
 
 def normalize_policy(policy: Policy, tensor: str) -> Policy:
-    """The policy with root and ranks as plain integers, or a UsageError."""
+    """Return the policy with ``root`` and ``ranks`` converted to ``int``, or raise UsageError."""
     root = require_int(policy.root, f"policy root of tensor {tensor!r}")
     member = f"a rank in the policy of tensor {tensor!r}"
     return policy._replace(
@@ -75,14 +79,18 @@ _SUPPORTED: Final[dict[str, tuple[object, ...]]] = {
 
 
 def validate_policy(policy: Policy, tensor: str) -> None:
-    """Raise NotBuilt for a value that this release does not support, with field, value and tensor,
-    and UsageError for an invalid domain."""
+    """Check the policy of the named tensor.
+
+    Raises:
+        NotBuilt: If a field has a value that this release does not support.
+        UsageError: If ``ranks`` or ``root`` is invalid.
+    """
     for field, supported in _SUPPORTED.items():
         value = getattr(policy, field)
         if value not in supported:
             hint = f"use {field}={' or '.join(repr(b) for b in supported)}"
             if field in ("window", "slack"):
-                hint += f"; a model's ranks run ahead with DistributedOptimizer({field}={value!r})"
+                hint += f"; to let ranks run ahead, use DistributedOptimizer({field}={value!r})"
             raise NotBuilt(
                 f"policy {field}={value!r} of tensor {tensor!r} is not supported",
                 tensor=tensor,
@@ -91,33 +99,33 @@ def validate_policy(policy: Policy, tensor: str) -> None:
     ranks = policy.ranks
     if ranks and (ranks[0] < 0 or any(a >= b for a, b in zip(ranks, ranks[1:], strict=False))):
         raise UsageError(
-            f"policy ranks={ranks} of tensor {tensor!r}",
+            f"invalid policy ranks={ranks} of tensor {tensor!r}",
             tensor=tensor,
-            hint="name each rank of the domain once, in ascending order",
+            hint="list each participating rank once, in ascending order",
         )
     if policy.kind == BROADCAST and not policy.concerns(policy.root):
         raise UsageError(
             f"the root of tensor {tensor!r}, rank {policy.root}, is not in its domain {ranks}",
             tensor=tensor,
-            hint="a broadcast comes from a rank of the domain",
+            hint="choose a root that is one of the policy's ranks",
         )
     if policy.op == STATE:
         _require_seed(policy, tensor)
 
 
 def _require_seed(policy: Policy, tensor: str) -> None:
-    """UsageError for a running value that no rank would seed."""
+    """Raise UsageError unless a running value is a sum with a valid root to initialize it."""
     root = policy.root
     if policy.kind != SUM:
         raise UsageError(
             f"the running value {tensor!r} is declared for {policy.kind}",
             tensor=tensor,
-            hint="leave out kind: all ranks add to a running value and read it",
+            hint="omit kind: all ranks add to a running value and read it",
         )
     if root < 0 or not policy.concerns(root):
         of = f", which is not in its domain {policy.ranks}" if root >= 0 else ""
         raise UsageError(
             f"the running value {tensor!r} has root {root}{of}",
             tensor=tensor,
-            hint="name the rank whose first push is its start: Policy(op='state', root=0)",
+            hint="set the rank whose first push initializes it: Policy(op='state', root=0)",
         )

@@ -1,7 +1,7 @@
-"""What a running value asks of its tensor, and of the job (R1 to R4).
+"""Validation of running values, the tensors declared with ``op="state"`` (R1 to R4).
 
-Each reason why one cannot be had is an error that names the tensor and the remedy: the values of a
-job must not get lost, or differ from what was pushed, without a word.
+Any configuration that could silently lose or alter a value raises an error that names the tensor
+and the remedy.
 """
 
 from __future__ import annotations
@@ -15,12 +15,17 @@ from gradsum.scheduler.plan.policy import STATE
 from gradsum.scheduler.plan.table import TensorSpec
 
 MAX_ADDERS: Final = 4096
-"""Ranks that can add to a running value: a reply has a bit for each in its header."""
+"""Maximum ranks for a running value, since each reply header has one bit per rank."""
 
 
 def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int) -> None:
-    """UsageError for a running value that this job cannot have. plan: None without servers.
-    size: of the job, 0 if it has no limit."""
+    """Raise UsageError if ``spec`` is a running value that this job cannot support.
+
+    Args:
+        spec: The tensor to check.
+        plan: The current plan, or None if the job has no servers.
+        size: The world size, or 0 if it is unbounded.
+    """
     if spec.policy.op != STATE:
         return
     _validate_dtype(spec)
@@ -31,20 +36,20 @@ def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int
     elif plan is None:
         return
     elif plan.machines:
-        why = "cannot be kept while machines sum their ranks' pushes first"
+        why = "is not supported with relays, which sum each machine's pushes first"
         hint = "set GRADSUM_LOCAL=off for all workers"
     elif plan.deterministic:
         why = "depends on which rank pushes first, but this job is deterministic"
-        hint = "leave out GRADSUM_DETERMINISTIC, or sum in rounds: declare no op"
+        hint = "unset GRADSUM_DETERMINISTIC, or omit op to sum synchronously"
     elif max((rank for rank, _ in plan.members), default=0) >= MAX_ADDERS:
-        why = f"is for at most {MAX_ADDERS} workers"
-        hint = "sum in rounds: declare no op"
+        why = f"supports at most {MAX_ADDERS} workers"
+        hint = "omit op to sum synchronously"
     if why:
         raise UsageError(f"the running value {spec.name!r} {why}", tensor=spec.name, hint=hint)
 
 
 def _validate_dtype(spec: TensorSpec) -> None:
-    """UsageError if its numbers would not be kept as they are pushed."""
+    """Raise UsageError if a running value uses half precision or compression."""
     if spec.dtype in HALVES or spec.dtype == "complex32":
         raise UsageError(
             f"the running value {spec.name!r} is {spec.dtype}, where small additions get lost",
@@ -55,5 +60,5 @@ def _validate_dtype(spec: TensorSpec) -> None:
         raise UsageError(
             f"the running value {spec.name!r} is pushed with compression",
             tensor=spec.name,
-            hint="leave out compression for this name: what it loses would add up",
+            hint="disable compression for this tensor: its errors would accumulate",
         )

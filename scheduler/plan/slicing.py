@@ -4,7 +4,7 @@ A unit is one stream of versions: a tensor, or a buffer of packed small tensors.
 slices of at most ``slice_bytes`` whole elements. Each slice goes to the server that is furthest
 behind its share, so that at every moment the servers carry bytes in proportion to their weights.
 
-When a server is lost, its slices are dealt to the others in the same way, and no other slices move.
+When a server is lost, its slices are reassigned in the same way, and no other slices move.
 
 The layout is a pure function of plan and table, so every process computes it and no slice table is
 sent. It is append-stable: new tensors never move old slices.
@@ -22,13 +22,17 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
 DENSE: Final = 8
-"""A coded slice stands for at most so many times the bytes of a slice in float32: its sum may be
-much larger than a push. For the same reason such slices are dealt evenly within each unit."""
+"""A compressed slice may expand to at most this many times the slice size in float32, since its sum
+can be much larger than a push. For the same reason, such slices are balanced within each unit."""
 
 
 class Slice(NamedTuple):
-    """Bytes [offset, offset + length) of a unit, summed by the server at place ``server``. moved: a
-    lost server had the slice since the last fence, and may have counted versions."""
+    """A byte range of a tensor or packed buffer that one server sums.
+
+    Attributes:
+        server: The server's index in the plan.
+        moved: Whether a server lost since the last fence owned the slice and may have summed it.
+    """
 
     number: int
     offset: int
@@ -38,7 +42,7 @@ class Slice(NamedTuple):
 
 
 class UnitMember(NamedTuple):
-    """A tensor's place in a unit."""
+    """The byte range that one tensor occupies in a unit, such as a packed buffer."""
 
     key: int
     offset: int
@@ -46,7 +50,10 @@ class UnitMember(NamedTuple):
 
 
 class Unit(NamedTuple):
-    """A stream of versions on the wire; ``key`` is that of its first member."""
+    """A tensor, or a buffer of packed tensors, that is versioned and sliced as a whole.
+
+    ``key`` is the key of its first tensor.
+    """
 
     key: int
     members: tuple[UnitMember, ...]
@@ -62,7 +69,7 @@ class Unit(NamedTuple):
 
 
 class Layout:
-    """The units of a table under one plan; ``extend`` adds new tensors."""
+    """The packing, slicing and server assignment of all tensors under one plan."""
 
     def __init__(
         self,
@@ -76,13 +83,23 @@ class Layout:
         clocks: Mapping[int, int] | None = None,
         lost: tuple[tuple[int, int, int], ...] = (),
     ) -> None:
-        """packing: keys in completion order. packed: length of the table when they were chosen.
-        clocks: first versions, since a buffer has one version for all its tensors. lost: lost
-        servers in order, each with the length of the table and the number of servers at that time;
-        a server that came later takes over none of the slices dealt before.
+        """Lay out the tensors that are in ``table``.
+
+        Args:
+            table: The tensor table.
+            slice_bytes: Maximum size of a slice.
+            weights: Each server's share of the bytes.
+            pack_bytes: Maximum size of a packed buffer.
+            packing: Tensor keys in the order in which they become ready.
+            packed: Length of the table when ``packing`` was chosen.
+            clocks: Starting version by key. Only tensors at the same version share a buffer.
+            lost: Index, table length and server count for each server failure, in order. A server
+                added later inherits none of the slices reassigned before.
         """
         if slice_bytes < 1 or not weights or min(weights) < 0 or sum(weights) <= 0:
-            raise ConfigError(f"slice_bytes={slice_bytes}, weights={weights} give no slices")
+            raise ConfigError(
+                f"cannot slice tensors with slice_bytes={slice_bytes}, weights={weights}"
+            )
         self._table = table
         self._slice_bytes = min(slice_bytes, MAX_SLICE)
         self._shares = Shares(weights)
@@ -108,7 +125,7 @@ class Layout:
         self.known = len(self._table)
 
     def _pack(self, packed: int) -> None:
-        """Deal the packed tensors first, in completion order, small ones in shared buffers."""
+        """Lay out the tensors in the order in which they become ready, packing the small ones."""
         if not self._packing:
             return
         buffers: dict[tuple[Policy, str, int], list[int]] = {}
@@ -158,7 +175,7 @@ class Layout:
             self.unit_of[member.key] = unit
 
     def _cut(self, key: int, nbytes: int, wire: str) -> tuple[Slice, ...]:
-        """Slices of whole elements; a tensor without elements is one empty slice."""
+        """Split a unit into slices at element boundaries. An empty tensor gets one empty slice."""
         element = size_of(wire)
         most, unit = self._slice_bytes // element, None
         if numbers_of(wire) > 1:
@@ -173,7 +190,7 @@ class Layout:
         return tuple(slices)
 
     def _assign(self, key: int, length: int, unit: Shares | None) -> tuple[int, bool]:
-        """The server of these bytes, and whether a lost one had them since the last fence."""
+        """Return a slice's server, and whether a server lost since the last fence owned it."""
         server, moved = self._shares.assign(length, unit), False
         for (gone, known, _), successors in zip(self._lost, self._successors, strict=True):
             if server == gone:
@@ -182,7 +199,7 @@ class Layout:
 
 
 class Shares:
-    """Deals slices so that at every moment each server has its share of the bytes."""
+    """Assigns slices to servers so that their bytes stay proportional to their weights."""
 
     def __init__(self, weights: tuple[float, ...]) -> None:
         self._weights = tuple(weight / sum(weights) for weight in weights)
@@ -190,12 +207,15 @@ class Shares:
         self._total = 0
 
     def empty_copy(self) -> Shares:
-        """The same shares, of nothing yet."""
+        """Return a copy with the same weights and no bytes assigned."""
         return Shares(self._weights)
 
     def assign(self, length: int, unit: Shares | None = None) -> int:
-        """The server furthest behind its share, with these bytes counted; ties: the lower index.
-        unit: what counts first, in whole bytes."""
+        """Assign ``length`` bytes to the server furthest below its share, and return its index.
+
+        If ``unit`` is given, the balance within it, rounded to bytes, takes precedence. Ties go to
+        the lower index.
+        """
         self._total += length
         if unit is not None:
             unit._total += length
@@ -216,7 +236,10 @@ class Shares:
 
 
 def _without(weights: tuple[float, ...], gone: Set[int]) -> tuple[float, ...]:
-    """The weights of the remaining servers; equal ones if they had none."""
+    """Return the weights with lost servers set to 0.
+
+    If none is left positive, use equal weights.
+    """
     left = tuple(0.0 if index in gone else weight for index, weight in enumerate(weights))
     if sum(left) > 0:
         return left

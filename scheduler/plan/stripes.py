@@ -31,7 +31,7 @@ SliceId = tuple[int, int]
 
 
 def count_stripes(machines: Iterable[Machine]) -> int:
-    """Return the fewest stripes that the shards of every machine divide evenly, up to a limit."""
+    """Return the least common multiple of the relays' shard counts, capped at MAX_STRIPES."""
     return min(math.lcm(*{machine.shards for machine in machines}), MAX_STRIPES)
 
 
@@ -52,7 +52,7 @@ class StripePolicy(Policy):
 
     @property
     def stripe(self) -> int:
-        """The number of the stripe."""
+        """The stripe index, which selects the relay shard that forwards these slices."""
         return cast("int", self[-1])
 
     def __repr__(self) -> str:
@@ -60,7 +60,7 @@ class StripePolicy(Policy):
 
 
 class _Striped(Layout):
-    """Assigns slices to stripes, in the same way on both levels."""
+    """Distributes slices over relay shards, identically within and between machines."""
 
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:
         self._stripes = Shares((1.0,) * stripes)

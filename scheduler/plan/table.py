@@ -23,10 +23,12 @@ KEY_STRIDE: Final = 1 << 24
 
 
 class TensorSpec(NamedTuple):
-    """A tensor as a rank registers it.
+    """The description of a tensor that a rank registers.
 
-    dtype is the caller's ("complex64"), wire the element type that is sent ("float32"); first is
-    the first version that will be pushed.
+    Attributes:
+        dtype: The caller's dtype, such as "complex64".
+        wire: The element type that is sent, such as "float32".
+        first: The first version that will be pushed.
     """
 
     name: str
@@ -43,18 +45,20 @@ class TensorSpec(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """Bytes of a push."""
+        """The size in bytes of one push of the tensor, after any compression."""
         return -(-self.elements // numbers_of(self.wire)) * size_of(self.wire)
 
     @property
     def held(self) -> int:
-        """Bytes that a server needs for a sum, and of a push to a relay: coded numbers are added as
-        float32, in whole blocks."""
+        """The bytes needed to sum the tensor on a server, or to push it to a relay.
+
+        Compressed tensors are summed in float32, padded to full blocks.
+        """
         block = numbers_of(self.wire)
         return self.nbytes if block == 1 else 4 * block * -(-self.elements // block)
 
     def describe(self) -> str:
-        """Short text for errors: dtype, shape, policy."""
+        """Return the dtype, shape and policy as a short string for error messages."""
         text = f"{self.dtype}{list(self.shape)}"
         if self.wire != self.dtype:
             text += f" as {self.wire}"
@@ -72,7 +76,7 @@ class Table:
 
     def __init__(self) -> None:
         self.nbytes = 0  # of all tensors together, as they are sent
-        self.running = ""  # the first running value
+        self.running = ""  # name of the first running value
         self._specs: list[TensorSpec] = []
         self._keys: dict[str, int] = {}
         self._digests = [b""]
@@ -88,20 +92,23 @@ class Table:
         return key if key < len(self._specs) else key % KEY_STRIDE
 
     def get(self, key: int) -> TensorSpec | None:
-        """The spec of a key, or None beyond the end."""
+        """Return the spec of the tensor with this key, or None if it is unknown."""
         return self._specs[key] if 0 <= key < len(self._specs) else None
 
     def name(self, key: int) -> str:
-        """The name of a key, "" for an unknown one."""
+        """Return the name of the tensor with this key, or "" if it is unknown."""
         key = self.tensor_key(key)
         return self._specs[key].name if 0 <= key < len(self._specs) else ""
 
     def key(self, name: str) -> int | None:
-        """The key of a name, or None."""
+        """Return the key of the named tensor, or None if it is unknown."""
         return self._keys.get(name)
 
     def append(self, spec: TensorSpec) -> int:
-        """Add a new name; the caller has checked that it is new."""
+        """Add a tensor and return its key.
+
+        Raise ProtocolError if its name is already registered.
+        """
         if spec.name in self._keys:
             raise ProtocolError(f"tensor {spec.name!r} is in the table already", tensor=spec.name)
         key = len(self._specs)
@@ -116,19 +123,22 @@ class Table:
         return key
 
     def extend(self, start: int, specs: Iterable[TensorSpec]) -> int:
-        """Add specs that begin at ``start``, without those that are known already.
+        """Add specs starting at index ``start``, skipping known ones, and return the number added.
 
-        Returns the number of new ones. A gap is a ProtocolError: the missing part must be fetched.
+        Raises:
+            ProtocolError: If entries before ``start`` are missing and must be fetched first.
         """
         if start > len(self):
-            raise ProtocolError(f"table entries from {start} on, but only {len(self)} are known")
+            raise ProtocolError(
+                f"received tensor table entries from {start} on, but only {len(self)} are known"
+            )
         fresh = list(specs)[len(self) - start :]
         for spec in fresh:
             self.append(spec)
         return len(fresh)
 
     def since(self, start: int) -> tuple[TensorSpec, ...]:
-        """All entries from ``start`` on."""
+        """Return the entries from index ``start`` to the end."""
         return tuple(self._specs[start:])
 
     @property
@@ -137,7 +147,7 @@ class Table:
         return self._digests[-1]
 
     def digest_at(self, length: int) -> bytes | None:
-        """Hash of the first ``length`` entries; None beyond the end."""
+        """Return the hash of the first ``length`` entries, or None if the table is shorter."""
         return self._digests[length] if 0 <= length < len(self._digests) else None
 
 
@@ -146,7 +156,7 @@ NAME_HINT: Final = f"names have 1 to {MAX_NAME} bytes of UTF-8"
 
 
 def name_error(name: str) -> str:
-    """Why a tensor's name is invalid; "" if it is valid."""
+    """Return why a tensor name is invalid, or "" if it is valid."""
     size = len(name.encode(errors="surrogatepass"))
     if not 1 <= size <= MAX_NAME:
         return f"tensor name {name[:40]!r} has {size} bytes"
@@ -155,7 +165,7 @@ def name_error(name: str) -> str:
 
 
 def parse_spec(raw: object) -> TensorSpec:
-    """A TensorSpec from the wire, after checks of types, name, shape, dtype and policy."""
+    """Decode a received TensorSpec and validate its name, shape, dtype and policy."""
     try:
         spec = _READ_SPEC(raw)
     except TypeError as error:
@@ -164,8 +174,10 @@ def parse_spec(raw: object) -> TensorSpec:
     if wrong:
         raise ProtocolError(wrong, hint=NAME_HINT)
     if len(spec.shape) > MAX_DIMS or any(not 0 <= d <= MAX_INT for d in spec.shape):
-        raise ProtocolError(f"shape {spec.shape} of tensor {spec.name!r}", tensor=spec.name)
+        raise ProtocolError(f"invalid shape {spec.shape} of tensor {spec.name!r}", tensor=spec.name)
     if not 0 <= spec.nbytes <= MAX_INT or spec.first < 1:
-        raise ProtocolError(f"size or first version of tensor {spec.name!r}", tensor=spec.name)
+        raise ProtocolError(
+            f"invalid size or first version of tensor {spec.name!r}", tensor=spec.name
+        )
     validate_policy(spec.policy, spec.name)
     return typing.cast(TensorSpec, spec)

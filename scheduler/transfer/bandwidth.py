@@ -1,7 +1,7 @@
-"""Bandwidth: measures a sender's link. No I/O.
+"""Measurement of a sender's bandwidth and of its CPU time per frame. No I/O.
 
-A link is measured while it is busy: bytes that receivers report as arrived, over the time in which
-some were in flight without a break.
+A link is measured only while it is busy: the rate is the acknowledged bytes divided by the time
+during which data was continuously in flight.
 """
 
 from __future__ import annotations
@@ -11,14 +11,19 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-DEFAULT_FRAME_SECONDS: Final = 0.00007  # s of a thread for a frame, until that is measured
-MIN_SAMPLE_FRAMES: Final = 200  # frames of a sample
+DEFAULT_FRAME_SECONDS: Final = 0.00007  # CPU time per frame until it is measured
+MIN_SAMPLE_FRAMES: Final = 200  # sent and received
 COST_SAMPLES: Final = 9  # latest samples that are kept for each frame size
 BREAK_EVEN: Final = 256 << 10  # bytes of a frame that cost about as much as its fixed work
 
 
 class FrameCostMeter:
-    """Measures the fixed CPU ``seconds`` per frame; DEFAULT_FRAME_SECONDS until it is known."""
+    """Estimates the fixed CPU time per frame, ``seconds``, of the thread that sends and receives.
+
+    The per-byte cost is removed as a proportion, which hardly depends on CPU speed. Encryption
+    makes bytes more expensive, so the estimate is the lowest median over the frame sizes seen.
+    Otherwise larger slices would look more expensive and lead to still larger ones.
+    """
 
     def __init__(self) -> None:
         self.seconds = DEFAULT_FRAME_SECONDS
@@ -26,8 +31,11 @@ class FrameCostMeter:
         self._samples: dict[int, deque[float]] = {}  # by log2 of the mean frame size
 
     def update(self, worked: float, frames: int, nbytes: int) -> float:
-        """The seconds per frame. worked: processor time of the thread so far; frames, nbytes: what
-        it has sent so far. It receives as much."""
+        """Update and return the estimated CPU seconds per frame.
+
+        The arguments are the thread's cumulative CPU time, frames sent and bytes sent. It is
+        assumed to receive as much as it sends.
+        """
         if self._before is None or frames < self._before[1]:  # the counters of another job
             self._before = worked, frames, nbytes
         before, frames_before, sent = self._before
@@ -47,7 +55,7 @@ class FrameCostMeter:
 FALLBACK_RATE: Final = (
     250e3  # bytes per second of the slowest link, or share of one, until it is measured
 )
-MIN_TIMEOUT: Final = 3.0  # s without progress that TCP may need to recover from lost packets
+MIN_TIMEOUT: Final = 3.0  # seconds without progress that TCP may need to recover from lost packets
 MAX_TIMEOUT: Final = 60.0
 TIMEOUT_FACTOR: Final = 4  # times the expected transfer time of the bytes in flight
 
@@ -56,8 +64,8 @@ QUEUE_DELAY: Final = 0.003
 waits for this long, and lanes to different receivers may drift apart by it."""
 
 
-MIN_SAMPLE_SECONDS: Final = 0.020  # s: least duration of a sample
-MIN_SAMPLE_BYTES: Final = 512 << 10  # bytes: least size of a sample
+MIN_SAMPLE_SECONDS: Final = 0.020  # minimum duration of a sample
+MIN_SAMPLE_BYTES: Final = 512 << 10  # minimum size of a sample
 RATE_SAMPLES: Final = 9  # latest samples that are kept for the rate
 MIN_RATE_SAMPLES: Final = 3  # samples needed for a rate
 
@@ -72,21 +80,21 @@ CAPACITY_TRIM: Final = 8  # the fastest 1/CAPACITY_TRIM of these samples are out
 
 
 class _Meter:
-    """Samples of a rate, taken while bytes are in flight without a break."""
+    """Samples throughput over periods in which data is continuously in flight."""
 
     def __init__(self, keep: int, min_arrivals: int) -> None:
-        """lumps: how many times the largest arrival a sample must hold."""
+        """Retain ``keep`` samples, each at least ``min_arrivals`` times its largest arrival."""
         self.samples: deque[float] = deque(maxlen=keep)
         self._min_arrivals = min_arrivals
         self.begin(0.0)
 
     def begin(self, now: float) -> None:
-        """Start a sample."""
+        """Start a new throughput sample."""
         self._since = now
         self._nbytes = self._largest = 0
 
     def add(self, nbytes: int, now: float) -> bool:
-        """``nbytes`` more have arrived. Returns whether that has completed a sample."""
+        """Count acknowledged bytes, and return whether they complete a sample."""
         self._nbytes += nbytes
         self._largest = max(self._largest, nbytes)
         span = now - self._since
@@ -100,10 +108,11 @@ class _Meter:
 
 
 class Uplink:
-    """The link of one member's sending side, over all receivers.
+    """Estimates a process's outgoing bandwidth and round-trip time, over all receivers.
 
-    rate: bytes per second, the median of the latest samples; 0 if there are too few. trip: the
-    shortest round trip in seconds of a frame that had nothing queued ahead of it.
+    Attributes:
+        rate: Median of the latest samples in bytes/s, or 0 if there are too few.
+        trip: Shortest round-trip time in seconds of a frame with nothing queued ahead of it.
     """
 
     def __init__(self) -> None:
@@ -121,8 +130,11 @@ class Uplink:
         self.trip = 0.0
 
     def departed(self, now: float, frames: int = 1, *, sparse: bool = False) -> None:
-        """Count sent frames. sparse: they were mostly zeros, so the link has waited for the scan
-        and its speed cannot be measured."""
+        """Count sent frames and start a throughput sample if none is running.
+
+        ``sparse`` frames were mostly zeros. They are not sampled, because scanning them, not the
+        link, limits their rate.
+        """
         self._frames += frames
         if sparse:
             self._since, self._empty = None, False
@@ -132,7 +144,7 @@ class Uplink:
             self._best.begin(now)
 
     def arrived(self, nbytes: int, left: int, now: float) -> None:
-        """Receivers report ``nbytes`` more; ``left`` bytes are still in flight."""
+        """Record that ``nbytes`` were acknowledged and ``left`` bytes are still in flight."""
         if self._since is None or nbytes <= 0:
             return
         self._nbytes += nbytes
@@ -152,18 +164,18 @@ class Uplink:
             self._since = None
 
     def interrupt(self, left: int) -> None:
-        """Abandon the current sample, as a connection has ended; ``left`` bytes are in flight."""
+        """Discard the current sample after a disconnect. ``left`` bytes are still in flight."""
         self._since, self._empty = None, not left
 
     def forget_trips(self) -> None:
-        """Discard the round trips, which include the transfer of a larger slice."""
+        """Discard the round-trip samples, which are too long once the slice size shrinks."""
         self._trips.clear()
 
     def _update_estimates(self) -> None:
-        """There is a new sample.
+        """Recompute the rate, the round-trip time and the limit on bytes in flight.
 
-        The bound uses the best rates and slow round trips. With the usual ones a link whose
-        receivers are busy at times looks slow, so less is in flight, which makes it slower still.
+        The limit uses high rates and long round trips. With typical values, a link whose receivers
+        are sometimes busy would look slow and get a lower limit, which would slow it further.
         """
         rates, trips = sorted(self._rates.samples), sorted(self._trips)
         self.trip = trips[0] if trips else 0.0
@@ -179,8 +191,10 @@ class Uplink:
 
     @property
     def capacity(self) -> float:
-        """Best rate in bytes per second, since receivers with slower links hold most samples back;
-        0 if there are too few samples."""
+        """The link's peak rate in bytes/s, or 0 if there are too few samples.
+
+        The median would underestimate it, since slower receivers limit most samples.
+        """
         samples = sorted(self._best.samples)
         return (
             samples[-1 - len(samples) // CAPACITY_TRIM]
@@ -189,6 +203,6 @@ class Uplink:
         )
 
     def describe(self, worked: float) -> dict[str, float]:
-        """The counters for heartbeats. worked: processor time of the thread that sends."""
+        """Return the measurements for heartbeats. ``worked`` is the sending thread's CPU time."""
         work = self._work.update(worked, self._frames, self._nbytes)
         return {"uplink": self.rate, "capacity": self.capacity, "work": work}

@@ -12,32 +12,37 @@ from typing import Final, NamedTuple
 
 from gradsum.proto.data import Grant
 
-ACTIVE: Final = 0.030  # s after its last push in which a sender holds the others back
+ACTIVE: Final = 0.030  # seconds after its last push in which a sender holds the others back
 
 FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frames use credit too
 
 
-IN_WINDOW: Final = 8  # slices that one sender may have in flight, unless settings say otherwise
-AHEAD: Final = 4  # slices by which a sender may lead the slowest one, unless settings say otherwise
+IN_WINDOW: Final = 8  # slices that one sender may have in flight by default
+AHEAD: Final = 4  # slices by which a sender may lead the slowest one by default
 MAX_PIPE: Final = 2 << 20  # bytes up to which both grow where small slices would not fill a link
 
 
 class Bounds(NamedTuple):
-    """Bytes that the settings allow; None: the default number of slices."""
+    """The configured flow control limits in bytes. None selects a default number of slices."""
 
     credit: int | None = None
     skew: int | None = None
 
     def window(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
-        """Bytes that one sender may have in flight; ``slices``: the plan's window, or 0;
-        ``pipe``: bytes that keep its link busy, as far as that is measured."""
+        """Return the bytes that one sender may have in flight.
+
+        Args:
+            slice_bytes: The slice size.
+            slices: The plan's window in slices, or 0 if it sets none.
+            pipe: The measured bytes in flight needed to keep the link busy.
+        """
         if slices:
             return slices * (slice_bytes + FRAME_COST)
         usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * min(pipe, MAX_PIPE))
         return usual if self.credit is None else self.credit
 
     def slack(self, slice_bytes: int, pipe: int = 0) -> int:
-        """Bytes by which a sender may lead the slowest one."""
+        """Return the bytes by which a sender may lead the slowest one."""
         usual = max(AHEAD * (slice_bytes + FRAME_COST), min(pipe, MAX_PIPE))
         return usual if self.skew is None else self.skew
 
@@ -53,7 +58,7 @@ class Inflow:
         self.told: Grant = (0, 0, 0)  # the last grant that was sent
 
     def grant(self, window: int, skew: Skew) -> Grant:
-        """Return the current grant."""
+        """Return the sender's credit as byte offsets: (received, soft limit, hard limit)."""
         seen = self.seen
         hold = limit = seen + window
         if limit > self.granted:
@@ -73,7 +78,7 @@ class Skew:
         self.second: Inflow | None = None
 
     def update(self, inflows: Iterable[Inflow], now: float) -> None:
-        """Find the slowest senders."""
+        """Find the two recently active senders that have made the least progress."""
         slowest = second = None
         for inflow in inflows:
             if now - inflow.last >= ACTIVE:

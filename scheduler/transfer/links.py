@@ -24,16 +24,16 @@ T = TypeVar("T")
 
 GRANT_DELAY: Final = 0.004
 MAX_GRANT_DELAY: Final = 0.02
-"""A grant waits for a data frame to carry it for the time of two slices, within these seconds."""
-RELEASE_DELAY: Final = 0.05  # s that releases wait for one
+"""A grant waits two slice times, clamped to these seconds, to be piggybacked on a data frame."""
+RELEASE_DELAY: Final = 0.05  # seconds that releases wait for a data frame
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
 BURST: Final = 4 << 20  # bytes after which ``transmit`` returns, so that arrivals are processed
-PING_GAP: Final = 1.0  # s between two pings beyond which one end was busy, not the link stalled
+PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
 class Link(Generic[T]):
-    """The state of the current connection to one peer. local: it shares memory."""
+    """The flow control state of the connection to one peer. ``local`` means shared memory."""
 
     def __init__(self, lane: Lane[T], *, connected: bool, local: bool) -> None:
         self.lane = lane
@@ -51,10 +51,14 @@ class Link(Generic[T]):
 
 
 class Links(Generic[T]):
-    """All links of a process, by peer.
+    """The send queues and flow control state for all peers of a process.
 
-    build: returns the frame of a queued item when it is sent, None if it is obsolete. urgent: send
-    by priority. skew: hold fast senders close to the slowest one.
+    Args:
+        build: Returns the frame for a queued item at send time, or None if it is obsolete.
+        bounds: Flow control limits.
+        schedule: Transfer queue preset.
+        urgent: Send by priority rather than in FIFO order.
+        skew: Throttle senders that get too far ahead of the slowest one.
     """
 
     def __init__(
@@ -86,7 +90,7 @@ class Links(Generic[T]):
         self.resize(0)
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
-        """Size the windows for a plan. slices: its window, 0 to follow the settings."""
+        """Size the credit windows for a new plan: ``slices`` slices, or as configured if 0."""
         if slice_bytes < self._slice_bytes:
             self.uplink.forget_trips()
         self._slice_bytes, self._slices = slice_bytes, slices
@@ -103,14 +107,16 @@ class Links(Generic[T]):
         self._skew.slack = self._bounds.slack(self._slice_bytes, pipe)
 
     def describe(self, worked: float) -> dict[str, float]:
-        """Return the measurements for heartbeats. worked: processor time of this thread."""
+        """Return the measurements for heartbeats. ``worked`` is this thread's CPU time."""
         return self.uplink.describe(worked) | self.queue.describe()
 
     # -- connections ---------------------------------------------------------------------------
 
     def restart(self, number: int, *, connected: bool, local: bool = False) -> None:
-        """Discard the state of a peer's connection, and begin that of the next one. Items can be
-        queued for a peer that is not connected; records to it are dropped."""
+        """Reset a peer's flow control state for a new connection.
+
+        While the peer is not connected, data can be queued for it, but control records are dropped.
+        """
         link = Link(self.queue.open(number), connected=connected, local=local)
         link.inflow.progress = min((each.progress for each in self._inflows.values()), default=0)
         self.by_peer[number] = self._pending[number] = link
@@ -151,7 +157,11 @@ class Links(Generic[T]):
     # -- receiving -----------------------------------------------------------------------------
 
     def receive(self, frame: Frame, now: float) -> None:
-        """Count an arrived frame and apply its grant. Raises ProtocolError if it had no credit."""
+        """Count a received frame and apply the credit that it carries.
+
+        Raises:
+            ProtocolError: If the sender violated flow control.
+        """
         link = self._pending[frame.peer] = self.by_peer[frame.peer]
         inflow = link.inflow
         if inflow.seen >= inflow.granted or frame.grant[0] > link.lane.sent:
@@ -163,7 +173,7 @@ class Links(Generic[T]):
             self.queue.grant(link.lane, *frame.grant)
 
     def apply_grant(self, number: int, grant: Grant) -> None:
-        """Apply a grant that has arrived on the control connection."""
+        """Apply send credit that a peer has granted on the control connection."""
         lane = self.by_peer[number].lane
         if grant[0] > lane.sent:
             raise ProtocolError(f"{grant[0]} bytes are acknowledged, but {lane.sent} were sent")
@@ -172,14 +182,17 @@ class Links(Generic[T]):
     # -- sending -------------------------------------------------------------------------------
 
     def tell(self, number: int, record: Any) -> None:
-        """Queue a control record."""
+        """Queue a control record for a peer, or drop it if the peer is not connected."""
         link = self.by_peer.get(number)
         if link is not None and link.connected:
             link.records.append(record)
             self._pending[number] = link
 
     def release(self, numbers: tuple[int, ...], entry: bytes, urgent: bool) -> None:
-        """Queue a RELEASE entry for these peers. urgent: do not wait for a data frame."""
+        """Queue a RELEASE entry, which marks a sum as consumed, for these peers.
+
+        Unless ``urgent``, it waits briefly to be piggybacked on a data frame.
+        """
         for number in numbers:
             link = self.by_peer.get(number)
             if link is not None and link.connected:
@@ -189,7 +202,7 @@ class Links(Generic[T]):
                     link.release_due = 0.0
 
     def transmit(self, now: float, paused: bool = False) -> list[Frame]:
-        """Return the frames that credit allows, the most urgent first; none if ``paused``."""
+        """Return the frames that credit allows to send, in priority order; none if ``paused``."""
         queue, uplink = self.queue, self.uplink
         if queue.arrived != self._measured:
             uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)

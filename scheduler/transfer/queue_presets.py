@@ -2,10 +2,10 @@
 
 Each is a set of parameters for the TransferQueue on workers and servers:
 
-* gradsum: by urgency in both directions; slice size and bytes in flight follow the measured links.
+* gradsum: by priority in both directions; slice size and bytes in flight follow the measured links.
 * fifo: in the order in which tensors became ready; otherwise as gradsum.
-* p3: by urgency, small slices, one in flight to each receiver (P3: stop and wait).
-* bytescheduler: pushes by urgency, large slices, four in flight (ByteScheduler's partition and
+* p3: by priority, small slices, one in flight to each receiver (P3: stop and wait).
+* bytescheduler: pushes by priority, large slices, four in flight (ByteScheduler's partition and
 credit as published); replies in the order in which sums are ready.
 """
 
@@ -17,7 +17,14 @@ from typing import Final, NamedTuple
 
 
 class Schedule(NamedTuple):
-    """slice_bytes None: from the measured links; slices None: in flight is what the links carry."""
+    """A scheduling preset for the transfer queue.
+
+    Attributes:
+        urgent_pushes: Whether workers send by priority rather than in FIFO order.
+        urgent_replies: Whether servers do.
+        slice_bytes: The slice size. None derives it from the measured links.
+        slices: Number of slices in flight. None derives it from the measured links.
+    """
 
     urgent_pushes: bool = True
     urgent_replies: bool = True
@@ -25,7 +32,7 @@ class Schedule(NamedTuple):
     slices: int | None = None
 
     def bound(self, measured: int | None, slice_bytes: int) -> int | None:
-        """Bytes that may be in flight over all receivers; None: no bound."""
+        """Return the limit on bytes in flight over all receivers, or None if there is none."""
         return measured if self.slices is None else self.slices * slice_bytes
 
 

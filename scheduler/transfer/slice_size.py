@@ -1,12 +1,12 @@
-"""Chooses the slice size from measured rates and processor times. No I/O.
+"""Selection of the slice size from measured link rates and CPU times. No I/O.
 
-Links prefer small slices: they fill and drain the pipeline quickly, and urgent ones can overtake.
-Processors prefer large ones, since each costs a fixed time (slice_work.py).
+Small slices fill and drain the pipeline quickly and let high-priority data overtake. Large slices
+save CPU time, since each slice has a fixed cost (bandwidth.py).
 
-A measured rate is that of the link or of the processors, whichever is slower. Following it alone
-would shrink slices when processors are the limit, which lowers the rate further. So the fixed work
-may only take a part of a slice's time at the measured rate: THREAD_SHARE normally, and BUSY_SHARE
-when a machine has no processor time to spare (scheduler/changes/processor_load.py).
+A measured rate reflects the link or the CPU, whichever is slower. Following it alone would shrink
+slices when the CPU is the bottleneck, lowering the rate further. The fixed cost is therefore
+limited to a fraction of a slice's transfer time: THREAD_SHARE normally, and BUSY_SHARE on a
+CPU-bound machine.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Final
 
 from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 
-SLICE_TIME: Final = 0.0025  # s: target transfer time of a slice on the slowest link
-COPIES_TIME: Final = 0.008  # s: limit for all workers' copies of a slice on its server's link
-MAX_SLICE_TIME: Final = 0.015  # s up to which slices grow for busy processors
+SLICE_TIME: Final = 0.0025  # seconds: target transfer time of a slice on the slowest link
+COPIES_TIME: Final = 0.008  # seconds: limit for all workers' copies of a slice on its server's link
+MAX_SLICE_TIME: Final = 0.015  # seconds up to which slices grow for busy processors
 
 THREAD_SHARE: Final = 0.5
-"""Part of a thread's time for the fixed work of slices. It must be well below 1: a thread that
+"""Fraction of a thread's time for the fixed work of slices. It must be well below 1: a thread that
 limits the rate never appears more than fully busy."""
 BUSY_SHARE: Final = 0.025
 """The same on a busy machine, where a thread gets only a fraction of a core."""
@@ -30,7 +30,7 @@ BUSY: Final = 0.92  # load from which processors, and not links, limit a machine
 
 SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
 COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound
-ROUND_SHARE: Final = 1 / 32  # the same limit as a part of a small round
+ROUND_SHARE: Final = 1 / 32  # the same limit as a fraction of a small round
 TINY: Final = 4 << 10  # bytes: lower bound for any number of workers
 LARGEST: Final = 4 << 20  # bytes: upper bound of measured slice sizes
 START: Final = 4 << 20  # bytes of a slice until links are measured
@@ -46,12 +46,12 @@ def slices_for(
     busy: bool = False,
     peak: float = 0.0,
 ) -> int | None:
-    """Return the slice size for workers with these rates; see ``ideal_slices``.
+    """Return a new slice size for workers with these link rates, or None to keep ``current``.
 
-    peak: the highest rate of any member while processors have been busy. Rates then scatter with
-    the processor time that each member gets, and the low ones say little about the links.
-
-    Returns None to keep ``current``: a link is not measured, or the change is not worth a fence.
+    The size is kept if a link is not measured yet, or if the change is too small to justify a
+    fence. ``peak`` is the highest rate of any member while CPU-bound: rates then vary with the CPU
+    time that each member gets, and the low ones say little about the links. See ``ideal_slices``
+    for the other arguments.
     """
     slowest = min(rates, default=0.0)
     if slowest <= 0:
@@ -73,9 +73,14 @@ def ideal_slices(
     *,
     busy: bool = False,
 ) -> int:
-    """Return the slice size for ``workers`` whose lowest rate is ``slowest`` bytes/s.
+    """Return the best slice size in bytes.
 
-    work: seconds of a thread per frame. nbytes: of a round. busy: processors limit a machine.
+    Args:
+        slowest: The lowest link rate of any worker, in bytes/s.
+        workers: Number of workers.
+        work: Fixed CPU seconds per frame.
+        nbytes: Bytes that a worker pushes per round.
+        busy: Whether a machine is CPU-bound.
     """
     preferred = _preferred_size(slowest, workers, work, nbytes, busy)
     return _round_size(preferred, _least_size(slowest, workers, work, nbytes))
@@ -93,14 +98,19 @@ def _preferred_size(
 
 
 def _least_size(rate: float, workers: int, work: float, nbytes: float) -> float:
-    """Return the size that a thread needs to keep up, unless filling and draining the pipeline
-    would cost even more, as with many workers."""
+    """Return the smallest slice size at which the I/O thread keeps up with the link.
+
+    The size is capped where filling and draining the pipeline would cost more, as with many
+    workers.
+    """
     balanced = math.sqrt(work * nbytes * rate / workers) if work else 0.0
     return min(rate * 2 * work / THREAD_SHARE, balanced, LARGEST)
 
 
 def _round_size(nbytes: float, least: float) -> int:
-    """Return a power of two near ``nbytes``, or if ``least`` is more, at most 1.25 times that."""
+    """Return the power of two nearest to ``nbytes``, or ``least`` rounded up by at most 25% if that
+    is larger.
+    """
     near = 1 << round(math.log2(nbytes))
     if least <= near:
         return near

@@ -1,14 +1,14 @@
 """TransferQueue: the queue of all outgoing slices, on workers and on servers.
 
-The most urgent slice whose destination has credit is sent next. Lower numbers are more urgent; ties
-go by arrival (ByteScheduler section 4, generalised to many destinations).
+The highest-priority (lowest-numbered) slice whose destination has credit is sent next, with ties
+in FIFO order (ByteScheduler section 4, generalized to many destinations).
 
 - The receiver grants credit in cumulative offsets of the connection (F1). A frame may be sent while
   the bytes sent are below ``hold``. It may exceed ``hold``, so a slice larger than the window can
   be sent.
-- A slice more urgent than everything in flight only has to respect ``limit``.
+- A slice of higher priority than everything in flight only has to respect ``limit``.
 - About ``bound`` bytes are in flight over all lanes, so that an urgent slice does not wait long.
-  They are divided by the bytes that each lane will carry: with equal parts, lanes of servers that
+  They are divided by the bytes that each lane will carry: with equal shares, lanes of servers that
   carry less would finish long before the others. A lane may always have one frame in flight.
 - Offsets include zeros that are not transmitted, since these take memory at the receiver.
 """
@@ -39,7 +39,7 @@ class Lane(Generic[T]):
         """Of each unacknowledged frame: end offset, priority, bytes on the link."""
 
     def overtakes(self) -> bool:
-        """Return whether the first item is more urgent than all frames in flight."""
+        """Return whether the next queued item has a higher priority than all frames in flight."""
         first = self.heap[0][0]
         for _, priority, _ in self.frames:
             if priority <= first:
@@ -48,7 +48,7 @@ class Lane(Generic[T]):
 
 
 class TransferQueue(Generic[T]):
-    """The slices for all destinations. urgent: False sends them in the order of arrival."""
+    """A priority queue of outgoing slices with credit per destination. FIFO unless ``urgent``."""
 
     def __init__(self, *, urgent: bool = True) -> None:
         self.lanes: dict[int, Lane[T]] = {}
@@ -60,7 +60,10 @@ class TransferQueue(Generic[T]):
         self._count = 0
 
     def open(self, number: int, window: int = 0) -> Lane[T]:
-        """Create a lane, or restart it for a new connection. Queued items stay."""
+        """Create a destination's queue, or reset its credit for a new connection.
+
+        Items are kept.
+        """
         lane = self.lanes.setdefault(number, Lane(number))
         self.in_flight -= lane.in_flight
         lane.sent = lane.seen = lane.in_flight = 0
@@ -69,18 +72,21 @@ class TransferQueue(Generic[T]):
         return lane
 
     def close(self, number: int) -> None:
-        """Remove a lane and its queued items."""
+        """Remove a destination and its queued items."""
         self.in_flight -= self.lanes.pop(number).in_flight
 
     def push(self, number: int, priority: int, item: T) -> None:
-        """Queue an item for a lane."""
+        """Queue an item for destination ``number``. Lower ``priority`` values are sent first."""
         self._count += 1
         self.idle = False
         heappush(self.lanes[number].heap, (priority if self._urgent else 0, self._count, item))
 
     def grant(self, lane: Lane[T], seen: int, hold: int, limit: int) -> None:
-        """Apply a grant. Grants overtake each other, as they use both the data and the control
-        connection, so only one that acknowledges more bytes can reduce the credit."""
+        """Apply a receiver's acknowledgment and credit.
+
+        Grants can arrive out of order, since they use both the data and the control connection, so
+        only one that acknowledges more bytes may reduce the credit.
+        """
         if seen > lane.seen:
             lane.seen, lane.hold, lane.limit = seen, hold, limit
             frames, arrived = lane.frames, 0
@@ -93,8 +99,10 @@ class TransferQueue(Generic[T]):
             lane.hold, lane.limit = max(hold, lane.hold), max(limit, lane.limit)
 
     def departures(self) -> Iterator[tuple[Lane[T], int, T]]:
-        """Remove and yield (lane, priority, item) while credit allows, the most urgent first. The
-        caller calls ``charge`` for each item that it sends, before it takes the next one."""
+        """Pop and yield (lane, priority, item) in priority order while credit allows.
+
+        The caller must call ``charge`` for each item that it sends before taking the next.
+        """
         heads, busy = [], 1e-9
         for lane in self.lanes.values():
             if lane.heap:

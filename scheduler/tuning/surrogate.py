@@ -1,8 +1,8 @@
 """Surrogate model of the tuner: a Gaussian process that predicts step times of untried settings.
 
 - Inputs lie in the unit cube. Values are logarithms of times, so smaller is better.
-- The kernel is Matern 5/2. Its length in each direction is the most likely one of a few candidates:
-  directions without influence cost no points, and a handful of points cannot overfit.
+- The kernel is Matern 5/2. Its length scale per dimension is the most likely of a few candidates:
+  irrelevant dimensions cost no trials, and a handful of points cannot overfit.
 - Equal points give equal predictions; nothing is random. No I/O.
 """
 
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 Array = NDArray[np.float64]
 
 LENGTHS: Final = tuple(itertools.product((0.4, 0.8, 1.6, 4.0), repeat=3))
-"""Candidate kernel lengths for the three directions, in units of the cube."""
+"""Candidate length scales for the three dimensions, in units of the cube."""
 
 JITTER: Final = 1e-4  # added to the covariance's diagonal, where values have variance 1
 
@@ -32,7 +32,7 @@ class Posterior(NamedTuple):
 
 
 def predict(tried: Array, values: Sequence[float], noise: Sequence[float], at: Array) -> Posterior:
-    """The posterior at the rows of ``at``; noise: standard deviation of each measured value."""
+    """Return the posterior at the rows of ``at``. ``noise`` is each value's standard deviation."""
     y = np.asarray(values, dtype=np.float64)
     center = float(y.mean())
     scale = max(float(y.std()), float(np.median(noise)), 1e-3)
@@ -47,7 +47,7 @@ def predict(tried: Array, values: Sequence[float], noise: Sequence[float], at: A
 
 
 def expected_gain(guess: Posterior, best: float) -> Array:
-    """The expected improvement of each point over ``best``, the lowest value."""
+    """Return the expected improvement of each point over ``best``, the lowest value so far."""
     z = (best - guess.mean) / guess.deviation
     density = np.exp(-0.5 * z**2) / math.sqrt(2 * math.pi)
     below = np.array([0.5 * math.erfc(-it / math.sqrt(2)) for it in z])

@@ -1,7 +1,7 @@
 """The tune_file: stores tuning results for later jobs.
 
 The coordinator writes a new file and renames it, so a reader never sees an incomplete one. A file
-that cannot be read or written causes a warning and never ends a job.
+that cannot be read or written causes a warning and never fails a job.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _LOG = logging.getLogger("gradsum.coordinator")
 
 
 class TuneFile:
-    """The records that were in ``path`` at the start, and those added since."""
+    """The tuning results in a JSON file, which is loaded once and rewritten on every update."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -25,12 +25,12 @@ class TuneFile:
         try:
             self.records = parse(textfile.read(path))
         except FileNotFoundError:
-            _LOG.info("tune_file %s is new", path)
+            _LOG.info("tune_file %s does not exist yet and will be created", path)
         except (OSError, ValueError) as error:
             _LOG.warning("tune_file %s is ignored: %s; remove or repair it", path, error)
 
     def keep(self, record: TuneRecord) -> None:
-        """Add a record and write the file."""
+        """Add a tuning result and rewrite the file atomically."""
         self.records[record.fingerprint] = record
         new = self._path.with_name(f"{self._path.name}.{os.getpid()}")
         try:

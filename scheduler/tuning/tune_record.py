@@ -21,7 +21,7 @@ VERSION: Final = 1  # of the file's format
 
 @dataclass(frozen=True, slots=True)
 class TuneRecord:
-    """The setting that a job settled on, and its step time in seconds."""
+    """The setting that tuning chose for a job, and its step time in seconds."""
 
     fingerprint: str
     setting: Setting
@@ -31,12 +31,12 @@ class TuneRecord:
 
 
 def fingerprint(digest: bytes, workers: int, servers: int) -> str:
-    """The key of a result: a job with the same key tries the stored setting first."""
+    """Return the key of a job's tuning result. A job with the same key tries that result first."""
     return f"{digest.hex()}-{workers}w-{servers}s"
 
 
 def dump(records: Mapping[str, TuneRecord]) -> str:
-    """The text of a tune_file."""
+    """Serialize tuning results to the JSON format of a tune_file."""
     jobs = {
         key: {**r.setting._asdict(), "seconds": r.seconds, "state": r.state, "points": r.points}
         for key, r in sorted(records.items())
@@ -45,7 +45,7 @@ def dump(records: Mapping[str, TuneRecord]) -> str:
 
 
 def parse(text: str) -> dict[str, TuneRecord]:
-    """The records of a tune_file's text; ValueError says what is wrong with it."""
+    """Parse the contents of a tune_file. Raise ValueError if they are invalid."""
     try:
         whole = json.loads(text)
     except (ValueError, RecursionError) as error:

@@ -1,17 +1,14 @@
-"""Tuner: finds the slice size, credit window and packing size with the shortest step, while
-training.
+"""Online search for the slice size, credit window and packing size that minimize step time.
 
-``step(event, now) -> proposals``. The caller puts a proposal in force by a planned epoch, reports
-that, and leaves out the step right after it.
+``step(event, now)`` returns proposals. The caller applies a proposal with a new plan, reports that,
+and discards the first step after it. No I/O.
 
-- A setting is scored by its median step. After STEPS_PER_TRIAL steps the next setting is proposed;
-  steps until its fence still count for the old one.
-- The search ends after a number of points. A gain that is small, or smaller than the noise, is not
-  taken.
-- After the search the first steps set a baseline. If later steps are slower or faster for good, the
-  link has changed: all points are dropped, and a shorter search begins from the setting in force.
-
-No I/O.
+- A setting is scored by its median step time. The next one is proposed after STEPS_PER_TRIAL steps;
+  steps before its fence still count for the old one.
+- The search stops after a fixed number of trials. A gain that is small or within the noise is
+  ignored.
+- The first steps after the search set a baseline. A lasting deviation from it means that the link
+  has changed: all trials are discarded, and a shorter search starts from the current setting.
 """
 
 from __future__ import annotations
@@ -35,23 +32,23 @@ PACKS: Final = tuple(1 << power for power in range(18, 23))  # grid: bytes of a 
 
 STEPS_PER_TRIAL: Final = 2  # steps with a setting before the next one is proposed
 
-NOISE: Final = 0.01  # least relative deviation of a step time: two equal steps prove nothing
+NOISE: Final = 0.01  # minimum relative deviation of a step time: two equal steps prove nothing
 
 INITIAL_DESIGN: Final = ((1, 3, 2), (4, 1, 2), (3, 3, 1), (2, 1, 3))
-"""Grid indices that a search tries before it asks the model."""
+"""Grid indices that a search tries before it uses the surrogate model."""
 
 TRIALS: Final = 10  # settings tried by the first search
 RETUNE_TRIALS: Final = 5  # settings tried by a search after the link has changed
 
-MIN_GAIN: Final = 0.03  # least relative gain for which the setting is changed
+MIN_GAIN: Final = 0.03  # minimum relative gain for which the setting is changed
 
 SHIFT: Final = 0.15  # relative change of the step time that starts another search
 SHIFT_SAMPLES: Final = 3  # samples in a row that must show it, or it may be chance
 
 BASELINE_SAMPLES: Final = 5  # samples that set the baseline after a search
-MAX_REGRESSION: Final = 0.3  # search again if the baseline is 30 % slower than the search measured
+MAX_REGRESSION: Final = 0.3  # search again if the baseline is 30% slower than the search measured
 
-RETRY_DELAY: Final = 10.0  # s before a proposal is repeated whose fence was abandoned
+RETRY_DELAY: Final = 10.0  # seconds before an abandoned proposal is retried
 
 
 class Setting(NamedTuple):
@@ -63,20 +60,20 @@ class Setting(NamedTuple):
 
 
 class StepsMeasured(NamedTuple):
-    """``steps`` training steps took ``seconds`` each on the slowest rank."""
+    """Event: ``steps`` training steps took ``seconds`` each on the slowest rank."""
 
     seconds: float
     steps: int = 1
 
 
 class Applied(NamedTuple):
-    """A setting is now in force."""
+    """Event: the job has switched to this setting."""
 
     setting: Setting
 
 
 class ProposalAbandoned(NamedTuple):
-    """The proposed setting did not come into force."""
+    """Event: the proposed setting could not be applied."""
 
 
 Event = StepsMeasured | Applied | ProposalAbandoned
@@ -92,7 +89,7 @@ class SearchState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A tried setting: median step time, its relative deviation, number of steps."""
+    """The measurement of one setting: median step time, relative deviation and number of steps."""
 
     setting: Setting
     seconds: float
@@ -102,7 +99,7 @@ class Trial:
 
 @dataclass(slots=True)
 class _Sample:
-    """Steps with the setting in force."""
+    """The step times measured with the current setting."""
 
     steps: int = 0
     seconds: list[float] = field(default_factory=list)
@@ -112,10 +109,13 @@ GRID: Final = tuple(Setting(*it) for it in itertools.product(SLICES, WINDOWS, PA
 
 
 class Tuner:
-    """The search of one job, which starts from the setting in force."""
+    """Searches for a job's fastest setting by Bayesian optimization."""
 
     def __init__(self, current: Setting, guess: Setting | None = None) -> None:
-        """guess: tried first, since it was the best for an earlier job of this kind."""
+        """Start from ``current``.
+
+        ``guess``, the result of a similar earlier job, is tried first.
+        """
         self.state = SearchState.SEARCHING
         self._current = self._first = current
         self._guess = guess
@@ -133,17 +133,19 @@ class Tuner:
 
     @property
     def asked(self) -> bool:
-        """Whether a proposal is pending."""
+        """Whether a proposed setting is waiting to be applied."""
         return self._asked is not None
 
     @property
     def points(self) -> tuple[Trial, ...]:
-        """The tried settings, in order."""
+        """The trials of the current search, in order."""
         return tuple(self._points.values())
 
     @property
     def best(self) -> Setting:
-        """The tried setting that is most likely the fastest; before any, the one in force."""
+        """The tried setting with the lowest predicted step time, or the current one if none was
+        tried.
+        """
         if not self._points:
             return self._current
         guess = self.guess(tuple(self._points))
@@ -151,13 +153,13 @@ class Tuner:
 
     @property
     def chosen(self) -> Trial:
-        """The result of the last search; LookupError before the first has ended."""
+        """The result of the last search. Raises LookupError until a search has finished."""
         if self._chosen is None:
-            raise LookupError("the first search has not ended")
+            raise LookupError("the first tuning search has not finished")
         return self._chosen
 
     def guess(self, settings: tuple[Setting, ...]) -> Posterior:
-        """Predicted logarithms of the step times of these settings; needs a tried point."""
+        """Predict the log step times of these settings. Requires at least one trial."""
         points = self.points
         return predict(
             _normalize(tuple(p.setting for p in points)),
@@ -167,7 +169,7 @@ class Tuner:
         )
 
     def step(self, event: Event, now: float) -> list[Setting]:
-        """Take one event; returns the setting to put in force, if any."""
+        """Process an event and return a list with the setting to apply next, if any."""
         match event:
             case Applied(setting):
                 self._current, self._asked, self._sample = setting, None, _Sample()
@@ -194,7 +196,7 @@ class Tuner:
         return [] if self._asked is not None else self._propose(self._next())
 
     def _record_trial(self) -> None:
-        """Turn the sample into a point, which replaces an earlier one of this setting."""
+        """Store the current setting's step times as a trial, replacing any earlier one for it."""
         seconds = sorted(self._sample.seconds)
         middle = median(seconds)
         spread = 1.4826 * median(abs(it - middle) for it in seconds) / middle
@@ -202,7 +204,7 @@ class Tuner:
         self._points[self._current] = Trial(self._current, middle, noise, self._sample.steps)
 
     def _next(self) -> Setting:
-        """The next setting to try, or the one that the search ends with."""
+        """Return the next setting to try, or the final choice once all trials are used."""
         tried = len(self._points)
         if tried >= self._budget:
             return self._finish_search()
@@ -216,7 +218,7 @@ class Tuner:
         return rest[int(np.argmax(expected_gain(guess, lowest)))]
 
     def _design(self) -> Iterator[Setting]:
-        """The settings to try first: an earlier job's result, then points all over the grid."""
+        """Yield the initial settings: an earlier job's result, then points spread over the grid."""
         if self._guess is not None and bool(self._guess.pack_bytes) == bool(self._first.pack_bytes):
             yield self._guess
         for size, window, pack in INITIAL_DESIGN:
@@ -224,7 +226,10 @@ class Tuner:
             yield Setting(SLICES[size], WINDOWS[window], packed)
 
     def _finish_search(self) -> Setting:
-        """End the search: choose the best setting if its gain over the first one is worth it."""
+        """Stop searching.
+
+        Return the best setting, or the initial one if the gain is insignificant.
+        """
         best, first = self._points[self.best], self._points[self._first]
         gain = math.log(first.seconds / best.seconds)
         worth = gain >= max(MIN_GAIN, math.hypot(first.noise, best.noise))
@@ -240,7 +245,7 @@ class Tuner:
         return [setting]
 
     def _detect_shift(self, seconds: float) -> None:
-        """Search again when steps have deviated from the baseline for a while."""
+        """Restart the search if step times deviate persistently from the baseline."""
         if len(self._baseline) < BASELINE_SAMPLES:
             self._baseline.append(seconds)
             broken = median(self._baseline) > (1 + MAX_REGRESSION) * self.chosen.seconds
@@ -256,7 +261,7 @@ class Tuner:
             self._restart_search()
 
     def _restart_search(self) -> None:
-        """Start a shorter search from the setting in force."""
+        """Start a shorter search from the current setting."""
         self.state = SearchState.SEARCHING
         self._points = {}
         self._first, self._guess = self._current, None
@@ -266,7 +271,7 @@ class Tuner:
 
 
 def _normalize(settings: tuple[Setting, ...]) -> Array:
-    """Settings as points of the unit cube, on a logarithmic scale."""
+    """Map settings to points in the unit cube, on a logarithmic scale."""
     low = np.log2(np.asarray(GRID[0], dtype=np.float64))
     high = np.log2(np.asarray(GRID[-1], dtype=np.float64))
     values = np.maximum(np.asarray(settings, dtype=np.float64), 1.0)

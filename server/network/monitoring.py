@@ -1,7 +1,7 @@
-"""Monitoring: what a server shows on its HTTP port, if the setting ``http`` asks for one.
+"""A server's HTTP endpoints for metrics and health, enabled by the ``http`` setting.
 
-The thread that adds publishes a picture with each heartbeat; the port's own thread reads nothing
-else of it.
+The shard's thread publishes a snapshot with each heartbeat. The HTTP thread reads only that
+snapshot.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from gradsum.system import machine_limits
 
 
 class Monitoring:
-    """Opens the port at once, so that a wrong setting ends the start."""
+    """Serves a shard's metrics over HTTP. Binds immediately, so a bad address fails at startup."""
 
     def __init__(self, settings: Settings, role: str) -> None:
         self._group = "relays" if role == "relay" else "servers"
@@ -44,8 +44,9 @@ class Monitoring:
     def report(
         self, welcome: Welcome | None, engine: Engine, info: dict[str, Any]
     ) -> dict[str, Any]:
-        """What the next heartbeat tells: ``info``, and figures of this process and of open rounds.
-        The port shows the same from now on."""
+        """Return ``info`` plus process and round statistics for a heartbeat, and publish it on
+        HTTP.
+        """
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
         info = info | process | engine.state.describe_waits()
         if welcome is None:
@@ -64,7 +65,7 @@ class Monitoring:
         return info
 
     def close(self) -> None:
-        """Close the port."""
+        """Stop the HTTP server."""
         if self._server is not None:
             self._server.close()
 

@@ -1,7 +1,7 @@
-"""Flight recorder of a shard: its events, and the open rounds when a record is written.
+"""A shard's flight recorder, which dumps recent events and incomplete rounds for debugging.
 
-It observes the engine's events and actions and changes nothing. The engine's counters tell whether
-a frame was counted, and whether it completed a sum.
+It only observes the engine, whose counters show whether a frame was added and whether it completed
+a sum.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ PUSHES: Final = {kind: name.lower() for kind, name in data.KINDS.items()}  # nam
 
 
 def _ranks(plan: Plan | None, peers: Sequence[int]) -> tuple[int, ...]:
-    """The ranks that a round lacks: relays are connected for several."""
+    """Return the ranks that these peers represent, expanding each relay to its workers."""
     if plan is None:
         return tuple(peers)
     return tuple(rank for peer in peers for rank in speaks_for(plan.message, peer))
 
 
 class Recorder(FlightRecorder):
-    """The recorder of one shard, used by the shard's thread. role: "server" or "relay"."""
+    """The flight recorder of a server or relay shard. Only the shard's thread may use it."""
 
     def __init__(self, folder: str | None, engine: Engine, role: str = "server") -> None:
         super().__init__(role, folder)
@@ -39,7 +39,7 @@ class Recorder(FlightRecorder):
         self._sums = 0
 
     def saw(self, event: Event) -> None:
-        """Record an event that the engine has taken."""
+        """Record an event that the engine has processed."""
         counters = self._engine.counters
         pushes, sums = counters["pushes"], counters["sums"]
         if type(event) is Frame:
@@ -69,7 +69,7 @@ class Recorder(FlightRecorder):
                 self.note("reset")
 
     def dump(self, reason: str, coordinator: str, number: int | None) -> None:
-        """Write the record. coordinator: its id, "" if there is none yet."""
+        """Write the flight record to disk. ``coordinator`` is its ID, or "" if not known yet."""
         engine = self._engine
 
         def about() -> dict[str, Any]:

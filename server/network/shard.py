@@ -3,7 +3,7 @@
 This thread owns the data and control ROUTERs, the connection to the coordinator and the slots, so
 there are no locks. libzmq's I/O thread receives while this one adds. It blocks in poll and never
 spins. Workers maps connections to ranks, ServerProtocol handles the coordinator's messages.
-An exception in the engine ends the process: a counted push might be missing from a sum, so other
+An exception in the engine is fatal: a counted push might be missing from a sum, so other
 servers take over (E4).
 """
 
@@ -64,11 +64,11 @@ if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator
     from gradsum.proto.transport.disconnects import Disconnects
 
-LINGER: Final = 500  # ms for the last messages
+LINGER: Final = 500  # milliseconds to flush pending messages on close
 
 
 class Listeners:
-    """``data`` and ``control``, with the addresses by which others reach them."""
+    """The ``data`` and ``control`` sockets that workers connect to, and their addresses."""
 
     def __init__(self, settings: Settings, context: Context, keys: Keys | None) -> None:
         self._authenticator = None if keys is None else _authenticator(context, keys)
@@ -126,12 +126,12 @@ class Listeners:
         self.guard.watch(descriptor, time.monotonic())
 
     def register(self, poller: Poller) -> None:
-        """Poll the sockets that admit connections."""
+        """Add the sockets that authenticate and monitor connections to ``poller``."""
         for sock in (self.gate.socket, *(each.monitor for each in self._disconnects)):
             poller.register(sock)
 
     def take_refusals(self, events: Collection[Any]) -> None:
-        """Log who was refused for its key, and pass new connections to the guard."""
+        """Log peers that failed authentication, and pass new connections to the port guard."""
         for disconnects in self._disconnects:
             if disconnects.monitor in events:
                 disconnects.take()
@@ -150,7 +150,11 @@ class Listeners:
 
 
 def _authenticator(context: Context, keys: Keys) -> Authenticator:
-    """Only with keys: it imports asyncio, a tenth of the time in which a lost relay is replaced."""
+    """Create the key authenticator.
+
+    It is imported lazily, because importing asyncio takes a tenth of the time needed to replace a
+    lost relay.
+    """
     from gradsum.proto.transport.authenticator import Authenticator
 
     return Authenticator(context, keys)
@@ -160,8 +164,7 @@ log = logging.getLogger("gradsum.server")
 
 
 class Shard:
-    """Runs in the main thread until ``stop``, or with ``once`` until one job has ended. relay: it
-    serves the workers of this machine, and speaks for them to the servers."""
+    """The event loop of one server or relay process. It runs in the main thread."""
 
     def __init__(
         self,
@@ -172,8 +175,15 @@ class Shard:
         tell: Callable[[str], object] = id,
         link: LinkShare | None = None,
     ) -> None:
-        """tell: is called with what this server does, whenever that changes. link: is shared with
-        the servers of other jobs."""
+        """Bind the sockets and create the engine.
+
+        Args:
+            settings: The process's settings.
+            once: Exit after one job instead of running until ``stop``.
+            relay: Sum the pushes of this machine's workers and forward them to the servers.
+            tell: Called with the server's state whenever it changes.
+            link: Bandwidth arbiter shared with the servers of other jobs.
+        """
         if settings.coordinator is None:
             raise ProtocolError("a server needs the coordinator's address")
         self._settings, self._once = settings, once
@@ -271,19 +281,24 @@ class Shard:
         )
 
     def stop(self) -> None:
-        """Exit soon; may be called from a signal handler."""
+        """Ask the event loop to exit. Safe to call from a signal handler."""
         self._exit = 0
         os.eventfd_write(self._wake, 1)
 
     def record(self, reason: str) -> None:
-        """Write the flight record soon; may be called from a signal handler."""
+        """Ask the event loop to write the flight record. Safe to call from a signal handler."""
         self._recorder.ask(reason)
         os.eventfd_write(self._wake, 1)
 
     # -- the loop -----------------------------------------------------------------------------
 
     def run(self) -> int:
-        """Serve jobs; returns the exit code. Unreachable and Refused end the server."""
+        """Serve jobs and return the exit code.
+
+        Raises:
+            Unreachable: If the coordinator cannot be reached.
+            Refused: If the coordinator rejects this server.
+        """
         self._take_news(time.monotonic())
         try:
             while self._exit is None:
@@ -341,7 +356,7 @@ class Shard:
             self._coordinator.flush()
 
     def _flush(self, now: float) -> float:
-        """Send the engine's frames and records. Returns when this is due again."""
+        """Send the engine's pending frames and records, and return the time of the next flush."""
         due = math.inf if self._servers is None else self._servers.flush(now)
         engine, workers = self._engine, self._workers
         if frames := engine.transmit(now):
@@ -396,8 +411,10 @@ class Shard:
             self._take_news(now)
 
     def _take_news(self, now: float) -> None:
-        """Handle the protocol's events. They go first: the engine must have a plan before its
-        acknowledgement is sent."""
+        """Apply the coordinator's events to the engine, then send the replies.
+
+        The order matters: the engine must have a plan before that plan is acknowledged.
+        """
         protocol = self._protocol
         if protocol.dump:
             self._dump(protocol.dump)

@@ -5,9 +5,9 @@ It observes what passes between sockets and engine and changes nothing. The span
 - ``add``: a contribution, from its arrival until the engine has handled it;
 - ``gather``: a slice, from its first contribution until its sum is complete;
 - ``queue``: a sum, until it is sent to a reader;
-- ``reply``: the time in which the socket takes it.
+- ``reply``: the socket's send call.
 
-The engine's counters tell whether a frame counted; repeated and refused frames are not shown.
+The engine's counters tell whether a frame counted; duplicate and rejected frames are not shown.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, arrow
 
 
 class Stepper(Protocol):
-    """An engine, or a relay."""
+    """A state machine that processes a shard's events: an engine or a relay."""
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take an event."""
+        """Process an event and return the resulting actions."""
 
 
 KEPT: Final = 2  # versions of a slice in progress: one complete and still needed, one open
 
 
 class _RoundTimes:
-    """A version of a slice."""
+    """The timestamps and traced peers of one version of a slice."""
 
     __slots__ = ("complete", "first", "readers", "writers")
 
@@ -46,7 +46,7 @@ class _RoundTimes:
 
 
 class Timeline:
-    """The spans of one shard, used by the shard's thread."""
+    """Records the trace spans of one shard. Only the shard's thread may use it."""
 
     def __init__(
         self, trace: Trace, engine: Engine, clock: Callable[[], float] = time.monotonic
@@ -58,8 +58,7 @@ class Timeline:
         self._early: list[tuple[Header, int, float]] = []  # frames before their plan
 
     def step(self, frame: Frame, now: float, stepper: Stepper | None = None) -> list[Action]:
-        """Give a data frame to the engine, or to what a relay has around it, and record the
-        result."""
+        """Pass a data frame to ``stepper`` (by default the engine) and record its trace spans."""
         arrived, before = self._clock(), dict(self._engine.counters)
         actions = (stepper or self._engine).step(frame, now)
         after, end = self._engine.counters, self._clock()
@@ -77,7 +76,7 @@ class Timeline:
         if early or self._engine.state.unit(header.key) is None:
             self._early.append((header, rank, arrived))
             return
-        if rank in round_.writers:  # it came before its plan, and was repeated afterwards
+        if rank in round_.writers:  # arrived before its plan and was retransmitted
             return
         round_.writers.add(rank)
         args = self._args(header, rank)
@@ -93,15 +92,13 @@ class Timeline:
             )
 
     def sends(self, frame: Frame, send: Callable[[Frame], None]) -> None:
-        """Send a sum. A repeated one is a reply of its own, without an arrow."""
+        """Send a sum with ``send`` and trace it. A retransmission gets a span but no flow arrow."""
         header, rank = frame.header, frame.peer
         start = self._clock()
         self._flush_early(start)
         send(frame)
         end = self._clock()
-        self._record_completion(
-            header, start
-        )  # if no frame completed it, but a plan or a joining rank
+        self._record_completion(header, start)  # a new plan or join() may have completed it
         round_ = self._round(header, start)
         args, name, flow = self._args(header, rank), self._name(header), None
         if rank not in round_.readers:
@@ -111,7 +108,7 @@ class Timeline:
         self.trace.add(Span("reply", name, start, end, args, flow))
 
     def follow(self, event: Event, welcome: Welcome | None) -> None:
-        """Take the coordinator's events: the server's number, and the end of a job."""
+        """Set the trace's server number on a new plan, and clear the state when a job finishes."""
         if isinstance(event, Adopt) and welcome is not None:
             self.trace.number = welcome.rank
         elif isinstance(event, Reset):
@@ -119,7 +116,7 @@ class Timeline:
             self._early.clear()
 
     def _flush_early(self, end: float) -> None:
-        """Record frames whose plan has arrived; the others are tried again next time."""
+        """Trace the pushes that arrived before their plan, if that plan is now known."""
         early, self._early = self._early, []
         for header, rank, arrived in early:
             self._record_push(header, rank, arrived, end)

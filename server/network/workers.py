@@ -1,8 +1,9 @@
-"""Workers: a shard's end of the connections of its workers.
+"""The server side of the connections to workers.
 
-It opens generations (I2, C3), passes their messages to the engine, and sends what the engine
-returns. Any fault ends the generation in which it occurs, and nothing else (F6). A ROUTER cannot
-close one connection, so the worker is sent Reset, and further messages on it are dropped.
+A generation is the set of connections that one handshake opens (I2, C3). Their messages go to the
+engine, and its output is sent back. An error resets only the generation in which it occurs (F6). A
+ROUTER socket cannot close a single connection, so the worker is sent Reset and its further messages
+are dropped.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ log = logging.getLogger("gradsum.server")
 
 @dataclass(eq=False)
 class _Generation:
-    """The connections of one worker. attached: the handshake is complete."""
+    """The connections opened by one handshake with a worker.
+
+    ``attached`` is set once it completes.
+    """
 
     rank: int
     number: int
@@ -45,7 +49,11 @@ class _Generation:
 
 
 class Workers:
-    """Used by the shard's thread only. heard: when a worker last sent a control message."""
+    """Manages a shard's connections to workers. Only the shard's thread may use it.
+
+    Attributes:
+        heard: Time of the last control message from any worker.
+    """
 
     def __init__(
         self,
@@ -61,9 +69,20 @@ class Workers:
         dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
     ) -> None:
-        """step: gives an event to the engine and carries out its actions. keys: control connections
-        use CURVE. encrypt: the setting. note: records a fault that was logged. guard: closes
-        the connections that belong to no generation. dump: writes the flight record."""
+        """Start without connections.
+
+        Args:
+            data: The data socket.
+            control: The control socket.
+            memory: Shared memory for workers on this machine.
+            engine: The shard's protocol state.
+            step: Passes an event to the engine and executes its actions.
+            keys: Whether control connections use CURVE.
+            encrypt: Whether this server requires encrypted payloads.
+            note: Adds a logged error to the flight record.
+            dump: Writes the flight record.
+            guard: Closes connections that never complete a handshake.
+        """
         self.data = data
         self.control = control
         self.heard = float("-inf")
@@ -92,9 +111,9 @@ class Workers:
                 continue
             try:
                 if not generation.attached:
-                    raise ProtocolError("a data frame before the end of the handshake")
+                    raise ProtocolError("a data frame arrived before the end of the handshake")
                 frames = generation.channel.decode(index, head, body)
-            except Exception as error:  # nothing has been counted, so the worker can repeat it
+            except Exception as error:  # nothing has been counted, so the worker can resend it
                 self.disconnect(generation.rank, now, error)
                 continue
             for frame in frames:
@@ -111,7 +130,7 @@ class Workers:
                     continue
                 generation.channel.check_sequence(envelope)
                 if generation.channel.unproven:
-                    raise ProtocolError("a control message before the end of the handshake")
+                    raise ProtocolError("a control message arrived before the end of the handshake")
             except Exception as error:
                 if generation is None:
                     self._send_reset(route, self._report("an unknown process", error))
@@ -127,7 +146,7 @@ class Workers:
     # -- sending -------------------------------------------------------------------------------
 
     def send_frame(self, frame: Frame, now: float) -> None:
-        """Send a sum."""
+        """Send a data frame to its worker, and reset the connection if that fails."""
         generation = self._by_rank.get(frame.peer)
         if generation is not None:
             channel = generation.channel
@@ -137,7 +156,7 @@ class Workers:
                 self.disconnect(frame.peer, now)
 
     def send_records(self, rank: int, records: Sequence[Any], now: float) -> None:
-        """Send records in one envelope."""
+        """Send control records to a worker in a single message."""
         generation = self._by_rank.get(rank)
         if generation is not None and records:
             message = generation.channel.encode_records(self._engine.state.epoch, records)
@@ -147,7 +166,7 @@ class Workers:
     # -- the handshake -------------------------------------------------------------------------
 
     def _accept(self, route: bytes, attach: Any, now: float) -> None:
-        """Answer a message on an unbound control connection."""
+        """Accept or reject the first message of a new control connection."""
         if not isinstance(attach, peer.Attach) or not self._engine.admits(attach):
             self._send_reset(route, "")
             return
@@ -185,7 +204,7 @@ class Workers:
             self.disconnect(rank, now)
 
     def redeem_ticket(self, ticket: bytes, host: str) -> bool:
-        """Return whether a ticket admits a data connection. It does so once."""
+        """Consume a new data connection's single-use ticket, and return whether it is valid."""
         if ticket not in self._issued:
             self._report(host, ProtocolError("a data connection without a valid ticket"))
             return False
@@ -193,7 +212,7 @@ class Workers:
         return True
 
     def _bind_data(self, route: bytes, proof: bytes, now: float) -> None:
-        """Handle a message on an unbound data connection."""
+        """Verify the first message of a new data connection and assign it to its worker."""
         generation, index = self._redeemed.get(proof[:TICKET_BYTES], (None, 0))
         if generation is None:
             self._engine.counters["stale"] += 1
@@ -213,7 +232,7 @@ class Workers:
     # -- the end of a generation ---------------------------------------------------------------
 
     def disconnect(self, rank: int, now: float, error: Exception | None = None) -> None:
-        """End a worker's generation, if it has one. error: the fault to report."""
+        """Reset a worker's connections, if it has any, and report ``error`` as the reason."""
         reason = "" if error is None else self._report(f"worker {rank}", error, member=True)
         generation = self._by_rank.pop(rank, None)
         if generation is None:
@@ -232,7 +251,7 @@ class Workers:
         self._step(Detached(rank), now)
 
     def disconnect_all(self, now: float) -> None:
-        """End all generations."""
+        """Reset the connections of all workers."""
         for rank in list(self._by_rank):
             self.disconnect(rank, now)
 
@@ -240,8 +259,10 @@ class Workers:
         self.control.send(peer.encode_handshake(peer.Reset(reason, unmapped)), None, route)
 
     def _report(self, sender: str, error: Exception, *, member: bool = False) -> str:
-        """Count and log a fault, and return its description. Members have their own rate limit,
-        so that strangers cannot hide their faults."""
+        """Count and log an error, and return its description.
+
+        Job members have a separate rate limit, so that unknown peers cannot crowd out their errors.
+        """
         counters = self._engine.counters
         counters["rejected"] += 1
         counters["corrupt"] += isinstance(error, CorruptFrame)

@@ -1,4 +1,4 @@
-"""Backlog: messages that have arrived before their plan or table entry (C4). No I/O."""
+"""Buffering of messages that arrive before the plan or tensor they refer to (C4). No I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from gradsum.proto.data import Frame
 from gradsum.server.protocol.events import Records
 from gradsum.server.protocol.slot import ByteBudget
 
-MAX_MESSAGES: Final = 1 << 17  # of one peer
-TIMEOUT: Final = 10.0  # s after which a message that still fits no plan ends its generation
+MAX_MESSAGES: Final = 1 << 17  # per peer
+TIMEOUT: Final = 10.0  # seconds a message may wait for its plan before the connection resets
 
 
 class Backlog:
-    """Parked messages by peer, in order of arrival. fetch: requests the plan and the table."""
+    """Early messages by peer, in order of arrival.
+
+    Args:
+        parking: Memory budget for the buffered payloads.
+        fetch: Requests the plan and the tensor table from the coordinator.
+    """
 
     def __init__(self, parking: ByteBudget, fetch: Callable[[], None]) -> None:
         self.messages: dict[int, list[Frame | Records]] = {}
@@ -25,7 +30,7 @@ class Backlog:
         self._since: dict[int, float] = {}
 
     def park(self, rank: int, message: Frame | Records) -> None:
-        """Keep a message. Beyond the byte budget, only a frame's header is kept."""
+        """Buffer a message for later. If the budget is exceeded, keep only a frame's header."""
         parked = self.messages.setdefault(rank, [])
         if len(parked) >= MAX_MESSAGES:
             raise ProtocolError(f"more than {MAX_MESSAGES} messages for an unknown plan or tensor")
@@ -42,9 +47,12 @@ class Backlog:
         return parked
 
     def check_deadline(self, rank: int, now: float) -> None:
-        """Request the plan again if a peer has parked messages; raise ProtocolError after
-        TIMEOUT."""
+        """Request the plan again while a peer has buffered messages.
+
+        Raises:
+            ProtocolError: If the messages have waited for more than TIMEOUT seconds.
+        """
         if rank in self.messages:
             self._fetch()
             if now - self._since.setdefault(rank, now) > TIMEOUT:
-                raise ProtocolError(f"its plan or tensor is still unknown after {TIMEOUT:g} s")
+                raise ProtocolError(f"the plan or tensor is still unknown after {TIMEOUT:g} s")

@@ -1,6 +1,6 @@
-"""Egress: sends complete sums and keeps them until all readers have used them (S4, S5). No I/O.
+"""Delivery of completed sums, which are retained until all readers have consumed them (S4, S5).
 
-A sum is queued once for each reader, and again only for a new connection or epoch (C5).
+A sum is queued once per reader, and again only on a new connection or epoch (C5). No I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Sum = tuple[Slot, CompletedRound]
 
 
 class Egress:
-    """The complete sums of a shard, and ``links``, on which they are sent."""
+    """Sends a shard's completed sums over ``links`` and tracks their acknowledgments."""
 
     def __init__(
         self, state: ShardState, level: Level, backlog: Backlog, bounds: Bounds, schedule: Schedule
@@ -36,14 +36,14 @@ class Egress:
     # -- sending -------------------------------------------------------------------------------
 
     def enqueue(self, slot: Slot, done: CompletedRound) -> None:
-        """Queue a sum for the attached readers that lack it."""
+        """Queue a sum for every connected reader that has not acknowledged it."""
         links, item = self.links, (slot, done)
         for rank in done.owed:
             if rank in links.by_peer:
                 links.queue.push(rank, done.priority, item)
 
     def recover(self, rank: int) -> None:
-        """Queue all sums that a peer is owed (C5)."""
+        """Queue every sum that a peer has not acknowledged for retransmission (C5)."""
         for slot in self._state.slots.values():
             if slot.done is not None and rank in slot.done.owed:
                 self.links.queue.push(rank, slot.done.priority, (slot, slot.done))
@@ -59,7 +59,7 @@ class Egress:
     # -- releasing -----------------------------------------------------------------------------
 
     def acknowledge(self, rank: int, entries: bytes) -> None:
-        """Record that a peer has used the sums in these RELEASE entries."""
+        """Record that a peer has consumed the sums listed in these RELEASE entries."""
         state = self._state
         for key, index, version in RELEASE.iter_unpack(entries):
             slot = state.slots.get((key, index)) or state.slot(key, index)
@@ -71,7 +71,7 @@ class Egress:
                 self.drop(slot, done)
 
     def drop(self, slot: Slot, done: CompletedRound | None) -> None:
-        """Release a sum that no reader lacks any more."""
+        """Release a sum that all readers have acknowledged, and request any deferred pushes."""
         if done is not None:
             if self._level.mark_consumed(slot, done):
                 self.announce_stable(slot, done.version)
@@ -79,13 +79,15 @@ class Egress:
                 self.request_deferred(slot)
 
     def announce_stable(self, slot: Slot, version: int) -> None:
-        """Tell all peers of a slice that a version is stable. The root of a broadcast waits for
-        that."""
+        """Notify the peers of a slice that ``version`` is stable, i.e.
+
+        consumed by all readers. The root of a broadcast waits for this notification.
+        """
         entry = RELEASE.pack(slot.key, slot.index, version)
         self.links.release(slot.roster.audience, entry, slot.unit.policy.kind != SUM)
 
     def confirm_stable(self, slot: Slot, rank: int, version: int) -> None:
-        """Repeat the announcement for one peer, if the version is stable."""
+        """Notify one peer again that all readers have consumed ``version``, if they have."""
         kept = slot.done is not None and slot.done.version == version
         if version <= slot.base and not kept and self._level.is_stable(slot, version):
             entry = RELEASE.pack(slot.key, slot.index, version)
@@ -94,21 +96,21 @@ class Egress:
     # -- requests ------------------------------------------------------------------------------
 
     def answer_pull(self, slot: Slot, rank: int, version: int) -> None:
-        """Tell a peer why a round is incomplete, if it is (S5)."""
+        """Tell a waiting peer why the sum of ``version`` is incomplete, if it is (S5)."""
         if slot.gathering is not None:
             self.links.tell(rank, peer.Open(slot.key, slot.index, version, ()))
         elif (answer := slot.explain_wait(version, self._level)) is not None:
             self.links.tell(rank, answer)
 
     def send_spare(self, slot: Slot, rank: int, record: peer.Spare) -> None:
-        """Send a running value for a rank to keep; an empty one if it has the newest (R3)."""
+        """Send a rank a backup of a running value, or an empty reply if it is up to date (R3)."""
         if slot.gathering is not None:
             self._postpone(rank, slot, record)
         elif (spare := slot.make_spare(rank, record.known)) is not None:
             self.enqueue(slot, spare)
 
     def request_deferred(self, slot: Slot) -> None:
-        """Ask for the pushes that a slot could not take when they arrived (C4)."""
+        """Ask peers to resend the pushes that the slot could not accept on arrival (C4)."""
         for rank, version in slot.deferred.items():
             self.links.tell(rank, peer.Resend(slot.key, slot.index, version))
         slot.deferred.clear()

@@ -1,13 +1,13 @@
 """Engine: the protocol of one shard, without sockets, clock or threads.
 
 ``step(event, now) -> actions`` takes the frames and records of attached workers, and the
-coordinator's news. After a batch of events, ``transmit`` returns the sums to send and ``drain`` the
-control records. The engine itself handles plans, connections and the epoch of records. Its parts:
+coordinator's events. After each batch, ``transmit`` returns the sums to send and ``drain`` the
+control records. The engine itself handles plans, connections and the epoch of records. It uses:
 
 - ShardState: plan, tensor table and slots;
-- Rounds: takes pushes until a sum is complete;
+- Rounds: accumulates pushes until a sum is complete;
 - Egress: keeps a sum until all readers have it;
-- Takeover: opens slices of lost servers;
+- Takeover: recovers the slices of lost servers;
 - Backlog: keeps messages that arrive before their plan;
 - Links: flow control.
 """
@@ -65,7 +65,7 @@ COUNTERS: Final = (
 
 
 class Engine:
-    """One shard's part in a job. ``Reset`` clears everything except the counters."""
+    """The protocol state machine of one server shard. ``Reset`` clears all but the counters."""
 
     def __init__(
         self,
@@ -77,8 +77,16 @@ class Engine:
         level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
     ) -> None:
-        """park_bytes: memory for frames that cannot be added yet; level: what complete rounds
-        mean; link: is shared with the servers of other jobs."""
+        """Create an engine without a plan.
+
+        Args:
+            bounds: Flow control limits.
+            park_bytes: Memory budget for frames that cannot be added yet.
+            adder: Creates the accumulators.
+            schedule: Transfer queue preset.
+            level: Creates the handler of completed rounds, which differs on a relay.
+            link: Bandwidth arbiter shared with the servers of other jobs.
+        """
         self._make_level, self._schedule, self._link = level, schedule, link
         self._bounds, self._park_bytes, self._adder = bounds, park_bytes, adder
         self.counters = dict.fromkeys(COUNTERS, 0)
@@ -104,32 +112,35 @@ class Engine:
             parking=self._parking,
             counters=self.counters,
         )
-        self._pending_plan: Adopt | None = None  # a plan that waits for the table
+        self._pending_plan: Adopt | None = None  # waits for missing table entries
         self._link_due = math.inf  # when it may be this server's turn on a shared link
 
     # -- interface ---------------------------------------------------------------------------
 
     @property
     def plan(self) -> Plan | None:
-        """The plan in force."""
+        """The current plan, or None before the first one."""
         return self.state.plan
 
     @property
     def epoch(self) -> int:
-        """Epoch of the plan in force, 0 before the first."""
+        """The version of the current plan, or 0 before the first one."""
         return self.state.epoch
 
     @property
     def table(self) -> Table:
-        """The known part of the tensor table."""
+        """The entries of the tensor table received so far."""
         return self.state.table
 
     def info(self, worked: float = 0.0) -> dict[str, Any]:
-        """Counters and measurements, for the status and for plans; worked: see ``Uplink``."""
+        """Return counters and link measurements.
+
+        ``worked`` is this thread's CPU time in seconds.
+        """
         return self.counters | self.links.describe(worked)
 
     def admits(self, attach: peer.Attach) -> bool:
-        """Return whether the plan has this server, and this member with its token (I2, I4)."""
+        """Return whether a connection request has a valid server, member and token (I2, I4)."""
         plan = self.plan
         return (
             plan is not None
@@ -142,7 +153,7 @@ class Engine:
         )
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take one event; the actions are to be carried out in order."""
+        """Process one event and return the actions that the caller must execute, in order."""
         match event:
             case Frame():
                 self._receive_frame(event, now)
@@ -187,7 +198,7 @@ class Engine:
         return self.links.drain(now)
 
     def next_deadline(self) -> float:
-        """Return when ``transmit`` and ``drain`` are due without an event."""
+        """Return when ``transmit`` and ``drain`` must be called next if no event arrives."""
         return min(self.links.due, self._link_due)
 
     # -- connections -------------------------------------------------------------------------
@@ -200,7 +211,7 @@ class Engine:
         self._recover(event.rank)
 
     def _recover(self, rank: int) -> None:
-        """Repeat what a peer is owed, on a new connection or in a forced epoch (C5)."""
+        """Resend a peer's pending sums and requests after a reconnection or a forced epoch (C5)."""
         self._egress.recover(rank)
         self._takeover.recover(rank)
 
@@ -304,7 +315,7 @@ class Engine:
             self._disconnect(rank, error)
 
     def _receive_record(self, rank: int, epoch: int, record: Any) -> None:
-        """Handle a record that belongs to an epoch. Its sender repeats an outdated one (C5)."""
+        """Dispatch a control record. Drop one of an old epoch, which its sender resends (C5)."""
         if epoch < self.state.epoch:
             return
         if epoch > self.state.epoch:

@@ -13,7 +13,7 @@ from gradsum.scheduler.plan.table import TensorSpec
 
 @dataclass(slots=True)
 class Records:
-    """Event: control records of an attached worker, of the envelope's epoch."""
+    """Event: control records received from a worker, sent under plan version ``epoch``."""
 
     rank: int
     epoch: int
@@ -22,7 +22,7 @@ class Records:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """Event: a new generation of a worker's connections is open. local: it shares memory."""
+    """Event: a worker has connected or reconnected. ``local`` is True if it uses shared memory."""
 
     rank: int
     local: bool = False
@@ -30,15 +30,19 @@ class Attached:
 
 @dataclass(frozen=True, slots=True)
 class Detached:
-    """Event: the current generation of a worker's connections has ended."""
+    """Event: a worker's connections have been closed."""
 
     rank: int
 
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Event: a plan is in force, with this server at place ``index``. above: for a relay, the same
-    plan as the other servers see it."""
+    """Event: switch to a new plan.
+
+    Attributes:
+        index: This server's index in ``plan.servers``.
+        above: On a relay, the same plan as the upstream servers see it.
+    """
 
     plan: Plan
     index: int
@@ -47,7 +51,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class Extend:
-    """Event: new table entries, from ``start`` on."""
+    """Event: append entries to the tensor table, starting at index ``start``."""
 
     start: int
     specs: tuple[TensorSpec, ...]
@@ -55,24 +59,24 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Parted:
-    """Event: these members of the plan have left the job, which has fixed members."""
+    """Event: these ranks have left a job with fixed membership, but remain in its plan."""
 
     ranks: frozenset[int]
 
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """Event: the job is over."""
+    """Event: the job has finished, so its state must be discarded."""
 
 
 class FromUpstream:
-    """Event of a relay: news of the servers, see ``relay/events.py``."""
+    """Base class of the events that a relay receives from the servers (relay/events.py)."""
 
     __slots__ = ()
 
 
 class ToUpstream:
-    """Action of a relay: something for the servers, see ``relay/events.py``."""
+    """Base class of the actions that a relay directs at the servers (relay/events.py)."""
 
     __slots__ = ()
 
@@ -82,8 +86,10 @@ Event = Frame | Records | Attached | Adopt | Extend | Parted | Reset | Detached 
 
 @dataclass(frozen=True, slots=True)
 class Disconnect:
-    """Action: send ``records`` to a worker, then end its generation (F6). error: its fault; None if
-    it has left the plan."""
+    """Action: send ``records`` to a worker, then reset its connections (F6).
+
+    ``error`` is the worker's protocol violation, or None if it was removed from the plan.
+    """
 
     rank: int
     error: ProtocolError | None = None
@@ -92,7 +98,7 @@ class Disconnect:
 
 @dataclass(frozen=True, slots=True)
 class FetchPlan:
-    """Action: ask the coordinator for its plan, and for the table from ``start`` on."""
+    """Action: request the plan, and the tensor table from index ``start``, from the coordinator."""
 
     start: int
 

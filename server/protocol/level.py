@@ -1,7 +1,7 @@
-"""Level: what a complete round means to a server.
+"""The behavior that differs between a server and a relay. No I/O.
 
-For the servers of a job it is the sum. For a relay it is the part of one machine, which goes on to
-the servers; then ``relay/level.py`` takes the place of this class. No I/O.
+On a server, a completed round is the global sum. On a relay it is the partial sum of one machine,
+which is forwarded to the servers; relay/level.py overrides the hooks for that case.
 """
 
 from __future__ import annotations
@@ -16,58 +16,66 @@ from gradsum.server.protocol.shard_state import ShardState
 from gradsum.server.protocol.slot import CompletedRound, Slot
 
 OnSum = Callable[[Slot, CompletedRound], None]
-"""What happens to a sum that has come from the level above."""
+"""Delivers a global sum that a relay has received from the servers."""
 
 OnStable = Callable[[Slot, int], None]
-"""Tells the workers that a version is stable."""
+"""Notifies the workers that all readers have consumed a version."""
 
 
 class Level:
-    """The level of the servers: no other is above it."""
+    """Handles completed rounds on a server, the top level of the reduction hierarchy."""
 
     def __init__(self, state: ShardState) -> None:
         self.state = state
         self.actions: list[Action] = []
 
     def handle_upstream(self, event: FromUpstream, complete: OnSum, stable: OnStable) -> None:
-        """News of the level above. complete, stable: what to do with such a sum."""
-        raise ProtocolError(f"{type(event).__name__} for a server that is no relay")
+        """Process an event from the upstream servers. Only a relay accepts one.
+
+        Args:
+            event: The event.
+            complete: Called with each global sum that arrives.
+            stable: Called with each version that all readers have consumed.
+        """
+        raise ProtocolError(f"{type(event).__name__} was sent to a server that is not a relay")
 
     def reset(self) -> None:
-        """A planned epoch begins: all rounds are over (E1)."""
+        """Discard per-round state when the plan changes at a fence (E1)."""
 
     def on_exhausted(self) -> None:
-        """Ranks have joined (E7)."""
+        """Handle ranks that have run out of data and called ``join()`` (E7)."""
 
     def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
-        """All writers have contributed to the open round. Returns the sum, if that is known now."""
+        """Close a round that has all contributions. Return its sum, or None if that is pending."""
         contributed = {} if slot.open is None else slot.open.contributed
         return slot.complete(self.state.members(policy, contributed), slot.roster.readers)
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
-        """The ranks that the open round waits for; None if they are not known."""
+        """Return the ranks that the open round is waiting for, or None if they are unknown."""
         return slot.missing(self.state.writers(policy))
 
     def is_root_lost(self, policy: Policy, slice_id: tuple[int, int]) -> bool:
-        """Whether the only rank that can write this slice is lost, and its round never complete."""
+        """Return whether a broadcast slice can never complete because its root is lost."""
         plan = self.state.plan
         return policy.kind != SUM and plan is not None and policy.root not in plan.members
 
     def mark_consumed(self, slot: Slot, done: CompletedRound) -> bool:
-        """No reader lacks this round any more. Returns whether it is stable: all have it (S4)."""
+        """Record that this process's readers have consumed a sum.
+
+        Return whether it is now stable, i.e. consumed by all readers in the job (S4).
+        """
         return True
 
     def is_stable(self, slot: Slot, version: int) -> bool:
-        """Whether a version that was complete, and is not kept any more, is stable."""
+        """Return whether all readers in the job have consumed a version that was released here."""
         return True
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
-        """Whether a slice that was taken over needs its last sum back even if no reader lacks it
-        (E4)."""
+        """Return whether a takeover must fetch the last sum even if its readers have it (E4)."""
         return False
 
     def mark_stable(self, slot: Slot, version: int) -> None:
-        """A rank says that a version is stable."""
+        """Record a rank's report that all readers have consumed ``version``."""
 
     def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
-        """A slice that was taken over is open. done: its last sum, if that was needed."""
+        """Handle the end of a slice's takeover. ``done`` is its last sum, if that was fetched."""

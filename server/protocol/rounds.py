@@ -1,10 +1,10 @@
-"""Rounds: takes pushes until the sum of their slice is complete (I3, S1, S2, S6). No I/O.
+"""Accumulation of pushes until the sum of their slice is complete (I3, S1, S2, S6). No I/O.
 
 - A frame of another epoch, or with an unknown key, never reaches a slot. Its header
   is checked before its payload is touched.
-- A push is counted once, however often it is repeated.
+- A push is counted once, however often it is retransmitted.
 - A round is complete when all writers of the plan have contributed. Therefore all rounds are
-  checked again when ranks are lost or have joined (E3, E7).
+  checked again when ranks are lost or exhausted (E3, E7).
 - Frames that wait for their plan, or for their turn, share one budget of bytes.
 """
 
@@ -28,7 +28,7 @@ from gradsum.server.reduce.buffers import wider
 
 
 class Rounds:
-    """Fills the slots of ``state``; complete sums go to ``egress``."""
+    """Adds incoming pushes to the slots of ``state`` and passes completed sums to ``egress``."""
 
     def __init__(
         self,
@@ -53,8 +53,11 @@ class Rounds:
         self.parking = parking
 
     def receive(self, frame: Frame) -> None:
-        """Count a push if it is new. Raises ProtocolError if it is invalid; no slot has changed
-        then."""
+        """Add a push to its slot unless it is a duplicate, stale or early.
+
+        Raises:
+            ProtocolError: If the push is invalid. No slot is modified in that case.
+        """
         rank, header, state = frame.peer, frame.header, self._state
         if header.epoch < state.epoch:  # its sender pushes it again under the new plan (C5)
             self._counters["stale"] += 1
@@ -125,7 +128,7 @@ class Rounds:
             self._links.by_peer[rank].inflow.progress += slot.length + FRAME_COST
         if policy.kind != SUM:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
-        elif slot.done is not None and rank in slot.done.owed:  # it has overtaken the release
+        elif slot.done is not None and rank in slot.done.owed:  # the push implies the release
             self._egress.drop(slot, slot.acknowledge(rank, header.version - 1))
         if slot.open is not None:
             slot.open.priority = min(slot.open.priority, header.priority)
@@ -136,7 +139,7 @@ class Rounds:
                 self.finish(slot, done)
 
     def _progress(self, slot: Slot) -> None:
-        """Request the pushes whose turn has come, and complete the round if all have arrived."""
+        """Request dropped pushes that are next in rank order, and try to complete the round."""
         open_ = slot.open
         if open_ is None:
             return
@@ -152,14 +155,14 @@ class Rounds:
                 self.finish(slot, done)
 
     def apply_global_sum(self, slot: Slot, done: CompletedRound) -> None:
-        """The sum of all machines is here, whatever has been pushed here meanwhile."""
+        """Complete a relay's round with the global sum, discarding any buffered local pushes."""
         for _, nbytes in () if slot.open is None else slot.open.parked.values():
             self.parking.release(nbytes)
         slot.apply_global_sum(done)
         self.finish(slot, done)
 
     def finish(self, slot: Slot, done: CompletedRound) -> None:
-        """A round has its sum: readers get it."""
+        """Queue a completed sum for its readers, or release it if it has none."""
         self._counters["sums"] += 1
         self._egress.enqueue(slot, done)
         if not done.owed:
@@ -169,28 +172,32 @@ class Rounds:
     # -- fewer writers -------------------------------------------------------------------------
 
     def remove_peers(self) -> None:
-        """Ranks are no longer in the plan: all rounds continue without them (E3)."""
+        """Continue all rounds without the ranks that were removed from the plan (E3)."""
         for slot in list(self._state.slots.values()):
             if self._poll_takeover(slot):
                 continue
             policy = slot.unit.policy
             gone = {peer_ for peer_ in slot.peers if not self._state.domain(policy, peer_)}
-            readers = self._state.readers(policy)  # a relay whose last ranks have joined is none
+            readers = self._state.readers(policy)  # excludes relays with only exhausted ranks
             self._egress.drop(slot, slot.remove_peers(gone, readers, self._adder, self.parking))
             if not self._level.is_root_lost(policy, (slot.key, slot.index)):
                 self._progress(slot)
 
     def mark_left(self, ranks: frozenset[int]) -> None:
-        """Members have left. A job that has a running value goes on without them, and no slice of a
-        lost server waits for their reports."""
+        """Stop waiting for takeover reports from ranks that have left the job.
+
+        This applies only to a job with a running value, which continues without them.
+        """
         if ranks != self._state.left and self._state.table.running:
             self._state.left = ranks
             for slot in list(self._state.slots.values()):
                 self._poll_takeover(slot)
 
     def mark_exhausted(self, sender: int) -> None:
-        """Ranks that a peer speaks for have joined. Where all of them have, the peer counts as
-        ABSENT, and reads no more sums (E7)."""
+        """Stop waiting for a peer in the sums for which all of its ranks have called ``join()``.
+
+        The peer counts as ABSENT in those sums and no longer receives them (E7).
+        """
         for slot in list(self._state.slots.values()):
             policy = slot.unit.policy
             ranks = len(self._state.domain(policy, sender)) if policy.kind == SUM else 0
@@ -203,7 +210,7 @@ class Rounds:
             self._progress(slot)
 
     def _poll_takeover(self, slot: Slot) -> bool:
-        """Whether a slot still waits for reports; it may open now that fewer are needed (E4)."""
+        """Try to finish the slot's takeover, and return whether one was in progress (E4)."""
         if slot.gathering is None:
             return False
         self._takeover.try_open(slot)
@@ -231,5 +238,5 @@ class Rounds:
             return f"a mask of {len(header.mask)} bytes, expected {slot.mask_bytes}"
         form = None if header.encoding in NAMES else form_of(wire)
         if form is not None and not form.valid(frame.payload or b""):
-            return "coded numbers that cannot be decoded"
+            return "the compressed payload cannot be decoded"
         return None

@@ -1,11 +1,11 @@
-"""RunningValue: the slice of a tensor that ranks add to at any time (R1 to R3). No I/O, no clock.
+"""The slot of a running value, a tensor that ranks add to asynchronously (R1 to R3). No I/O.
 
-A push is counted if it is its rank's next one, whatever the other ranks do. The answer is the value
-as it is when the answer leaves. So a value has one history, and ``count``, the number of pushes in
-it, orders all answers.
+A push is added if it is the next one of its rank, regardless of the other ranks. The reply carries
+the value at the time of sending. The value thus has a single history, and ``count`` orders all
+replies.
 
-An addition puts the new value into new memory: answers on their way do not change (S3), nor does
-what a reader on this host keeps, for which this server must not use the memory again.
+Each addition writes to a new buffer, so replies in flight never change (S3). Neither does a value
+that a local reader retains in shared memory, which the server must not reuse.
 """
 
 from __future__ import annotations
@@ -32,8 +32,13 @@ if TYPE_CHECKING:
 
 
 class RunningSlot(Slot):
-    """seeded: the root's first push is in it, so that it can be read. answers: the last one of each
-    rank."""
+    """One slice of a running value: each push is added at once and answered with the total.
+
+    Attributes:
+        count: Number of pushes added so far.
+        seeded: Whether the root's first push has been added, so that the value can be read.
+        answers: The latest reply to each rank.
+    """
 
     synchronous = False
     absent_error = "nothing to add to a running value"
@@ -59,16 +64,17 @@ class RunningSlot(Slot):
         self._clocks: dict[int, int] = {}  # by rank: its last push that is in the value
         self._odd = 0  # bit r: the clock of rank r is odd
         self._adopted = False
-        self._waiting: dict[int, int] = {}  # by rank: priority of the answer that it is owed
-        self._kept: dict[int, dict[int, Any]] = {}  # by rank and version: what it reads here
+        self._waiting: dict[int, int] = {}  # by rank: priority of its withheld reply
+        self._kept: dict[int, dict[int, Any]] = {}  # by rank and version: buffers still in use
 
     # -- pushes --------------------------------------------------------------------------------
 
     def clock(self, rank: int, version: int) -> int:
-        """The last push of a rank that is in the value. version: the one that the rank is at.
+        """Return the version of the last push of ``rank`` that the value includes.
 
-        An adopted value says only whether this number is odd. That is enough: the rank has answers
-        to all its pushes but the one that it is at.
+        ``version`` is the one that the rank is pushing now. A value restored after a server failure
+        records only the parity of each clock. That suffices, because all earlier pushes of the rank
+        have been answered.
         """
         known = self._clocks.get(rank)
         if known is None:
@@ -79,7 +85,7 @@ class RunningSlot(Slot):
         return known
 
     def classify(self, rank: int, version: int, all_ranks_write: bool) -> Verdict:
-        """Classify a push (S1)."""
+        """Return whether a push is the rank's next one, a duplicate, or skips a version (S1)."""
         clock = self.clock(rank, version)
         if version <= clock:
             return Verdict.DUPLICATE
@@ -93,7 +99,7 @@ class RunningSlot(Slot):
         parking: ByteBudget,
         order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Add a push that ``classify`` found new."""
+        """Add a push that ``classify`` has accepted to the value."""
         if self._value is None:
             grown = adder.start(self.wire, push.payload)
         else:
@@ -105,7 +111,7 @@ class RunningSlot(Slot):
         self.count += 1
         return Verdict.COUNTED
 
-    # -- answers -------------------------------------------------------------------------------
+    # -- replies -------------------------------------------------------------------------------
 
     def find_awaited(self, writers: tuple[int, ...]) -> tuple[int, ...] | None:
         """Return the root if other ranks are waiting for its first push, otherwise None."""
@@ -129,15 +135,17 @@ class RunningSlot(Slot):
         return self.answer(rank, priority) if self.seeded else None
 
     def reply_to_push(self, rank: int, priority: int, root: int) -> Iterator[CompletedRound]:
-        """A rank's push is in the value. Returns the answers that can be sent now: none before the
-        root's first push, and with that those to all who wait for it."""
+        """Yield the replies that can be sent after a push of ``rank``.
+
+        Replies are withheld until the root's first push, which releases all of them.
+        """
         self._waiting[rank] = priority
         self.seeded |= rank == root
         while self.seeded and self._waiting:
             yield self.answer(*self._waiting.popitem())
 
     def answer(self, rank: int, priority: int = 0) -> CompletedRound:
-        """An answer to the last push of a rank that is in the value; ``read`` fills it."""
+        """Create the reply to a rank's latest push. ``read`` supplies its payload at send time."""
         round_ = OpenRound(self._clocks[rank], None)
         round_.priority = priority
         done = CompletedRound(round_, self._value, 0, 1)
@@ -148,23 +156,26 @@ class RunningSlot(Slot):
         return done
 
     def make_spare(self, rank: int, known: int) -> CompletedRound:
-        """The value for a rank that keeps it for others; an empty answer if nobody has read it yet,
-        or if this rank has it: that with ``known`` pushes."""
+        """Create a reply that gives ``rank`` a backup copy of the value.
+
+        It is empty if the value is not initialized, or if the rank's copy, which includes ``known``
+        pushes, is up to date.
+        """
         fresh = self.seeded and self.count != known
         done = CompletedRound(OpenRound(0, None), self._value if fresh else None, 0, 1)
         done.payload, done.owed = None, {rank}
         return done
 
     def newest(self, done: CompletedRound) -> Any:
-        """The value that an answer would have now; None for an empty one."""
+        """Return the current value as the payload for a reply, or None if the reply is empty."""
         fits = self.seeded and done.nbytes == memoryview(self._value).nbytes
         return self._value if fits else None
 
     def read(self, done: CompletedRound, rank: int, *, here: bool) -> tuple[Any, bytes]:
-        """The value for an answer that leaves now, and the bits that say which clocks are odd.
+        """Return a reply's payload and a bitmask with the parity of each rank's clock.
 
-        here: the rank reads it in this server's memory. It keeps the value until it has one of a
-        later version (E5), and has that when it pushes the next one.
+        If ``here``, the rank reads the value in this server's shared memory, so the buffer is
+        retained. The rank needs it until it has a later version (E5), which its next push confirms.
         """
         if self.newest(done) is None:
             return None, b""
@@ -180,13 +191,13 @@ class RunningSlot(Slot):
 
     @property
     def peers(self) -> set[int]:
-        """Those who have pushed to this slice."""
+        """The peers that have pushed to or read this slice."""
         return {*self._clocks, *self._kept}
 
     def remove_peers(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
     ) -> CompletedRound | None:
-        """Ranks have left the plan. What they have pushed stays (E3)."""
+        """Drop the replies to ranks that left the plan. Their pushes stay in the value (E3)."""
         for rank in gone:
             for about in (self.answers, self._waiting, self._kept):
                 about.pop(rank, None)

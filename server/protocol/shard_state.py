@@ -17,21 +17,21 @@ from gradsum.server.protocol.running_slot import RunningSlot
 from gradsum.server.protocol.slot import Roster, Slot
 
 SLOT_TYPES: Final[Mapping[str, type[Slot]]] = {ROUND: Slot, STATE: RunningSlot}  # by Policy.op
-SAMPLED_ROUNDS: Final = 100  # open rounds that are asked for whom they wait
-MAX_STRAGGLERS: Final = 8  # peers that are named
+SAMPLED_ROUNDS: Final = 100  # open rounds inspected for each heartbeat
+MAX_STRAGGLERS: Final = 8  # peers listed in a heartbeat
 
 
 class ShardState:
-    """Look-ups by key and slice. A slot is created by the first push to it."""
+    """A shard's plan, tensor table and slots. Slots are created on first use."""
 
     def __init__(self) -> None:
         self.plan: Plan | None = None
-        self.epoch = 0  # of the plan in force
+        self.epoch = 0  # version of the current plan
         self.relays: frozenset[int] = frozenset()  # peers that represent several ranks
         self.index = -1
         self.table = Table()
         self.exhausted: set[int] = set()
-        self.left: frozenset[int] = frozenset()  # members of the plan that have left all the same
+        self.left: frozenset[int] = frozenset()  # ranks that left but are still in the plan
         self.slots: dict[tuple[int, int], Slot] = {}
         self._layout: Layout | None = None
         self._rosters: dict[Policy, Roster] = {}
@@ -39,8 +39,7 @@ class ShardState:
         self._readers: dict[Policy, tuple[int, ...]] = {}
 
     def adopt(self, plan: Plan, index: int) -> set[int]:
-        """Put a plan in force after a fence; all slots are dropped (E1). Returns the peers whose
-        process is gone."""
+        """Switch to a new plan after a fence and drop all slots (E1). Return the departed peers."""
         self.slots.clear()
         gone = self._set_plan(plan)
         self.index = index
@@ -48,14 +47,16 @@ class ShardState:
         return gone
 
     def adopt_forced(self, plan: Plan) -> set[int]:
-        """Put a forced epoch in force; all slots stay (E2). Returns the peers whose process is
-        gone: a lost worker, or a relay that may have a successor in its place."""
+        """Switch to a plan issued after a failure, keeping all slots (E2).
+
+        Return the departed peers: lost workers, and lost relays even if they were replaced.
+        """
         if self.plan is None or plan.message.lost != self.plan.message.lost:
             self._layout = plan.layout(self.table)
         return self._set_plan(plan)
 
     def _set_plan(self, plan: Plan) -> set[int]:
-        """Set the plan; returns the peers whose process is not in it, though another one may be."""
+        """Store the plan and return the peers whose process it removes or replaces."""
         before, members = ({}, {}) if self.plan is None else (self.plan.peers, self.plan.members)
         gone = {
             peer
@@ -72,13 +73,13 @@ class ShardState:
         return gone
 
     def extend(self, start: int, specs: tuple[TensorSpec, ...]) -> None:
-        """Append entries to the tensor table, from ``start`` on."""
+        """Append entries to the tensor table, starting at index ``start``."""
         self.table.extend(start, specs)
         if self._layout is not None:
             self._layout.extend()
 
     def mark_exhausted(self, ranks: set[int]) -> None:
-        """Ranks have joined and count as ABSENT (E7)."""
+        """Record that ranks have called ``join()``, so that sums no longer wait for them (E7)."""
         self.exhausted |= ranks
         self._update_rosters()
 
@@ -110,7 +111,7 @@ class ShardState:
         return self._rosters[policy]
 
     def unit(self, key: int) -> Unit | None:
-        """The unit of a key; None if the plan or the table does not have it yet."""
+        """Return the tensor or packed buffer with this key, or None if it is not known yet."""
         return self._layout.units.get(key) if self._layout else None
 
     def slot(self, key: int, index: int) -> Slot | None:
@@ -128,7 +129,7 @@ class ShardState:
             or unit.slices[index].server != self.index
         ):
             raise ProtocolError(
-                f"slice {key}.{index} is not held here", tensor=self.table.name(key)
+                f"slice {key}.{index} is not held by this server", tensor=self.table.name(key)
             )
         slot = self.slots[key, index] = SLOT_TYPES[unit.policy.op](
             unit, index, self.base(unit), self._roster(unit.policy)
@@ -136,14 +137,17 @@ class ShardState:
         return slot
 
     def base(self, unit: Unit) -> int:
-        """The version at which the clocks of a unit start."""
+        """Return the last version of a unit that was completed before the last fence."""
         if self.plan is None:
-            raise ProtocolError("no plan yet")
+            raise ProtocolError("the server has not received a plan yet")
         return self.plan.base(unit.key, self.table)
 
     def members(self, policy: Policy, contributed: Mapping[int, int]) -> int:
-        """The divisor of a round. contributed: for how many ranks each peer's push spoke, which
-        stay in it if they are lost (E3, L3). So do ranks that have joined (E7)."""
+        """Return the number of ranks by which a round's sum is divided to get the mean.
+
+        ``contributed`` maps each peer to the number of ranks in its push. These ranks count even if
+        they were lost since (E3, L3), and so do exhausted ranks (E7).
+        """
         if self.plan is None or policy.kind != SUM:
             return 1
         members = sum(contributed.values())
@@ -153,24 +157,24 @@ class ShardState:
         return members
 
     def domain(self, policy: Policy, peer: int) -> list[int]:
-        """The members of a tensor's domain that a peer speaks for."""
+        """Return the ranks that a peer represents among those that take part in a tensor."""
         plan = self.plan
         if plan is None or peer not in plan.peers or not plan.carries(peer, policy):
             return []
         return [r for r in plan.peers[peer].ranks if policy.concerns(r) and r in plan.members]
 
     def reads(self, policy: Policy, peer: int) -> bool:
-        """Whether a peer gets sums: the machine of a broadcast's root has what it has sent."""
+        """Return whether a peer receives a tensor's results. The sender of a broadcast does not."""
         ranks = () if self.plan is None else self.plan.peers[peer].ranks
         return any(map(policy.concerns, ranks)) and (policy.kind == SUM or policy.root not in ranks)
 
     def reporters(self, policy: Policy) -> set[int]:
-        """Peers that must report their progress before a slice of a lost server opens (E4)."""
+        """Return the peers whose reports are needed to recover a lost server's slice (E4)."""
         peers = () if self.plan is None else self.plan.peers
         return {peer for peer in peers if self.domain(policy, peer)} - self.left
 
     def count_incomplete(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
-        """Slices of open rounds by key, version, and the ranks that have not contributed."""
+        """Count the incomplete slices, grouped by tensor key, version and missing peers."""
         return Counter(
             (self.table.tensor_key(slot.key), slot.base + 1, awaited)
             for slot in self.slots.values()
@@ -178,8 +182,10 @@ class ShardState:
         )
 
     def describe_waits(self) -> dict[str, Any]:
-        """For heartbeats: the number of open rounds, and of the first SAMPLED_ROUNDS those that lack each
-        peer's push, for the peers that most of them wait for."""
+        """Return the number of open rounds and the stragglers that they wait for, for heartbeats.
+
+        Each straggler is listed with the number of sampled rounds that are missing its push.
+        """
         rounds = [slot for slot in self.slots.values() if slot.open is not None]
         lacking: Counter[int] = Counter()
         for slot in rounds[:SAMPLED_ROUNDS]:
@@ -190,7 +196,7 @@ class ShardState:
         }
 
     def writers(self, policy: Policy) -> tuple[int, ...]:
-        """Peers that contribute to each round."""
+        """Return the peers that must contribute to each round."""
         if policy not in self._writers and self.plan is not None:
             self._writers[policy] = tuple(
                 peer
@@ -204,8 +210,11 @@ class ShardState:
         return self._writers.get(policy, ())
 
     def readers(self, policy: Policy) -> tuple[int, ...]:
-        """Peers that receive each sum. Ranks that have joined receive only broadcasts (E7), and the
-        root's machine has them already."""
+        """Return the peers that receive each result.
+
+        Exhausted ranks receive only broadcasts (E7). A broadcast is not sent back to the root's
+        machine.
+        """
         if policy not in self._readers and self.plan is not None:
             self._readers[policy] = (
                 self.writers(policy)

@@ -23,8 +23,15 @@ if TYPE_CHECKING:
 
 
 class Push(NamedTuple):
-    """What a peer contributes. payload None: ABSENT; ranks: how many it speaks for; present: how
-    many of them have pushed; wide: payload has the wider type, see ``PartialSum``."""
+    """One peer's contribution to a round.
+
+    Attributes:
+        payload: The data, or None for an ABSENT push.
+        mask: Bitmask of the tensors that are present in a packed buffer.
+        ranks: Number of ranks that the peer represents.
+        present: Number of those ranks that contributed data.
+        wide: Whether the payload uses the wider dtype; see ``PartialSum``.
+    """
 
     payload: Any
     mask: int = 0
@@ -34,8 +41,14 @@ class Push(NamedTuple):
 
 
 class OpenRound:
-    """One open version of a slice. contributed: by peer, for how many ranks its push spoke. lifted:
-    the sum of this machine is complete, and the one between machines awaited (L1)."""
+    """A version of a slice that is still collecting contributions.
+
+    Attributes:
+        contributed: Number of ranks in the push of each peer.
+        forwarded: Whether a relay has sent its partial sum and awaits the global one (L1).
+        parked: Pushes buffered until they are next in rank order (S6).
+        later: Peers whose early push was dropped and must be requested again (S6).
+    """
 
     __slots__ = (
         "contributed",
@@ -63,14 +76,14 @@ class OpenRound:
         self.later: set[int] = set()
 
     def is_next(self, rank: int) -> bool:
-        """Whether all ranks before ``rank`` have contributed; always true without an order."""
+        """Return whether all lower ranks have contributed, or the order of additions is free."""
         if self.order is None:
             return True
         return all(r in self.contributed for r in self.order if r < rank)
 
 
 class CompletedRound:
-    """A complete version: immutable (S3), kept until no rank can ask for it (S4)."""
+    """The immutable sum of one version (S3), kept until the readers in ``owed`` have it (S4)."""
 
     __slots__ = (
         "exponent",
@@ -101,7 +114,7 @@ class CompletedRound:
     def from_header(
         cls, version: int, payload: Any, header: Header, owed: set[int]
     ) -> CompletedRound:
-        """A sum that a lost server had completed, as one of its readers has kept it (E4)."""
+        """Build a round from a received sum, e.g. a reader's copy after a server failure (E4)."""
         round_ = OpenRound(version, None)
         round_.present = header.present
         round_.mask = int.from_bytes(header.mask, "little")
@@ -123,10 +136,12 @@ class Verdict(enum.Enum):
 
 
 class Roster(NamedTuple):
-    """The peers that take part in the rounds of one policy, under the current plan.
+    """The peers that take part in the rounds of one policy under the current plan.
 
-    order: of additions, if it is fixed (S6). audience: peers that are told when a sum is stable.
-    paced: pushes count as the progress by which peers are compared (F2).
+    Attributes:
+        order: The order of additions, if it is deterministic (S6).
+        audience: The peers to notify once all readers have consumed a sum.
+        paced: Whether pushes count toward the progress that flow control compares (F2).
     """
 
     may_push: frozenset[int]
@@ -138,27 +153,32 @@ class Roster(NamedTuple):
 
 
 class ByteBudget:
-    """The byte budget that all parked frames of a shard share (S6)."""
+    """The memory limit shared by all frames that a shard buffers for later (S6)."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
 
     def reserve(self, nbytes: int) -> bool:
-        """Reserve bytes; False when they do not fit."""
+        """Reserve ``nbytes`` and return True, or return False if that would exceed the limit."""
         if self.used + nbytes > self.limit:
             return False
         self.used += nbytes
         return True
 
     def release(self, nbytes: int) -> None:
-        """Return bytes."""
+        """Return reserved bytes to the budget."""
         self.used -= nbytes
 
 
 class TakeoverState:
-    """Takeover of a lost server's slice: each peer's progress, and the sum that some lack (E4).
-    used: what all ranks have consumed that a peer speaks for."""
+    """The progress of recovering one slice of a lost server (E4).
+
+    Attributes:
+        reports: The last version that each peer has received.
+        used: For each peer, the last version that all of its ranks have consumed.
+        lagging: The readers that are missing the sum being fetched.
+    """
 
     def __init__(self) -> None:
         self.reports: dict[int, int] = {}
@@ -169,8 +189,12 @@ class TakeoverState:
 
 
 class Slot:
-    """The rounds of one slice; ``wire`` is the dtype that is added. While ``gathering`` is set the
-    clocks are unknown, and nothing is counted."""
+    """Accumulates the pushes to one slice, one version at a time.
+
+    ``wire`` is the dtype of the payloads. While ``gathering`` is set, the slice is being recovered
+    from a lost server and accepts no pushes. ``RunningSlot`` overrides the methods that differ for
+    running values.
+    """
 
     synchronous: ClassVar[bool] = True  # all ranks push at the same pace (F2)
     absent_error: ClassVar[str | None] = None  # why an ABSENT push is invalid, if it is
@@ -212,7 +236,7 @@ class Slot:
 
     @property
     def peers(self) -> set[int]:
-        """Those who wait for something of this slice, or for whom it waits."""
+        """The peers that wait for this slot, or that it waits for."""
         found = set() if self.done is None else set(self.done.owed)
         if self.open is not None:
             found |= {*self.open.parked, *self.open.later, *(self.open.order or ())}
@@ -238,7 +262,7 @@ class Slot:
         parking: ByteBudget,
         order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Take a push that ``classify`` found new."""
+        """Add a push that ``classify`` has accepted, or postpone it to preserve rank order."""
         if self.open is None:
             self.open = OpenRound(self.base + 1, order)
         round_ = self.open
@@ -279,8 +303,10 @@ class Slot:
             self._count(round_, rank, push, adder)
 
     def mark_exhausted(self, rank: int, ranks: int, adder: Adder, parking: ByteBudget) -> None:
-        """All ``ranks`` that a peer speaks for have joined, and count as ABSENT (E7); earlier
-        contributions stay."""
+        """Count a peer as ABSENT in the open round, unless it has already contributed (E7).
+
+        ``ranks`` is the number of ranks that it represents, all of which have called ``join()``.
+        """
         if self.open is not None and rank not in self.open.contributed:
             self._count(self.open, rank, Push(None, ranks=ranks), adder)
             self._take_parked(self.open, adder, parking)
@@ -288,8 +314,10 @@ class Slot:
     def remove_peers(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
     ) -> CompletedRound | None:
-        """Peers have left the plan, and what they have contributed stays (E3). Returns the complete
-        round if no reader lacks it now."""
+        """Stop waiting for peers that left the plan, but keep what they have added (E3).
+
+        Return the completed round if no remaining reader needs it.
+        """
         round_ = self.open
         if round_ is not None:
             for rank in gone:
@@ -309,7 +337,7 @@ class Slot:
         return done
 
     def pop_due(self) -> set[int]:
-        """Return, once, the ranks whose push was not kept and whose turn has come (S6)."""
+        """Remove and return the ranks whose dropped push is now next in rank order (S6)."""
         if self.open is None or not self.open.later:
             return set()
         due = {rank for rank in self.open.later if self.open.is_next(rank)}
@@ -317,14 +345,14 @@ class Slot:
         return due
 
     def missing(self, required: tuple[int, ...]) -> tuple[int, ...]:
-        """Required ranks that have not contributed to version base + 1."""
+        """Return the required ranks that have not yet pushed the next version."""
         if self.open is None:
             return required
         here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
         return tuple(rank for rank in required if rank not in here)
 
     def complete(self, members: int, readers: tuple[int, ...]) -> CompletedRound:
-        """Complete the open round: its sum is immutable and is owed to ``readers``."""
+        """Finalize the open round and return its sum, which is retained for ``readers``."""
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
@@ -337,8 +365,10 @@ class Slot:
         return done
 
     def take_partial_sum(self) -> PartialSum | None:
-        """All ranks of this machine have contributed: their sum, None if none pushed. The round
-        stays open until the sum between machines is here."""
+        """Remove and return the sum of this machine's ranks, or None if none pushed data.
+
+        The round stays open until the global sum arrives.
+        """
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
@@ -347,11 +377,14 @@ class Slot:
         return part
 
     def apply_global_sum(self, done: CompletedRound) -> None:
-        """The sum between machines is here."""
+        """Replace a relay's open round with the sum over all machines."""
         self.base, self.open, self.done, self.wants_sum = done.version, None, done, False
 
     def acknowledge(self, rank: int, version: int) -> CompletedRound | None:
-        """The rank no longer needs ``version``; returns the round if no other rank does (S4)."""
+        """Record that ``rank`` has consumed ``version``.
+
+        Return the round if it was the last reader to do so (S4).
+        """
         done = self.done
         if done is None or done.version != version:
             return None
@@ -364,7 +397,7 @@ class Slot:
     # -- replies -------------------------------------------------------------------------------
 
     def make_header(self, done: CompletedRound, epoch: int) -> Header:
-        """Return the header of a sum."""
+        """Return the frame header for a completed sum."""
         mask = done.mask.to_bytes(self.mask_bytes, "little") if self.mask_bytes else b""
         return new_header(
             (

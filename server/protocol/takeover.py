@@ -1,11 +1,10 @@
-"""Takeover: opens slices of a lost server on this one, from what the workers have (E4). No I/O.
+"""Recovery of a lost server's slices from the state that the workers hold (E4). No I/O.
 
-- A slice opens when every rank that it concerns has reported the last version that it has consumed,
-  or is lost.
-- The highest reported version is complete. If some ranks lack it, it is fetched from a rank that
-  has it, unchanged, and sent to the others: a consumed sum is never computed again.
-- Pushes and requests that arrive before then are taken up when it opens (C4).
-- Of a running value, the number of pushes in it takes the place of the version (R3).
+- A slice reopens once each of its ranks has reported the last version it consumed, or is lost.
+- The highest reported version is complete. If some ranks are missing it, it is fetched from a rank
+  that has it and forwarded unchanged: a consumed sum is never recomputed.
+- Pushes and requests that arrive earlier are processed when the slice reopens (C4).
+- For a running value, the number of pushes in it serves as the version (R3).
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from gradsum.server.protocol.slot import CompletedRound, Slot, TakeoverState
 
 
 class Takeover:
-    """Handles the slots that are still ``gathering``."""
+    """Recovers the slots that this server has inherited from a lost one."""
 
     def __init__(self, state: ShardState, level: Level, egress: Egress) -> None:
         self._state = state
@@ -30,7 +29,7 @@ class Takeover:
         self._tell = egress.links.tell
 
     def record_report(self, slot: Slot, rank: int, report: peer.Report) -> None:
-        """Record how far a peer is."""
+        """Record the last version of a slice that a peer has, and try to reopen the slot."""
         self._tell(rank, peer.Reported(slot.key, slot.index))
         gathering = slot.gathering
         if gathering is not None:
@@ -40,7 +39,7 @@ class Takeover:
             self.try_open(slot)
 
     def try_open(self, slot: Slot) -> None:
-        """Open the slot if all peers have reported, or request the sum that some of them lack."""
+        """Once all peers have reported, reopen the slot or fetch the sum that some are missing."""
         gathering, policy = slot.gathering, slot.unit.policy
         wanted = self._state.reporters(policy)
         if gathering is None or not wanted <= gathering.reports.keys():
@@ -59,7 +58,7 @@ class Takeover:
             self._tell(holders[0], peer.Fetch(slot.key, slot.index, version))
 
     def adopt_sum(self, slot: Slot, frame: Frame) -> None:
-        """Open a slot with the sum that was requested for it."""
+        """Reopen a slot with the copy of its last sum that a worker has sent back."""
         header, gathering = frame.header, slot.gathering
         version = slot.reported_version(header)
         if gathering is None or gathering.fetching != (frame.peer, version):
@@ -68,19 +67,19 @@ class Takeover:
         if header.present and not fits(slot.wire, payload, slot.length):
             raise ProtocolError(f"{header} is not a sum of {slot.length} bytes of {slot.wire}")
         if slot.mask_bytes and len(header.mask) != slot.mask_bytes:
-            raise ProtocolError(f"{header} lacks the mask of its packed buffer")
+            raise ProtocolError(f"{header} is missing the mask of its packed buffer")
         done = CompletedRound.from_header(header.version, payload, header, set(gathering.lagging))
         self._open(slot, gathering, header.version, done)
 
     def open_stable(self, slot: Slot, version: int) -> None:
-        """Open a slot whose requested sum is stable, so that no rank keeps or needs it."""
+        """Reopen a slot without the requested sum, which all ranks have consumed and discarded."""
         gathering = slot.gathering
         if gathering is not None and gathering.fetching and gathering.fetching[1] == version:
             self._level.mark_stable(slot, version)
             self._open(slot, gathering, version, None)
 
     def recover(self, rank: int) -> None:
-        """Repeat the requests that a peer has not answered (C5)."""
+        """Resend the requests for sums that a peer has not answered (C5)."""
         for slot in self._state.slots.values():
             fetching = None if slot.gathering is None else slot.gathering.fetching
             if fetching is not None and fetching[0] == rank:

@@ -1,15 +1,14 @@
-"""Adder: the arithmetic of the service (S2).
+"""Accumulators that sum the payloads of a slice (S2).
 
-- The first payload becomes the accumulator if its memory may be written, as that of a received
-  frame may; later payloads are added to it.
-- If readers share memory with this server, or the first payload lies in its sender's memory, the
-  first addition puts the sum into this server's memory. No payload is copied for that.
-- Half types, integers, and floats whose sum overflows are summed in a wider type. If all readers
-  want the mean, it is divided here and rounded once: a mean always fits the type of its numbers,
-  while a sum may not. If readers divided, they would round twice or receive twice the bytes.
-- Other floats are divided by the readers: that is exact enough and shares the work.
-- float32 and half types go to the C kernels first. Those decline a payload that might overflow, so
-  overflow is handled in one place, with numpy.
+- The first payload becomes the accumulator if it is writable, as a received frame is.
+- If readers share memory with this server, or the first payload is in its sender's memory, the
+  first addition writes to this server's memory. This needs no extra copy.
+- Half-precision floats, integers, and floats whose sum overflows are summed in a wider dtype. If
+  all readers want the mean, it is divided here and rounded once: a mean always fits the input
+  dtype, while a sum may not. Dividing on the readers would round twice or double the bytes sent.
+- Other floats are divided by the readers, which is accurate enough and spreads the work.
+- float32 and half precision try the C kernels first. These decline a payload that might overflow,
+  so only the NumPy code handles overflow.
 """
 
 from __future__ import annotations
@@ -44,35 +43,35 @@ BLOCK: Final = 1 << 16  # floats added at once when the sum replaces one of its 
 
 
 class Accumulator(Protocol):
-    """The growing sum of one round of one slice."""
+    """Sums the payloads of one version of one slice."""
 
     def add(self, payload: Any, wide: bool = False) -> None:
-        """Add the next contribution: a buffer of the slice's elements; wide: see ``PartialSum``."""
+        """Add a payload to the sum. If ``wide``, it has the wider dtype; see ``PartialSum``."""
 
     def partial_sum(self) -> PartialSum:
-        """The sum of this machine, for the one between machines; instead of ``finish``."""
+        """Return this machine's sum for a relay to forward. Called instead of ``finish``."""
 
     def finish(self, members: int, mean: bool) -> SumResult:
-        """The sum, or possibly the ``mean`` if all readers want that; the last call."""
+        """Return the final result. If ``mean``, it may already be divided by ``members``."""
 
 
 class _SameDtypeSum:
-    """A sum in the numbers' own type: integers wrap around, floats become infinite."""
+    """Sums in the input dtype. On overflow, integers wrap around and floats become infinite."""
 
     __slots__ = ("_added", "_payload", "_scratch", "_allocate", "_wide", "_wire")
 
     def __init__(self, wire: str, payload: Any, allocate: Allocator, scratch: Array) -> None:
-        """spare: working memory for one block."""
+        """Start the sum with ``payload``. ``scratch`` is working memory for one block."""
         self._wire = wire
         self._allocate = allocate
         self._payload = payload
         self._scratch = scratch
         self._added = False
-        self._wide: Array | None = None  # the sum, once a _Floats has overflowed
+        self._wide: Array | None = None  # the sum, once a _FloatMean has overflowed
 
     def add(self, payload: Any, wide: bool = False) -> None:
         out = before = self._payload
-        if not self._added:  # the sum goes to shared memory, else over the payload, else to new
+        if not self._added:  # prefer shared memory, then the payload, then a new buffer
             view = memoryview(before)
             block = self._allocate(view.nbytes) if view.nbytes else None
             if block is not None:
@@ -126,7 +125,7 @@ class _SameDtypeSum:
 
 
 class _FloatMean(_SameDtypeSum):
-    """The mean of float32 or float64: summed in the own type until a number would overflow."""
+    """Averages float32 or float64, switching to a wider dtype if the sum would overflow."""
 
     __slots__ = ()
 
@@ -147,8 +146,11 @@ class _FloatMean(_SameDtypeSum):
 
 
 def _add_finite(one: Array, other: Array, out: Array, scratch: Array) -> int:
-    """Write the sum to ``out``, which may be ``one``, up to the first block with an overflow.
-    Returns how many numbers were added; the rest of ``one`` is unchanged."""
+    """Add two arrays into ``out``, stopping before the first block that overflows.
+
+    Return the number of elements added. ``out`` may be ``one``, whose remaining elements are
+    unchanged.
+    """
     with np.errstate(over="raise", invalid="ignore"):
         try:
             if out is not one:
@@ -170,7 +172,7 @@ class Adder:
     """Creates the accumulator for a wire dtype."""
 
     def __init__(self, allocate: Allocator = no_shared_memory) -> None:
-        """take: allocates shared memory for sums that readers on this host can map."""
+        """Use ``allocate`` to place sums in shared memory that local readers can map."""
         self._allocate = allocate
         self._blocks: dict[str, HalfConverter] = {}
         self._scratch = np.empty(BLOCK, "f8")
@@ -178,8 +180,15 @@ class Adder:
     def start(
         self, wire: str, payload: Any, mean: bool = False, *, wide: bool = False, turn: int = 0
     ) -> Accumulator:
-        """An accumulator that owns ``payload``. mean: no rank has asked for the sum so far. turn:
-        see ``Coding.encode``."""
+        """Return a new accumulator, which takes ownership of ``payload``.
+
+        Args:
+            wire: The wire dtype.
+            payload: The first contribution.
+            mean: Whether all ranks so far want the mean rather than the sum.
+            wide: Whether the payload has the wider dtype; see ``PartialSum``.
+            turn: Passed to ``Coding.encode`` for compressed tensors.
+        """
         form = None if wire in WIDER else form_of(wire)
         if form is not None:
             return CompressedSum(form, payload, self._allocate, wide=wide, turn=turn)

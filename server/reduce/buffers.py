@@ -1,7 +1,7 @@
-"""Buffers: memory for payloads and sums, shared if readers can map it, else private.
+"""Result types and output buffers for sums, in shared memory if readers can map it.
 
-A received payload may be overwritten. A read-only payload lies in its sender's memory, which does
-not change until the sum is delivered.
+A received payload may be overwritten. A read-only payload is in its sender's memory, which does not
+change until the sum is delivered.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from gradsum.proto.dtypes import size_of
 
 Array = np.ndarray[Any, Any]
 Allocator = Callable[[int], Array | None]
-"""Allocates bytes that readers can map; None if no reader would, or no memory is left."""
+"""Allocates shared memory. Returns None if no reader is local or no memory is left."""
 
 
 class SumResult(NamedTuple):
-    """What readers receive: ``payload * 2**exponent``, which they divide by ``divisor``."""
+    """A finished sum, ``payload * 2**exponent``.
+
+    Readers divide it by ``divisor`` to get the mean.
+    """
 
     payload: Any
     exponent: int
@@ -28,12 +31,14 @@ class SumResult(NamedTuple):
 
 
 make_result: Final[Callable[[tuple[Any, int, int]], SumResult]] = partial(tuple.__new__, SumResult)
-"""Builds a Total from a tuple, without the Python call of its constructor."""
+"""Builds a SumResult from a tuple, without the Python call of its constructor."""
 
 
 class PartialSum(NamedTuple):
-    """The sum of one machine, to be added to those of others. wide: it did not fit the wire type,
-    and is in the next wider one."""
+    """The sum of one machine's ranks.
+
+    If ``wide``, it overflowed the wire dtype and uses ``WIDER``.
+    """
 
     payload: Any
     wide: bool
@@ -50,28 +55,28 @@ WIDER: Final = {
     "int32": "int64",
     "int64": "int64",
 }
-"""By wire type: the type of a sum that does not fit it. An int64 needs two numbers: its upper and
-its lower half. A float64 stays what it is, and a bfloat16 has the range of a float32."""
+"""The dtype for sums that overflow each wire dtype. int64 is split into upper and lower halves, and
+float64 is not widened. bfloat16 needs float64, since it already has the range of float32."""
 
 
 def wider(wire: str) -> tuple[str, int]:
-    """The type of sums that do not fit ``wire``, and how many times its bytes they take."""
+    """Return the dtype for sums that overflow ``wire``, and its size relative to ``wire``."""
     return WIDER[wire], 2 if wire == "int64" else size_of(WIDER[wire]) // size_of(wire)
 
 
 def no_shared_memory(nbytes: int) -> Array | None:
-    """Allocate no shared memory."""
+    """Return None. This is the allocator of a server that does not use shared memory."""
     return None
 
 
 def as_array(payload: Any, dtype: Any) -> Array:
-    """A payload as a one-dimensional array."""
+    """Return a one-dimensional array view of a payload."""
     view = memoryview(payload)
     return np.frombuffer(view, dtype) if view.nbytes else np.empty(0, dtype)
 
 
 def allocate_output(nbytes: int, allocate: Allocator, used: Any = b"") -> Array:
-    """Memory for a sum; this may be that of ``used``, if it is writable."""
+    """Return a buffer for a sum: shared memory, else ``used`` if writable, else a new array."""
     block = allocate(nbytes) if nbytes else None
     if block is not None:
         return block
@@ -81,7 +86,7 @@ def allocate_output(nbytes: int, allocate: Allocator, used: Any = b"") -> Array:
 
 
 def ensure_owned(payload: Any, allocate: Allocator) -> Any:
-    """A payload that is the whole sum: copied if it lies in its sender's memory."""
+    """Return the payload, or a copy if it is a read-only view of its sender's memory."""
     view = memoryview(payload)
     if not view.readonly or not view.nbytes:
         return payload

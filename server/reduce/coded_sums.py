@@ -1,6 +1,6 @@
-"""Sums of coded payloads: added in float32, and coded once for all readers.
+"""Sums of compressed payloads, which are added in float32 and compressed once for all readers.
 
-Workers push plain float32 to the relay of their machine, which codes the machine's sum.
+Workers push uncompressed float32 to their machine's relay, which compresses the partial sum.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from gradsum.server.reduce.buffers import (
 
 
 class CompressedSum:
-    """The sum of one round of one slice."""
+    """Accumulates the compressed payloads of one version of a slice in float32."""
 
     __slots__ = ("_coding", "_first", "_allocate", "_total", "_turn")
 
@@ -34,7 +34,10 @@ class CompressedSum:
         wide: bool = False,
         turn: int = 0,
     ) -> None:
-        """wide: the payload is float32. turn: see ``Coding.encode``."""
+        """Start with ``payload``, which is float32 if ``wide``.
+
+        ``turn`` is for ``Coding.encode``.
+        """
         self._coding = form.coding
         self._allocate = allocate
         self._turn = turn & 0xFFFFFFFF
@@ -60,7 +63,7 @@ class CompressedSum:
                 self._coding.add(coded[here], self._total[here])
 
     def partial_sum(self) -> PartialSum:
-        """The machine's sum, coded like a push."""
+        """Return this machine's sum, compressed in the format of a push."""
         if self._first is None:
             coded = self._coding.encode(self._total, self._turn).reshape(-1)
         else:
@@ -77,7 +80,7 @@ class CompressedSum:
         return SumResult(self._copy_out(coded), 0, 1 if mean else members)
 
     def _copy_out(self, coded: Array) -> Any:
-        """In memory that readers can map, if there is any."""
+        """Copy compressed bytes to an output buffer, in shared memory if available."""
         out = allocate_output(coded.nbytes, self._allocate)
         np.copyto(out, coded)
         return out.data

@@ -30,7 +30,7 @@ BLOCK: Final = 1 << 16  # elements converted at once: few calls, and the data st
 
 
 def _constant(value: int, dtype: str = "u4") -> Array:
-    """An array of one number, which numpy handles much faster than a scalar."""
+    """Return a zero-dimensional array, which NumPy handles much faster than a scalar."""
     return np.array(value, dtype)
 
 
@@ -40,17 +40,17 @@ _SIGN, _MAGNITUDE, _DIGITS = map(_constant, (0x8000, 0x7FFF, 0x8FFFE000))
 
 @cache
 def _float16() -> Array:
-    """The result of ``widen`` for every float16, infinities and NaNs included."""
+    """Return a lookup table of ``widen`` for every float16, including infinities and NaNs."""
     with np.errstate(all="ignore"):
         return np.arange(1 << 16, dtype="u2").view("f2").astype("f4") * np.float32(2.0**-112)
 
 
 class HalfConverter:
-    """Conversions of one half type, and working memory for its sums.
+    """Converts float16 or bfloat16 to and from float32, and owns the scratch buffers.
 
-    The bits of a float16, shifted to their places in a float32, are 2**-112 times the number. They
-    are added and divided in this form, without a table or a branch. Sums are exact nevertheless:
-    the smallest numbers still have 13 more binary digits than a float16.
+    Shifting the bits of a float16 into float32 position yields its value times 2**-112. Values are
+    added and divided in this scaled form, without a table or branch. No precision is lost: even the
+    smallest values keep 13 more bits than a float16.
     """
 
     def __init__(self, wire: str) -> None:
@@ -60,13 +60,13 @@ class HalfConverter:
         self.scale = np.float32(1.0 if bfloat16 else 2.0**-112)
         self._half = _constant((1 << int(self._dropped) - 1) - 1)
         self.wider = np.dtype(WIDER[wire])
-        """Of sums that do not fit."""
+        """The dtype for sums that overflow."""
         self.limit = (2.0 - 2.0**-8) * 2.0**127 if bfloat16 else 65520.0 * 2.0**-112
         """The smallest number that is rounded to infinity."""
         self.total, self.next = np.empty((2, BLOCK), "f4")
 
     def widen(self, bits: Array, out: Array) -> None:
-        """Convert a block of half numbers to float32."""
+        """Convert a block of half-precision values to float32."""
         wide = out.view("u4")
         if self._dropped is _SIXTEEN:
             np.copyto(wide, bits)
@@ -79,7 +79,10 @@ class HalfConverter:
             np.take(_float16(), bits, out=out, mode="clip")
 
     def narrow(self, wide: Array, out: Array) -> None:
-        """Round a block of float32 below ``limit``. Overwrites ``wide`` and ``next``."""
+        """Round float32 values below ``limit`` to half precision.
+
+        Overwrites ``wide`` and ``next``.
+        """
         bits, scratch = wide.view("u4"), self.next[: wide.size].view("u4")
         np.right_shift(bits, self._dropped, out=scratch)
         np.bitwise_and(scratch, _ONE, out=scratch)
@@ -99,11 +102,11 @@ class HalfConverter:
 
 
 class HalfSum:
-    """A sum of half numbers. The latest payload waits for the next one or for the end, so that the
-    sum of two ranks is added, divided and rounded in one pass.
+    """Accumulates float16 or bfloat16 payloads in float32.
 
-    Earlier payloads are summed in ``_partial`` by the kernels, or in ``_wide`` by numpy, which
-    scales them (see ``HalfConverter``). Once numpy has taken a sum over, it finishes it.
+    Adding the latest payload is deferred, so that a sum of two ranks is added, divided and rounded
+    in one pass. Earlier payloads are summed in ``_partial`` by the C kernels, or in ``_wide`` by
+    NumPy, which scales them (see ``HalfConverter``). A sum that falls back to NumPy stays there.
     """
 
     __slots__ = ("_blocks", "_partial", "_size", "_allocate", "_waiting", "_wide")
@@ -127,7 +130,7 @@ class HalfSum:
             self._waiting.append(payload)
 
     def partial_sum(self) -> PartialSum:
-        """Rounded once, unless a number would overflow the type."""
+        """Return this machine's sum in half precision, or in the wider dtype on overflow."""
         if self._wide is None and self._partial is None and len(self._waiting) == 1:
             return PartialSum(ensure_owned(self._waiting[0], self._allocate), False)
         if (rounded := self._round_natively(1)) is not None:
@@ -140,8 +143,11 @@ class HalfSum:
         return PartialSum(wide.astype(self._blocks.wider, copy=False).view(np.uint8).data, True)
 
     def finish(self, members: int, mean: bool) -> SumResult:
-        """A sum that overflows its type is scaled, for readers whose tensors have a wider type than
-        the wire; other readers get infinity."""
+        """Return the sum or mean, rounded to half precision.
+
+        A sum that would overflow is scaled down by a power of two. Readers whose tensors have a
+        wider dtype recover it; the others get infinity.
+        """
         if self._wide is None and self._partial is None and len(self._waiting) == 1:
             return SumResult(ensure_owned(self._waiting[0], self._allocate), 0, members)
         if (rounded := self._round_natively(members if mean else 1)) is not None:
@@ -184,26 +190,26 @@ class HalfSum:
         return out if added else None
 
     def _adopt_partial(self) -> None:
-        """Convert the kernels' partial sum to the wide sum of numpy, which is exact."""
+        """Convert the C kernels' partial sum losslessly to the scaled form that NumPy uses."""
         if self._partial is not None:
             self._partial *= self._blocks.scale
             self._wide, self._partial = self._partial, None
 
     def _fold(self) -> None:
-        """Add the waiting payloads to the wide sum."""
+        """Add the deferred payloads to the high-precision sum with NumPy."""
         self._adopt_partial()
         wide = np.empty(self._size, "f4") if self._wide is None else self._wide
         for start in range(0, self._size, BLOCK):
             total = self._sum(start)
             if total.dtype.itemsize > wide.dtype.itemsize:
-                with np.errstate(invalid="ignore"):  # later blocks may be uninitialised
+                with np.errstate(invalid="ignore"):  # later blocks may be uninitialized
                     wide = wide.astype(total.dtype)
                 self._wide = None if self._wide is None else wide
             wide[start : start + BLOCK] = total
         self._wide, self._waiting = wide, []
 
     def _round(self, out: Array, divisor: int, *, strict: bool = False) -> bool:
-        """Divide and round the sum into ``out``; strict: False if a number overflows the type."""
+        """Divide and round the sum into ``out``. If ``strict``, return False on overflow."""
         self._adopt_partial()
         halves = out.view("u2")
         for start in range(0, self._size, BLOCK):
@@ -216,8 +222,7 @@ class HalfSum:
         return True
 
     def _sum(self, start: int) -> Array:
-        """One block of the sum so far, in float64 if it is too large for float32, as a sum of large
-        bfloat16 numbers can be."""
+        """Return one block of the current sum, in float64 if bfloat16 inputs overflow float32."""
         wide = None if self._wide is None else self._wide[start : start + BLOCK]
         parts = [as_array(each, "u2")[start : start + BLOCK] for each in self._waiting]
         size = min(BLOCK, self._size - start)

@@ -1,5 +1,4 @@
-"""Means of integers: summed in a wider type and divided here, since a sum may overflow the
-integers' own type and a mean never does."""
+"""Integer means, summed in a wider dtype and divided on the server so that they never overflow."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ _LOWER: Final = 0xFFFFFFFF
 
 
 class IntegerMean:
-    """An exact sum of integers."""
+    """Accumulates integers in a wider dtype, so that their sum is exact."""
 
     __slots__ = ("_payload", "_allocate", "_wide", "_wire")
 
@@ -33,7 +32,7 @@ class IntegerMean:
         self._wide: Array | None = None
 
     def _widen(self, payload: Any) -> Array:
-        """Numbers with room for the sum of 65536 ranks; an int64 becomes its two halves."""
+        """Convert a payload to a dtype that can sum 65536 ranks. int64 is split into two halves."""
         given = as_array(payload, self._wire)
         if self._wire == "int64":
             return np.stack((given >> 32, given & _LOWER))
@@ -63,7 +62,7 @@ class IntegerMean:
         )
 
     def finish(self, members: int, mean: bool) -> SumResult:
-        """Means are rounded down; sums wrap around."""
+        """Return the mean, rounded down, or the sum, which wraps around on overflow."""
         if self._wide is None:
             return SumResult(ensure_owned(self._payload, self._allocate), 0, members)
         result = allocate_output(memoryview(self._payload).nbytes, self._allocate)
@@ -80,7 +79,7 @@ class IntegerMean:
 
 
 def _bytes(numbers: Array, allocate: Allocator) -> Any:
-    """The numbers in memory that readers can map."""
+    """Copy an array to an output buffer, in shared memory if available."""
     found = allocate_output(numbers.nbytes, allocate)
     np.copyto(found.view(numbers.dtype), numbers.reshape(-1))
     return found.data

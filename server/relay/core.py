@@ -1,8 +1,7 @@
-"""RelayCore: a relay towards the servers, which is that of a worker (worker/protocol/core.py).
+"""The upstream half of a relay, which acts as a worker (worker/protocol/core.py). No I/O.
 
-It differs in this: the slices of a round become complete one by one, when the ranks here have
-contributed; a sum goes to these ranks, and is acknowledged when all of them have used it (L1, L2).
-No I/O.
+Unlike a worker, it pushes each slice separately, once the local ranks have contributed to it. It
+forwards each sum to those ranks and acknowledges it when all have consumed it (L1, L2).
 """
 
 from __future__ import annotations
@@ -34,7 +33,10 @@ from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
 class MachineRound(UnitRound):
-    """A version of a unit. parts: what this machine pushes, by slice."""
+    """One version of a tensor or packed buffer on a relay.
+
+    ``parts`` has its partial sums by slice.
+    """
 
     __slots__ = ("parts",)
 
@@ -65,7 +67,10 @@ class MachineRound(UnitRound):
 
 
 class RelayCore(Core, Delivery):
-    """The options are those of a Core. ``rank`` is what the servers call this relay."""
+    """The worker protocol as a relay runs it toward the servers.
+
+    ``rank`` is the relay's peer ID, and ``options`` are passed to ``Core``.
+    """
 
     immediate = False
 
@@ -86,31 +91,31 @@ class RelayCore(Core, Delivery):
         self.operations.ranks = ranks = () if peer_ is None else peer_.ranks
         self.operations.lost = tuple(rank for rank in ranks if rank not in event.plan.members)
         for stream in self.operations.streams.values():
-            if not self.operations.concerns(stream.unit.policy):  # all whom it concerns are lost
+            if not self.operations.concerns(stream.unit.policy):  # all of its ranks are lost
                 stream.round = stream.last = None
         super()._adopt(event, now)
 
     def _ready(self, event: PlanSynced, now: float) -> None:
-        """Continue with the reports and sums that have waited for the engine's plan and table."""
+        """Process the reports and sums that were waiting for the engine's plan and tensor table."""
         self._failover.report_all()
         self._open_all(now)
 
     # -- from the ranks here -------------------------------------------------------------------
 
     def _push(self, event: PushPartialSum, now: float) -> None:
-        """The ranks here have contributed to a slice."""
+        """Queue this machine's partial sum of a slice for its server."""
         stream = self.operations.stream(event.key)
         if stream is None or event.version <= stream.base:
             return
         round_ = self._round(stream, event.version)
         flight = round_.flights[event.slice]
-        if flight.phase is Phase.HELD:  # else the sum is here: a lost relay has pushed before
+        if flight.phase is Phase.HELD:  # otherwise a lost relay has already pushed it
             round_.parts[event.slice] = event
             round_.priority = event.priority
             self._sender.enqueue(flight, Trigger.PUSH)
 
     def _round(self, stream: Stream, version: int) -> MachineRound:
-        """The open round, which begins with its first slice."""
+        """Return the stream's open round, creating it for the first slice of a new version."""
         if not isinstance(stream.round, MachineRound) or stream.round.version < version:
             stream.base, stream.last = version - 1, stream.round or stream.last
             stream.round = MachineRound(stream, version)
@@ -126,7 +131,7 @@ class RelayCore(Core, Delivery):
                     self._sender.acknowledge(flight)
 
     def _ask(self, event: QueryRound, now: float) -> None:
-        """A rank waits for a sum."""
+        """Schedule a status query to the server for a sum that a local rank is waiting for."""
         stream = self.operations.stream(event.key)
         if stream is None or event.version <= stream.base:
             return
@@ -136,8 +141,10 @@ class RelayCore(Core, Delivery):
         flight.round.pull_due = now
 
     def _reopen(self, event: Reopened, now: float) -> None:
-        """The successor of a lost relay knows how far its ranks are. Slices of one round may have
-        come to different versions."""
+        """Resume a lost relay's slice at the version that the local ranks have reported.
+
+        Slices of the same tensor may resume at different versions.
+        """
         self.resumed.add((event.key, event.slice))
         stream, plan, header = self.operations.stream(event.key), self.plan, event.header
         if stream is None or plan is None:
@@ -164,8 +171,11 @@ class RelayCore(Core, Delivery):
         self._receiver.replay(event.key, now)
 
     def _resume_round(self, stream: Stream, event: Reopened, now: float) -> None:
-        """Ranks have used a slice's sum, which the lost relay had received; or a broadcast of one
-        of them is stable."""
+        """Restore a slice that the lost relay had completed.
+
+        Either local ranks have consumed its sum, or all readers have received a local rank's
+        broadcast.
+        """
         if stream.last is not None and stream.last.version == event.version:
             round_ = stream.last
         elif event.version > stream.base:
@@ -207,7 +217,7 @@ class RelayCore(Core, Delivery):
         return (UpstreamRootLost(round_.stream.unit.key, flight.slice.number, round_.version),)
 
     def handle_unrequested_sum(self, header: Header) -> None:
-        """A broadcast of another machine, or a sum to which a lost relay has contributed."""
+        """Open a round for an unsolicited result: a remote broadcast, or a lost relay's sum."""
         stream = self.operations.stream(header.key)
         if stream is not None and header.version > stream.base:
             self._round(stream, header.version)

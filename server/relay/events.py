@@ -1,6 +1,6 @@
-"""What the two halves of a relay tell each other. "Above" are the servers, whose sums count.
+"""Events exchanged between a relay's local half (Engine) and its upstream half (RelayCore).
 
-A slice is named by the key of its unit and its number, as in messages.
+As on the wire, a slice is identified by its unit's key and its index.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from gradsum.server.protocol.events import FromUpstream, ToUpstream
 
 @dataclass(slots=True)
 class PushPartialSum(ToUpstream):
-    """All ranks of this machine have contributed: push their sum. The other fields are those of the
-    push's header."""
+    """Request to push the sum of this machine's ranks to a server, with these header fields."""
 
     key: int
     slice: int
@@ -30,7 +29,7 @@ class PushPartialSum(ToUpstream):
 
 @dataclass(slots=True)
 class SumConsumed(ToUpstream):
-    """All ranks of this machine have used a sum."""
+    """Notification that all ranks of this machine have consumed a sum."""
 
     key: int
     slice: int
@@ -39,7 +38,7 @@ class SumConsumed(ToUpstream):
 
 @dataclass(slots=True)
 class QueryRound(ToUpstream):
-    """A rank waits for a round that this machine has done its part of."""
+    """Request to ask the server why a sum that a local rank is waiting for is incomplete."""
 
     key: int
     slice: int
@@ -48,16 +47,20 @@ class QueryRound(ToUpstream):
 
 @dataclass(slots=True)
 class RanksExhausted(ToUpstream):
-    """These ranks of this machine have joined (E7)."""
+    """Notification that these local ranks have run out of data and called ``join()`` (E7)."""
 
     ranks: tuple[int, ...]
 
 
 @dataclass(slots=True)
 class Reopened(ToUpstream):
-    """This relay has taken over a slice from a lost one, and knows how far its ranks are. header,
-    payload: the last sum that one of them has used, None if all others are sure to have it; used:
-    whether all ranks have used it."""
+    """Notification that this relay has recovered a slice of a lost relay at ``version``.
+
+    Attributes:
+        header: Header of the last sum that a local rank consumed, or None if no peer needs it.
+        payload: The data of that sum.
+        used: Whether all local ranks have consumed it.
+    """
 
     key: int
     slice: int
@@ -69,12 +72,12 @@ class Reopened(ToUpstream):
 
 @dataclass(slots=True)
 class PlanSynced(ToUpstream):
-    """The engine has the plan and the table that the core has."""
+    """Notification that both halves of the relay have the same plan and tensor table."""
 
 
 @dataclass(slots=True)
 class UpstreamSum(FromUpstream):
-    """The sum of all machines."""
+    """A slice's sum over all machines, received from a server."""
 
     key: int
     slice: int
@@ -84,7 +87,7 @@ class UpstreamSum(FromUpstream):
 
 @dataclass(slots=True)
 class UpstreamStable(FromUpstream):
-    """All machines have used a sum."""
+    """Notification from a server that all machines have consumed a sum."""
 
     key: int
     slice: int
@@ -93,7 +96,7 @@ class UpstreamStable(FromUpstream):
 
 @dataclass(slots=True)
 class UpstreamMissing(FromUpstream):
-    """The servers still wait for these ranks."""
+    """Notification from a server that a sum is still waiting for these ranks."""
 
     key: int
     slice: int
@@ -103,7 +106,7 @@ class UpstreamMissing(FromUpstream):
 
 @dataclass(slots=True)
 class UpstreamRootLost(FromUpstream):
-    """The root of a broadcast is lost, and its value with it."""
+    """Notification from a server that a broadcast's root was lost before it sent its data."""
 
     key: int
     slice: int

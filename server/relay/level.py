@@ -1,11 +1,11 @@
-"""RelayLevel: what a complete round means on a machine with a relay (L1-L3). No I/O.
+"""The handling of completed rounds on a relay (L1-L3). No I/O.
 
-- The sum of the machine is pushed to the slice's owner. The round stays open until the sum of all
-  machines is back, which then goes to the workers.
-- What a rank has contributed stays in the machine's sum, and in the number of ranks that it speaks
-  for, even if the rank is lost (L3).
-- A sum is acknowledged when all ranks here have used it, and called stable when it is stable above
-  (L1). Until then the ranks keep it, for the successor of a lost relay or server.
+- The machine's partial sum is pushed to the slice's server. The round stays open until the global
+  sum returns, which is then sent to the workers.
+- A rank's contribution stays in the partial sum and in its rank count even if the rank is lost
+  (L3).
+- A sum is acknowledged once all local ranks have consumed it, and is announced as stable once the
+  server says so (L1). Until then the ranks retain it, in case a relay or server fails.
 """
 
 from __future__ import annotations
@@ -43,25 +43,25 @@ NONE: Final = -1
 
 
 class RelayLevel(Level):
-    """The level inside a machine."""
+    """Forwards a machine's partial sums to the servers, and global sums to its workers."""
 
     def __init__(self, state: ShardState) -> None:
         super().__init__(state)
         self.reset()
 
     def reset(self) -> None:
-        """A planned epoch begins: all rounds are over."""
-        self._stable: dict[SliceId, int] = {}  # the last version that is stable above
+        """Discard per-round state when the plan changes at a fence."""
+        self._stable: dict[SliceId, int] = {}  # the last version that is stable upstream
         self._used: dict[SliceId, CompletedRound] = {}  # used by all ranks here, not stable yet
         self._missing: dict[SliceId, tuple[int, tuple[int, ...]]] = {}  # version and ranks
         self._gone: set[SliceId] = set()
 
-    # -- what the engine asks ------------------------------------------------------------------
+    # -- hooks for the engine ------------------------------------------------------------------
 
     def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
         round_ = slot.open
         if round_ is None or (policy.kind == SUM and not slot.roster.required):
-            return super().complete(slot, policy)  # all that it concerns are lost
+            return super().complete(slot, policy)  # all of its ranks are lost
         members = self.state.members(policy, round_.contributed)
         wants_sum, present, mask, priority = (
             slot.wants_sum,
@@ -93,7 +93,7 @@ class RelayLevel(Level):
         return done
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
-        """The relay's own part may be done: then others are missing, as the servers say."""
+        """Return the missing local ranks or, if there are none, those that the server reported."""
         forwarded = slot.open is not None and slot.open.forwarded
         if not forwarded and self._begins_here(policy):
             return super().missing(slot, policy)
@@ -102,13 +102,16 @@ class RelayLevel(Level):
         return (ranks or None) if version == slot.base + 1 else None
 
     def is_root_lost(self, policy: Policy, slice_id: SliceId) -> bool:
-        """The servers decide that for the broadcasts of other machines: they may have the value."""
+        """Return whether a broadcast can never complete because its root is lost.
+
+        For a remote root the server decides, since it may already have the data.
+        """
         return slice_id in self._gone or (
             self._begins_here(policy) and super().is_root_lost(policy, slice_id)
         )
 
     def _begins_here(self, policy: Policy) -> bool:
-        """Whether rounds begin on this machine: not those of a broadcast from another one."""
+        """Return whether local ranks push this tensor, i.e. it is not a remote broadcast."""
         plan = self.state.plan
         return policy.kind == SUM or (plan is not None and policy.root in plan.shards[0].ranks)
 
@@ -130,7 +133,7 @@ class RelayLevel(Level):
         self.actions.append(RanksExhausted(tuple(absent_id(rank, shard) for rank in sorted(here))))
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
-        """Other machines may lack the sum, and the relay that had it is lost."""
+        """Return whether a sum was completed since the fence, as other machines may need it."""
         return version > self.state.base(unit)
 
     def mark_stable(self, slot: Slot, version: int) -> None:
@@ -142,7 +145,7 @@ class RelayLevel(Level):
         used = done is None or not done.owed
         self.actions.append(Reopened(slot.key, slot.index, version, header, payload, used))
 
-    # -- what comes from above -----------------------------------------------------------------
+    # -- events from upstream -----------------------------------------------------------------
 
     def handle_upstream(self, event: FromUpstream, complete: OnSum, stable: OnStable) -> None:
         match event:
@@ -169,7 +172,10 @@ class RelayLevel(Level):
             self._apply_stable(slot, header.version - 1, stable)
 
     def _apply_stable(self, slot: Slot, version: int, stable: OnStable) -> None:
-        """Record that a version is stable above, and announce it unless a rank here lacks it."""
+        """Record that all machines have consumed a version, and notify the local ranks.
+
+        The notification is postponed while a local rank still needs the sum.
+        """
         slice_id = (slot.key, slot.index)
         if version <= self._stable.get(slice_id, NONE):
             return
@@ -181,8 +187,10 @@ class RelayLevel(Level):
 
 
 class UnrecoveredSlices:
-    """The slices that this relay has not taken over yet from a lost one: how far its ranks are is
-    not known. Those of other shards count as such, too, so that they are never reported."""
+    """The set of slices whose progress this relay has not yet recovered from a lost relay.
+
+    It includes the slices of other shards, so that this shard never reports them.
+    """
 
     def __init__(self, engine: Engine, core: RelayCore) -> None:
         self._engine = engine

@@ -1,7 +1,4 @@
-"""Relay: the state machine of a relay, made of an Engine and a Core. No I/O.
-
-``step(event, now) -> actions`` takes the events of both, and passes on what they tell each other.
-"""
+"""The state machine of a relay, which routes events between an Engine and a Core. No I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from gradsum.worker.protocol import events as worker_events
 
 
 class Relay:
-    """engine: for the workers of the machine; core: for the servers."""
+    """Connects ``engine``, which serves local workers, to ``core``, which talks to the servers."""
 
     def __init__(self, engine: Engine, core: RelayCore) -> None:
         self.engine = engine
@@ -28,8 +25,11 @@ class Relay:
         core.operations.unsure = UnrecoveredSlices(engine, core)
 
     def step_local(self, event: Event, now: float) -> list[Any]:
-        """An event of the engine. Plan and table are for the core as well, which has them first:
-        what the engine has kept for them may go on at once."""
+        """Process an event from a local worker or the coordinator, and return the I/O actions.
+
+        Plans and table entries go to the core first, so that the pushes that the engine has
+        buffered for them can be forwarded immediately.
+        """
         first: list[Any] = []
         if isinstance(event, Adopt) and event.above is not None:
             first = self.core.step(worker_events.Adopt(event.above), now)
@@ -39,11 +39,11 @@ class Relay:
         return self._dispatch([*first, *self.engine.step(event, now), *last], now)
 
     def step_upstream(self, event: Any, now: float) -> list[Any]:
-        """An event of the core."""
+        """Process an event from the servers and return the I/O actions."""
         return self._dispatch(self.core.step(event, now), now)
 
     def _dispatch(self, actions: list[Any], now: float) -> list[Any]:
-        """Pass on what is for the other half, until nothing is left; returns the other actions."""
+        """Route actions between engine and core until only I/O actions remain, and return those."""
         waiting, found = deque(actions), []
         layout = self.core.operations.layout
         striped = layout if isinstance(layout, OuterLayout) else None
@@ -61,7 +61,7 @@ class Relay:
 
 
 def _renumber(event: Any, ids: Mapping[SliceId, SliceId]) -> Any:
-    """Return an event with the key and number that its slice has on the other level (L5)."""
+    """Translate an event's slice ID between the local and the upstream numbering (L5)."""
     if not hasattr(event, "slice"):
         return event
     key, number = ids[event.key, event.slice]

@@ -35,7 +35,11 @@ from gradsum.worker.protocol.events import Reconnect
 
 
 class ServersIO:
-    """welcome: what the coordinator has said to this relay; carry_out: for the engine's actions."""
+    """Manages a relay's connections to the servers.
+
+    ``welcome`` returns the coordinator's registration reply, and ``carry_out`` executes the
+    engine's actions.
+    """
 
     def __init__(
         self,
@@ -63,12 +67,12 @@ class ServersIO:
     # -- events --------------------------------------------------------------------------------
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Give an event to the engine; returns those of the actions that are the shard's."""
+        """Pass an event to the relay and return the actions that the shard must execute."""
         if isinstance(event, Reset):
             self._end_job()
             return self._engine.step(event, now)
         welcome = self._welcome()
-        if welcome is None:  # it waits for its place, and speaks for nobody
+        if welcome is None:  # not registered yet, so it represents no ranks
             return self._engine.step(event, now)
         if self._relay is None:
             self._relay = self._make_relay(welcome)
@@ -93,7 +97,7 @@ class ServersIO:
         self._relay = self._servers = None
 
     def _feed(self, event: Any, now: float) -> None:
-        """An event of the servers."""
+        """Process an event from a server and execute the resulting actions."""
         if self._relay is None:
             return
         if isinstance(event, Frame) and event.payload is not None:
@@ -108,7 +112,7 @@ class ServersIO:
         return block.data
 
     def _run_upstream_actions(self, actions: list[Any], now: float) -> list[Action]:
-        """Carry out what concerns the servers; returns the rest."""
+        """Execute the actions on server connections and return the remaining ones."""
         remaining: list[Action] = []
         for action in actions:
             if isinstance(action, Reconnect) and self._servers is not None:
@@ -127,11 +131,11 @@ class ServersIO:
             self._servers.turn(events, now)
 
     def flush(self, now: float) -> float:
-        """Send to the servers. Returns when this is due again."""
+        """Send pending messages to the servers and return the time of the next flush."""
         return math.inf if self._servers is None else self._servers.flush(now)
 
     def describe(self, now: float) -> dict[str, Any]:
-        """For the heartbeat, at which host names of silent servers are looked up again."""
+        """Return statistics for a heartbeat, and resolve unresponsive servers' host names again."""
         above: dict[str, Any] = {"links": {}}
         if self._servers is not None:
             self._servers.follow_addresses(now)

@@ -79,10 +79,10 @@ def test_r3_a_server_may_be_lost_after_a_worker_has_left() -> None:
         (
             {"machines": (Machine(0, (0, 1), (ServerInfo(0, 9, "", "", 1.0),)),)},
             2,
-            "machines",
+            "relays",
             "GRADSUM_LOCAL=off",
         ),
-        ({"members": ((5000, 1),)}, 0, "at most 4096 workers", "in rounds"),
+        ({"members": ((5000, 1),)}, 0, "at most 4096 workers", "omit op"),
         ({}, 2, "rank 7 of a job of 2", "0 to 1"),
     ],
 )

@@ -39,7 +39,7 @@ def test_events_happen_in_order_and_a_clock_without_any_is_stuck() -> None:
         clock.at(when, lambda what=what: seen.append((clock.now, what)))  # type: ignore[misc]
     clock.run(lambda: len(seen) == 3)
     assert seen == [(1.0, "a"), (1.0, "b"), (2.0, "c")]
-    with pytest.raises(Deadlock, match=r"nothing happens after 2\.0"):
+    with pytest.raises(Deadlock, match=r"ran out of events after 2\.0"):
         clock.run(lambda: False)
 
 

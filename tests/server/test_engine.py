@@ -202,7 +202,7 @@ def test_a_message_for_an_unknown_tensor_waits_until_a_deadline():
 def test_a_slice_that_does_not_exist_is_refused_and_harms_nobody(index: int) -> None:
     server = OneServer()
     for record in (peer.Pull(0, index, 1), peer.Report(0, index, 1, 1), release(0, 1, 1)):
-        with pytest.raises(ProtocolError, match="is not held here"):
+        with pytest.raises(ProtocolError, match="is not held by this server"):
             server.say(0, record)
         server.attach(0)
     for rank in (0, 1):

@@ -55,7 +55,7 @@ def r4_what_a_running_value_cannot_be_is_said_at_once(stage: Stage) -> None:
         return gradsum.push_pull(tensor, average=False, name=name, **how)
 
     raises(UsageError, lambda: push(torch.ones(2).half()), "'w'", "push float32")
-    raises(UsageError, lambda: push(torch.ones(5000), compression="int8"), "leave out compression")
+    raises(UsageError, lambda: push(torch.ones(5000), compression="int8"), "disable compression")
     raises(UsageError, lambda: gradsum.declare("v", gradsum.Policy(op="state")), "root=0")
     gradsum.declare("u", gradsum.Policy(op="state", root=9))
     raises(UsageError, lambda: push(torch.ones(2), "u"), "'u'", "rank 9 of a job of 2")
