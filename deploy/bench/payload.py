@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import torch
 
-from gradsum.deploy.bench.numbers import SHIFT, STEP, Numbers
+from gradsum.deploy.bench.pattern import SHIFT, STEP, Numbers
 
 _CHUNK: Final = 1 << 18  # elements to compare at a time: they fit in the processor's cache
 

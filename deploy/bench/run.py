@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy.bench.numbers import MAX_RANKS
+from gradsum.deploy.bench.pattern import MAX_RANKS
 from gradsum.deploy.bench.probe import probe
 from gradsum.deploy.bench.report import Job, report, table
-from gradsum.deploy.launch.scratch_folder import scratch
+from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.progress import Progress
 from gradsum.errors import UsageError
 

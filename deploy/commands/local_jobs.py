@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from gradsum.deploy.launch.scratch_folder import in_use
+from gradsum.deploy.launch.temp_directory import in_use
 from gradsum.errors import ConfigError
 from gradsum.settings.table import Settings
 

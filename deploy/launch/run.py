@@ -45,7 +45,7 @@ from gradsum.deploy.launch.child_processes import (
 )
 from gradsum.deploy.launch.events import Watch
 from gradsum.deploy.launch.output import Console
-from gradsum.deploy.launch.scratch_folder import scratch
+from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport.ports import free_port

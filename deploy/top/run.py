@@ -19,9 +19,9 @@ from typing import Any, Final
 from gradsum.deploy.commands.status import ask
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import coloured, controllable, draw, printable
-from gradsum.deploy.top.follower import Follower
-from gradsum.deploy.top.picture import BARS, PLAIN_BARS, Frame, picture
+from gradsum.deploy.top.render import BARS, PLAIN_BARS, Frame, picture
 from gradsum.deploy.top.screen import Screen, size
+from gradsum.deploy.top.tracker import Follower
 from gradsum.deploy.top.view import View
 from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.transport.keys import keys_of

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.bench.numbers import MAX_RANKS, STEP, Numbers
+from gradsum.deploy.bench.pattern import MAX_RANKS, STEP, Numbers
 from gradsum.deploy.bench.payload import Payload, shapes
 
 WIRES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}

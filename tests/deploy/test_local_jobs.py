@@ -9,7 +9,7 @@ import pytest
 
 from gradsum.config import load
 from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX, with_coordinator
-from gradsum.deploy.launch.scratch_folder import scratch
+from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from gradsum.deploy.commands.status import ask
-from gradsum.deploy.top.follower import Follower
+from gradsum.deploy.top.tracker import Follower
 from gradsum.deploy.top.view import View
 from tests.e2e.daemons import running, until
 from tests.e2e.plain_worker import expected, members, mine, outcomes

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from gradsum.deploy.terminal_text import columns, cut, draw, printable
-from gradsum.deploy.top.attention import notes
-from gradsum.deploy.top.follower import Follower
-from gradsum.deploy.top.picture import PLAIN_BARS, Frame, duration, picture, rate, sparkline
+from gradsum.deploy.top.member_status import notes
+from gradsum.deploy.top.render import PLAIN_BARS, Frame, duration, picture, rate, sparkline
+from gradsum.deploy.top.tracker import Follower
 
 MIB = 1 << 20
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.terminal_text import Line, Span, columns, pad, printable
-from gradsum.deploy.top.attention import daemons, notes
+from gradsum.deploy.top.member_status import daemons, notes
 from gradsum.deploy.top.view import Server, View, Wait, Worker
 from gradsum.ranges import named
 
