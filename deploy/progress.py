@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, TypeVar
 
-from gradsum.deploy.terminal_text import controllable, cut, printable, width
+from gradsum.deploy.terminal_text import cut, printable, supports_ansi, width
 
 DELAY: Final = 2.0
 """Seconds before the progress indicator appears."""
@@ -32,7 +32,7 @@ class Progress:
         self._thread: threading.Thread | None = None
 
     def __enter__(self) -> Progress:
-        if controllable(sys.stderr):
+        if supports_ansi(sys.stderr):
             self._thread = threading.Thread(target=self._run, name="gradsum-progress", daemon=True)
             self._thread.start()
         return self
@@ -57,7 +57,7 @@ class Progress:
 
 def counted(items: Iterable[T], count: int, what: str) -> Iterator[T]:
     """Yield the items while showing a progress count. Uses no thread, so the producer may fork."""
-    start, shown, terminal = time.monotonic(), False, controllable(sys.stderr)
+    start, shown, terminal = time.monotonic(), False, supports_ansi(sys.stderr)
     for number, item in enumerate(items, 1):
         if terminal and time.monotonic() - start > DELAY:
             shown = True

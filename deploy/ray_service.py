@@ -26,7 +26,7 @@ from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.transport import keys
 from gradsum.system.parent_death import end_with_parent
 
-START: Final = 60.0  # seconds for a daemon to listen
+START_TIMEOUT: Final = 60.0  # seconds for a daemon to listen
 GRACE: Final = 10.0  # seconds between SIGTERM and SIGKILL
 
 Files = Mapping[str, str]
@@ -37,10 +37,10 @@ class Service:
     """A handle to a service running on Ray. Pass it to workers; its only secret is the worker
     key."""
 
-    def __init__(self, address: str, worker_keys: Files, owner: _Owner) -> None:
+    def __init__(self, address: str, worker_keys: Files, owner: _ActorGroup) -> None:
         self.address = address
         self._keys = worker_keys
-        self._owner: _Owner | None = owner
+        self._owner: _ActorGroup | None = owner
 
     @contextmanager
     def joined(self, rank: int | None = None, size: int | None = None) -> Iterator[None]:
@@ -55,7 +55,7 @@ class Service:
         import gradsum
         from gradsum.worker.session.global_session import default
 
-        with _folder(self._keys) as keys_folder:
+        with _key_directory(self._keys) as keys_folder:
             place = {"GRADSUM_RANK": rank, "GRADSUM_WORLD_SIZE": size}
             job = {name: str(value) for name, value in place.items() if value is not None}
             job |= {"GRADSUM_COORDINATOR": self.address, "GRADSUM_KEYS": keys_folder}
@@ -108,7 +108,7 @@ def start(
         ConfigError: If Ray is not installed or the resources do not become available.
         Unreachable: If the coordinator or a server fails to start.
     """
-    owner = _Owner(dict(resources or {"CPU": 1}), servers + 1, strategy, timeout)
+    owner = _ActorGroup(dict(resources or {"CPU": 1}), servers + 1, strategy, timeout)
     try:
         with tempfile.TemporaryDirectory(prefix="gradsum-keys-") as name:
             folder = Path(name)
@@ -124,11 +124,11 @@ def start(
     return Service(address, of_role["worker"], owner)
 
 
-class _Owner:
+class _ActorGroup:
     """Owns the service's Ray placement group and actors."""
 
     def __init__(
-        self, resources: dict[str, float], places: int, strategy: str, timeout: float
+        self, resources: dict[str, float], bundles: int, strategy: str, timeout: float
     ) -> None:
         try:
             import ray
@@ -138,11 +138,11 @@ class _Owner:
         self._ray, self._groups = ray, groups
         self._cpus = resources.get("CPU", 0)
         self._actors: list[Any] = []
-        self._group = groups.placement_group([resources] * places, strategy=strategy)
+        self._group = groups.placement_group([resources] * bundles, strategy=strategy)
         if not self._group.wait(timeout):
             groups.remove_placement_group(self._group)
             raise ConfigError(
-                f"Ray has had no room for {places} processes with {resources} ({strategy}) within "
+                f"Ray has had no room for {bundles} processes with {resources} ({strategy}) within "
                 f"{timeout:g} s",
                 hint="`ray status` shows what is free; ask for less, or add nodes",
             )
@@ -173,21 +173,21 @@ class _Daemon:
     """A Ray actor that runs one gradsum daemon and exits if it dies, so that Ray can restart it."""
 
     def __init__(self, command: str, options: tuple[str, ...], files: Files) -> None:
-        self._folder = _folder(files)
-        file = Path(self._folder.name, "address")
+        self._key_directory = _key_directory(files)
+        file = Path(self._key_directory.name, "address")
         host = _own_address()
         bind = f"{host}:0" if command == "coordinator" else host
         words = [sys.executable, "-m", "gradsum", command, "--bind", bind, *options]
         self._process = subprocess.Popen(
-            [*words, "--keys", self._folder.name, "--port-file", str(file)],
+            [*words, "--keys", self._key_directory.name, "--port-file", str(file)],
             env=rank_variables.clean(os.environ),
             preexec_fn=partial(end_with_parent, os.getpid()),
         )
-        end = time.monotonic() + START
+        end = time.monotonic() + START_TIMEOUT
         while not file.exists():
             if self._process.poll() is not None or time.monotonic() > end:
                 self._process.kill()
-                self._folder.cleanup()
+                self._key_directory.cleanup()
                 raise Unreachable(f"gradsum {command} has not started on {host}")
             time.sleep(0.05)
         self._address = file.read_text().strip()
@@ -197,7 +197,7 @@ class _Daemon:
     def _watch(self) -> None:
         self._process.wait()
         if not self._stopping:
-            self._folder.cleanup()
+            self._key_directory.cleanup()
             os._exit(1)
 
     def address(self) -> str:
@@ -210,7 +210,7 @@ class _Daemon:
             self._process.wait(GRACE)
         except subprocess.TimeoutExpired:
             self._process.kill()
-        self._folder.cleanup()  # Ray ends the actor without its exit handlers
+        self._key_directory.cleanup()  # Ray ends the actor without its exit handlers
 
 
 def _own_address() -> str:
@@ -221,7 +221,7 @@ def _own_address() -> str:
     return str(next(n["NodeManagerAddress"] for n in ray.nodes() if n["NodeID"] == here))
 
 
-def _folder(files: Files) -> tempfile.TemporaryDirectory[str]:
+def _key_directory(files: Files) -> tempfile.TemporaryDirectory[str]:
     """Write key files to a new temporary directory that only this user can read."""
     made = tempfile.TemporaryDirectory(prefix="gradsum-keys-")
     Path(made.name, "allowed").mkdir()

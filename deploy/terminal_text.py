@@ -34,14 +34,14 @@ class Span(NamedTuple):
 Line = tuple[Span, ...]
 
 
-def controllable(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
+def supports_ansi(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether the stream is a terminal that understands escape sequences."""
     return stream.isatty() and environ.get("TERM", "dumb") != "dumb"
 
 
-def coloured(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
+def use_color(stream: TextIO, environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether to write colors: not into files and pipes, nor if NO_COLOR is set."""
-    return controllable(stream, environ) and not environ.get("NO_COLOR")
+    return supports_ansi(stream, environ) and not environ.get("NO_COLOR")
 
 
 def width(stream: IO[Any]) -> int:
@@ -52,9 +52,9 @@ def width(stream: IO[Any]) -> int:
         return 80
 
 
-def paint(text: str, style: str, *, colour: bool) -> str:
+def paint(text: str, style: str, *, color: bool) -> str:
     """Wrap a string in the ANSI codes of ``style`` if color is enabled."""
-    return f"\033[{STYLES[style]}m{text}\033[0m" if colour and style else text
+    return f"\033[{STYLES[style]}m{text}\033[0m" if color and style else text
 
 
 def printable(text: object, keep: str = "") -> str:
@@ -62,7 +62,7 @@ def printable(text: object, keep: str = "") -> str:
     return "".join(c if c.isprintable() or c in keep else "?" for c in str(text))
 
 
-def lines_of(texts: Iterable[str]) -> str:
+def join_printable(texts: Iterable[str]) -> str:
     """Join lines with newlines, replacing their unprintable characters."""
     return "\n".join(map(printable, texts))
 
@@ -100,13 +100,13 @@ def pad(text: str, width: int, *, right: bool = False) -> str:
     return blank + text if right else text + blank
 
 
-def draw(line: Iterable[Span], width: int, *, colour: bool) -> str:
+def draw(line: Iterable[Span], width: int, *, color: bool) -> str:
     """Render styled spans as one line of at most ``width`` columns."""
     parts = []
     for text, style in line:
         shown = cut(text, width)
         width -= columns(shown)
-        parts.append(paint(shown, style, colour=colour) if shown else "")
+        parts.append(paint(shown, style, color=color) if shown else "")
         if shown != text:
             break
     return "".join(parts).rstrip(" ")

@@ -77,7 +77,7 @@ def run(
     if processes > 1:
         return _supervise(shards, settings.http, relay=relay)
     keep_freed_memory()
-    open_files.take_all()
+    open_files.raise_soft_limit()
     if jobs:
         one = replace(settings, launcher=uuid.uuid4().hex)  # no job gets two servers of one agent
 

@@ -17,8 +17,8 @@ def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def doubts(**env: str) -> list[str]:
-    return list(load({}, env).doubts())
+def variable_warnings(**env: str) -> list[str]:
+    return list(load({}, env).variable_warnings())
 
 
 def test_kubernetes_names_variables_after_its_services() -> None:
@@ -34,18 +34,23 @@ def test_kubernetes_names_variables_after_its_services() -> None:
             f"{tcp}_PORT": "7700",
             f"{tcp}_ADDR": "10.0.0.1",
         }
-        assert doubts(**env) == []
-    assert len(doubts(GRADSUM_COORDINATOR_PORT="7700")) == 1, "no service has that"
+        assert variable_warnings(**env) == []
+    assert len(variable_warnings(GRADSUM_COORDINATOR_PORT="7700")) == 1, "no service has that"
 
 
 def test_what_changes_training_elsewhere_is_said_with_what_does_it_here() -> None:
-    (said,) = doubts(BYTEPS_ENABLE_ASYNC="1")
+    (said,) = variable_warnings(BYTEPS_ENABLE_ASYNC="1")
     assert said.startswith("BYTEPS_ENABLE_ASYNC has no effect on gradsum; a step waits for all")
-    assert doubts(HOROVOD_FUSION_THRESHOLD="1") == [
+    assert variable_warnings(HOROVOD_FUSION_THRESHOLD="1") == [
         "HOROVOD_FUSION_THRESHOLD has no effect on gradsum; set GRADSUM_PACK_BYTES"
     ]
-    assert doubts(HOROVOD_FUSION_THRESHOLD="1", GRADSUM_PACK_BYTES="2M") == [], "has been done"
-    assert doubts(BYTEPS_ENABLE_ASYNC="0", HOROVOD_TIMELINE="", HOROVOD_CYCLE_TIME="3") == []
+    assert variable_warnings(HOROVOD_FUSION_THRESHOLD="1", GRADSUM_PACK_BYTES="2M") == [], (
+        "has been done"
+    )
+    assert (
+        variable_warnings(BYTEPS_ENABLE_ASYNC="0", HOROVOD_TIMELINE="", HOROVOD_CYCLE_TIME="3")
+        == []
+    )
 
 
 def test_the_page_on_porting_says_the_same() -> None:
@@ -57,5 +62,5 @@ def test_the_page_on_porting_says_the_same() -> None:
 
 
 def test_other_case_is_a_misspelling() -> None:
-    (said,) = doubts(GRADSUM_slice_bytes="7")
+    (said,) = variable_warnings(GRADSUM_slice_bytes="7")
     assert said.endswith("; did you mean GRADSUM_SLICE_BYTES?")

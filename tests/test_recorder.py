@@ -15,7 +15,14 @@ import pytest
 
 from gradsum.errors import ConfigError
 from gradsum.tracing.flight import Round, Waiting
-from gradsum.tracing.recorder import EVENTS, KEPT, PATIENCE, PAUSE, FlightRecorder, default_folder
+from gradsum.tracing.recorder import (
+    EVENTS,
+    MAX_FILES,
+    STALL_INTERVAL,
+    WRITE_TIMEOUT,
+    FlightRecorder,
+    default_folder,
+)
 
 ABOUT: dict[str, Any] = {"coordinator": "c", "job": "j", "epoch": 3, "members": ((0, 7), (1, 8))}
 
@@ -125,15 +132,15 @@ def test_without_the_setting_files_go_to_a_folder_of_this_user_and_stay_few(
     (folder,) = temporary.iterdir()
     assert folder == default_folder()
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
-    for age in range(KEPT + 5):
+    for age in range(MAX_FILES + 5):
         old = folder / f"worker-0-old-{age}.jsonl"
         old.write_text("")
         os.utime(old, (1000 - age, 1000 - age))
     written(recorder)
     left = {path.name for path in folder.iterdir()}
-    assert len(left) == KEPT
+    assert len(left) == MAX_FILES
     assert "worker-0-old-0.jsonl" in left
-    assert f"worker-0-old-{KEPT + 4}.jsonl" not in left
+    assert f"worker-0-old-{MAX_FILES + 4}.jsonl" not in left
     assert any("old" not in name for name in left)
 
 
@@ -195,19 +202,21 @@ def test_a_disk_that_hangs_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.M
     go.set()
     assert recorder._writer is not None
     recorder._writer.join(20)
-    assert (begun, took < PATIENCE + 1.0) == (1, True)
+    assert (begun, took < WRITE_TIMEOUT + 1.0) == (1, True)
     assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_a_stall_is_written_once_and_slow_rounds_now_and_then() -> None:
     recorder = FlightRecorder("worker", None)
     assert recorder.stalled(since=100.0, now=105.0)
-    assert not recorder.stalled(since=100.0, now=105.0 + 2 * PAUSE), "the same stall"
+    assert not recorder.stalled(since=100.0, now=105.0 + 2 * STALL_INTERVAL), "the same stall"
     assert not recorder.stalled(since=106.0, now=111.0), "another one at once"
-    assert recorder.stalled(since=106.0, now=105.0 + PAUSE)
-    assert not recorder.told(105.5 + PAUSE), "the others wait for the same"
-    assert recorder.told(110.0 + PAUSE)
-    assert not recorder.stalled(since=109.0 + PAUSE, now=114.0 + PAUSE), "it has been written"
+    assert recorder.stalled(since=106.0, now=105.0 + STALL_INTERVAL)
+    assert not recorder.told(105.5 + STALL_INTERVAL), "the others wait for the same"
+    assert recorder.told(110.0 + STALL_INTERVAL)
+    assert not recorder.stalled(since=109.0 + STALL_INTERVAL, now=114.0 + STALL_INTERVAL), (
+        "it has been written"
+    )
 
 
 def test_what_was_asked_for_is_given_once() -> None:

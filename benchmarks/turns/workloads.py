@@ -19,7 +19,7 @@ from benchmarks import floor, small_models, training
 from benchmarks.turns.spec import Spec
 from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
 from gradsum.deploy.bench.payload import Payload, shapes
-from gradsum.deploy.commands.status import ask_now
+from gradsum.deploy.commands.status import fetch_status
 from gradsum.scheduler.estimator.profiles import profile
 from gradsum.worker import api, wrappers
 from gradsum.worker.session.global_session import default
@@ -46,7 +46,7 @@ class Workload(ABC):
 
     def read_status(self) -> dict[str, Any]:
         """Return the status of gradsum's coordinator."""
-        return ask_now(default.get().session.settings, 30.0)
+        return fetch_status(default.get().session.settings, 30.0)
 
 
 class Sum(Workload):

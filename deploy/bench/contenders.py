@@ -44,7 +44,7 @@ class Contender(NamedTuple):
     after: Callable[[], None] = _nothing
 
 
-class Form(Protocol):
+class TensorSet(Protocol):
     """The kind of tensors to sum, and how gradsum sums them."""
 
     contender: Contender
@@ -53,7 +53,7 @@ class Form(Protocol):
         """Return the current tensors. Later calls may return other objects."""
 
 
-class Raw:
+class PlainTensors:
     """Plain tensors, summed in place by one ``push_pull`` of the list."""
 
     def __init__(self, counts: Sequence[int], compression: Compressor) -> None:
@@ -98,8 +98,8 @@ class Gradients:
             self._optimizer.step()
 
 
-FORMS: Final[Mapping[str, Callable[[Sequence[int], Compressor], Form]]] = MappingProxyType(
-    {"tensors": Raw, "gradients": Gradients}
+FORMS: Final[Mapping[str, Callable[[Sequence[int], Compressor], TensorSet]]] = MappingProxyType(
+    {"tensors": PlainTensors, "gradients": Gradients}
 )
 
 
@@ -108,7 +108,7 @@ def gloo(tensors: Tensors) -> None:
     _wait([dist.all_reduce(tensor, async_op=True) for tensor in tensors])
 
 
-class Buckets:
+class GlooBuckets:
     """The communication of DistributedDataParallel over Gloo, without a backward pass.
 
     Tensors are copied to buckets, the last tensors first. A bucket that holds 25 MiB is reduced

@@ -35,14 +35,14 @@ _LIMITS: Final = {"fp16": 2048, "bf16": 256}
 """Wire type -> the number up to which it holds all integers exactly."""
 
 
-class Numbers(NamedTuple):
+class SumPattern(NamedTuple):
     """The prime moduli of the benchmark's test pattern: P for base values and S for stamps."""
 
     bases: int
     stamps: int
 
     @classmethod
-    def of(cls, wire: str, size: int) -> Numbers:
+    def of(cls, wire: str, size: int) -> SumPattern:
         """Return the primes for sums over ``size`` ranks. Raise ValueError if these sums would not
         be exact."""
         if not 1 <= size <= MAX_RANKS[wire]:

@@ -7,17 +7,17 @@ from typing import Final, NamedTuple
 
 import torch
 
-from gradsum.deploy.bench.pattern import SHIFT, STEP, Numbers
+from gradsum.deploy.bench.pattern import SHIFT, STEP, SumPattern
 
 _CHUNK: Final = 1 << 18  # elements to compare at a time: they fit in the processor's cache
 
 
-class Wrong(NamedTuple):
+class Mismatch(NamedTuple):
     """The number of wrong elements of one rank in one round, and the first of them."""
 
     elements: int
     tensor: int = -1
-    place: int = -1
+    offset: int = -1
     got: float = 0.0
     expected: float = 0.0
 
@@ -35,9 +35,9 @@ class Payload:
     """
 
     def __init__(self, counts: Sequence[int], rank: int, size: int, wire: str = "fp32") -> None:
-        self._numbers = Numbers.of(wire, size)
-        places = torch.arange(max(counts) + SHIFT * len(counts))
-        base = places.mul_(STEP).remainder_(self._numbers.bases).to(torch.float32)
+        self._numbers = SumPattern.of(wire, size)
+        indices = torch.arange(max(counts) + SHIFT * len(counts))
+        base = indices.mul_(STEP).remainder_(self._numbers.bases).to(torch.float32)
         self._rank = rank
         self._size = size
         self._bases = [base[SHIFT * t :][:count] for t, count in enumerate(counts)]
@@ -47,9 +47,11 @@ class Payload:
         for t, (tensor, base) in enumerate(zip(tensors, self._bases, strict=True)):
             torch.add(base, self._numbers.stamp(self._rank, round_number, t), out=tensor)
 
-    def check(self, tensors: Sequence[torch.Tensor], round_number: int, divisor: int = 1) -> Wrong:
+    def check(
+        self, tensors: Sequence[torch.Tensor], round_number: int, divisor: int = 1
+    ) -> Mismatch:
         """Compare every element with the sum over all ranks, divided once in float32."""
-        first, elements = Wrong(0), 0
+        first, elements = Mismatch(0), 0
         for t, (tensor, base) in enumerate(zip(tensors, self._bases, strict=True)):
             stamps = sum(self._numbers.stamp(r, round_number, t) for r in range(self._size))
             for start in range(0, len(tensor), _CHUNK):
@@ -62,6 +64,6 @@ class Payload:
                 bad = (got != expected).nonzero().flatten()
                 if not elements:
                     i = int(bad[0])
-                    first = Wrong(0, t, start + i, got[i].item(), expected[i].item())
+                    first = Mismatch(0, t, start + i, got[i].item(), expected[i].item())
                 elements += len(bad)
         return first._replace(elements=elements)

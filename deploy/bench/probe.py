@@ -21,10 +21,10 @@ from gradsum.proto.transport.stream_probe import StreamProbe, send_stream
 _SECONDS: Final = 0.5  # duration of the TCP stream
 _MEMORY: Final = 64 << 20  # bytes to copy and to add
 _REPEATS: Final = 5  # measurements of memory, of which the median counts
-_ENDING: Final = 10.0  # seconds for the sender to exit
+_EXIT_TIMEOUT: Final = 10.0  # seconds for the sender to exit
 
 
-class Probe(NamedTuple):
+class MachineRates(NamedTuple):
     """The measured TCP, memory copy and addition throughput of this machine, in GB/s."""
 
     stream_gb_per_second: float
@@ -32,11 +32,11 @@ class Probe(NamedTuple):
     add_gb_per_second: float
 
 
-def probe() -> Probe:
+def probe() -> MachineRates:
     """Measure all rates, which takes about a second. Raises Unreachable if the stream fails."""
     source = np.ones(_MEMORY // 4, dtype=np.float32)
     target = source.copy()
-    return Probe(
+    return MachineRates(
         stream_rate(_SECONDS) / 1e9,
         _memory_rate(lambda: np.copyto(target, source)) / 1e9,
         _memory_rate(lambda: np.add(target, source, out=target)) / 1e9,
@@ -50,7 +50,7 @@ def stream_rate(seconds: float) -> float:
         with subprocess.Popen([sys.executable, *words], stderr=subprocess.DEVNULL) as sender:
             try:
                 found = receiver.rate()
-                sender.wait(_ENDING)
+                sender.wait(_EXIT_TIMEOUT)
                 return found
             finally:
                 sender.kill()

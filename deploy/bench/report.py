@@ -24,7 +24,7 @@ _PROBES: Final = {
 }
 
 
-class Job(NamedTuple):
+class BenchConfig(NamedTuple):
     """The measured configuration.
 
     Attributes:
@@ -42,7 +42,7 @@ class Job(NamedTuple):
     rounds: int  # without the warm-up
 
 
-class Figures(NamedTuple):
+class TimingStats(NamedTuple):
     """The results of one contender: times in seconds, goodput in 10^9 bytes per second.
 
     Attributes:
@@ -56,15 +56,15 @@ class Figures(NamedTuple):
     rounds: tuple[float, ...]
 
 
-def figures(seconds: Sequence[float], total_bytes: int) -> Figures:
+def figures(seconds: Sequence[float], total_bytes: int) -> TimingStats:
     """Compute the median, nearest-rank percentiles and goodput from the round times."""
     ordered = sorted(seconds)
     median = statistics.median(ordered)
     p50, p99 = (ordered[math.ceil(part * len(ordered)) - 1] for part in (0.5, 0.99))
-    return Figures(median, p50, p99, total_bytes / median / 1e9, tuple(seconds))
+    return TimingStats(median, p50, p99, total_bytes / median / 1e9, tuple(seconds))
 
 
-def link_bytes(name: str, job: Job) -> float:
+def link_bytes(name: str, job: BenchConfig) -> float:
     """Return the bytes per round that one rank's link carries in each direction."""
     if name in TITLES:
         return 2 * (job.workers - 1) / job.workers * job.total_bytes
@@ -72,7 +72,7 @@ def link_bytes(name: str, job: Job) -> float:
 
 
 def report(
-    job: Job, measured: Mapping[str, Any], probe: Mapping[str, float] | None = None
+    job: BenchConfig, measured: Mapping[str, Any], probe: Mapping[str, float] | None = None
 ) -> dict[str, Any]:
     """Return the report for ``--json``.
 
@@ -125,11 +125,11 @@ def table(found: Mapping[str, Any]) -> str:
     over = ", ".join(f"{kind} x {n}" for kind, n in sorted(used.items())) or found["transport"]
     rows = [_HEAD, *(_row(name, found[name]) for name in found["wrong_elements"])]
     size = f"{found['bytes'] / 1e6:g} MB" if found["bytes"] >= 1e5 else f"{found['bytes']} bytes"
-    machines = [_many(found["workers"], "worker")]
-    machines += [_many(found["servers"], "server")] if found["servers"] else []
+    machines = [_pluralize(found["workers"], "worker")]
+    machines += [_pluralize(found["servers"], "server")] if found["servers"] else []
     lines = [
         f"push-pull: {', '.join(machines)}, {size} of float32 in "
-        + _many(found["tensors"], "tensor"),
+        + _pluralize(found["tensors"], "tensor"),
         f"form {found['form']}, wire {found['wire']}, transport {over}; "
         f"{found['rounds']} rounds after {found['warmup']} of warm-up",
         *(f"{row[0]:8}" + "".join(f"{cell:>12}" for cell in row[1:]) for row in rows),
@@ -161,7 +161,7 @@ def _row(name: str, row: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _many(number: int, what: str) -> str:
+def _pluralize(number: int, what: str) -> str:
     return f"{number} {what}" + ("" if number == 1 else "s")
 
 

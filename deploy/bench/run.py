@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from gradsum.deploy.bench.pattern import MAX_RANKS
 from gradsum.deploy.bench.probe import probe
-from gradsum.deploy.bench.report import Job, report, table
+from gradsum.deploy.bench.report import BenchConfig, report, table
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.progress import Progress
 from gradsum.errors import UsageError
@@ -29,7 +29,7 @@ _MAX_MB: Final = 1_000_000
 _AGAINST: Final = {"gloo": ("--gloo",), "ddp": ("--ddp",), "both": ("--gloo", "--ddp")}
 _TRANSPORT: Final = "GRADSUM_TRANSPORT"
 
-_MORE: Final = """\
+_EPILOG: Final = """\
 figures:
   goodput   bytes of one rank's float32 tensors, divided by the median time of a round
   of link   rate of one rank's link in each direction, divided by the measured rate of a TCP stream
@@ -53,20 +53,20 @@ with its --node-rank. Rank 0 prints the table, without link shares:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``gradsum bench`` to the parser."""
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.epilog = _MORE
+    parser.epilog = _EPILOG
     add = parser.add_argument
     add("what", choices=["push-pull"], help="what to measure")
-    add("--workers", type=_whole(1, MAX_RANKS["fp32"]), default=2, help="workers (default 2)")
-    add("--servers", type=_whole(1, 1000), default=1, help="servers (default 1)")
+    add("--workers", type=_int_between(1, MAX_RANKS["fp32"]), default=2, help="workers (default 2)")
+    add("--servers", type=_int_between(1, 1000), default=1, help="servers (default 1)")
     add(
         "--mb",
         type=_megabytes,
         default=100.0,
         help="float32 data per worker and round, in 10^6 bytes (default 100)",
     )
-    add("--tensors", type=_whole(1, 10_000), default=16, help="equal tensors (default 16)")
-    add("--rounds", type=_whole(1, 1_000_000), default=20, help="timed rounds (default 20)")
-    add("--warmup", type=_whole(0, 1_000_000), default=3, help="rounds that are not timed")
+    add("--tensors", type=_int_between(1, 10_000), default=16, help="equal tensors (default 16)")
+    add("--rounds", type=_int_between(1, 1_000_000), default=20, help="timed rounds (default 20)")
+    add("--warmup", type=_int_between(0, 1_000_000), default=3, help="rounds that are not timed")
     add(
         "--form",
         choices=["tensors", "gradients"],
@@ -86,11 +86,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="compare in the same processes with all-reduce of torch.distributed over Gloo, with "
         "buckets of 25 MiB as in DistributedDataParallel, or with both",
     )
-    add("--timeout", type=_whole(1, 86_400), default=600, help="time limit of the run in seconds")
+    add(
+        "--timeout",
+        type=_int_between(1, 86_400),
+        default=600,
+        help="time limit of the run in seconds",
+    )
     add("--json", action="store_true", help="print all figures and rounds as JSON")
 
 
-def _whole(low: int, high: int) -> Any:
+def _int_between(low: int, high: int) -> Any:
     def read(text: str) -> int:
         try:
             value = int(text)
@@ -143,8 +148,8 @@ def run(args: argparse.Namespace) -> int:
     return 1 if wrong else 0
 
 
-def _job(args: argparse.Namespace, total_bytes: int) -> Job:
-    return Job(
+def _job(args: argparse.Namespace, total_bytes: int) -> BenchConfig:
+    return BenchConfig(
         workers=args.workers,
         servers=args.servers,
         total_bytes=total_bytes,

@@ -31,16 +31,16 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from gradsum.deploy.bench.contenders import FORMS, WIRES, Buckets, Contender, Form, gloo
-from gradsum.deploy.bench.payload import Payload, Wrong, shapes
-from gradsum.deploy.bench.report import Job, report, table
+from gradsum.deploy.bench.contenders import FORMS, WIRES, Contender, GlooBuckets, TensorSet, gloo
+from gradsum.deploy.bench.payload import Mismatch, Payload, shapes
+from gradsum.deploy.bench.report import BenchConfig, report, table
 from gradsum.worker import api
 from gradsum.worker.session.global_session import default
 
 _GLOO_TIMEOUT: Final = timedelta(seconds=120)  # for Gloo's collectives
 
 
-class Usage(NamedTuple):
+class CpuUsage(NamedTuple):
     """Page fault and CPU time counters, or the difference between two readings.
 
     They are read immediately around the timed operation. The machine-wide counters have a
@@ -53,19 +53,19 @@ class Usage(NamedTuple):
     machine_seconds: float
 
     @classmethod
-    def now(cls) -> Usage:
+    def now(cls) -> CpuUsage:
         """Read the current page fault and CPU time counters."""
         own = resource.getrusage(resource.RUSAGE_SELF)
         times = psutil.cpu_times()
         every = sum(times) - times.guest - times.guest_nice  # counted under user and nice, too
         return cls(own.ru_minflt, own.ru_utime + own.ru_stime, times.idle + times.iowait, every)
 
-    def since(self, before: Usage) -> Usage:
+    def since(self, before: CpuUsage) -> CpuUsage:
         """Return the difference from an earlier reading."""
-        return Usage(*(b - a for a, b in zip(before, self, strict=True)))
+        return CpuUsage(*(b - a for a, b in zip(before, self, strict=True)))
 
 
-class Measured(NamedTuple):
+class RankResults(NamedTuple):
     """One rank's results, a row per contender."""
 
     seconds: torch.Tensor  # float64 [contenders, rounds]
@@ -73,7 +73,7 @@ class Measured(NamedTuple):
     wrong: torch.Tensor  # int64 [contenders]
 
 
-class Total(NamedTuple):
+class JobResults(NamedTuple):
     """The job's results, a row per contender."""
 
     seconds: torch.Tensor  # float64 [contenders, rounds]: the slowest rank's
@@ -86,42 +86,42 @@ def measure(
     tensors: Callable[[], Sequence[torch.Tensor]],
     payload: Payload,
     rounds: int,
-) -> Measured:
+) -> RankResults:
     """Time and verify all rounds, alternating between the implementations under benchmark."""
     seconds = torch.zeros(len(contenders), rounds, dtype=torch.float64)
-    usage = torch.zeros(len(contenders), rounds, len(Usage._fields), dtype=torch.float64)
+    usage = torch.zeros(len(contenders), rounds, len(CpuUsage._fields), dtype=torch.float64)
     wrong = torch.zeros(len(contenders), dtype=torch.int64)
     for n in range(rounds):
         for row, (name, contender) in enumerate(contenders.items()):
             held = tensors()
             payload.fill(held, n)
             api.barrier()
-            before = Usage.now()
+            before = CpuUsage.now()
             start = time.perf_counter()
             contender.reduce(held)
             seconds[row, n] = time.perf_counter() - start
-            usage[row, n] = torch.tensor(Usage.now().since(before), dtype=torch.float64)
+            usage[row, n] = torch.tensor(CpuUsage.now().since(before), dtype=torch.float64)
             result = payload.check(tensors(), n, contender.divisor)
             if result.elements and not wrong[row]:
-                _complain(name, n, result)
+                _report_mismatch(name, n, result)
             wrong[row] += result.elements
             contender.after()
-    return Measured(seconds, usage, wrong)
+    return RankResults(seconds, usage, wrong)
 
 
-def _complain(name: str, n: int, wrong: Wrong) -> None:
+def _report_mismatch(name: str, n: int, wrong: Mismatch) -> None:
     print(
         f"{name}, round {n}: {wrong.elements} wrong elements on rank {api.rank()}; the first is "
-        f"element {wrong.place} of tensor {wrong.tensor}: {wrong.got}, not {wrong.expected}",
+        f"element {wrong.offset} of tensor {wrong.tensor}: {wrong.got}, not {wrong.expected}",
         file=sys.stderr,
         flush=True,
     )
 
 
-def combine(mine: Measured, warmup: int = 0) -> Total:
+def combine(mine: RankResults, warmup: int = 0) -> JobResults:
     """Combine the results of all ranks."""
     seconds = _rows("bench.seconds", mine.seconds).amax(dim=0)
-    column = dict(zip(Usage._fields, mine.usage[:, warmup:].unbind(dim=-1), strict=True))
+    column = dict(zip(CpuUsage._fields, mine.usage[:, warmup:].unbind(dim=-1), strict=True))
     machine = column["machine_seconds"].sum(dim=1)
     own = {
         "minor_faults": column["minor_faults"].quantile(0.5, dim=1),
@@ -130,7 +130,7 @@ def combine(mine: Measured, warmup: int = 0) -> Total:
     }
     usage = {name: _rows(f"bench.{name}", values).T for name, values in own.items()}
     wrong = api.push_pull(mine.wrong, average=False, name="bench.wrong")
-    return Total(seconds, usage, wrong)
+    return JobResults(seconds, usage, wrong)
 
 
 def _rows(name: str, mine: torch.Tensor) -> torch.Tensor:
@@ -146,7 +146,7 @@ def links() -> dict[str, str]:
     return {str(server): how for server, how in found.items()}
 
 
-def results(names: Sequence[str], total: Total) -> dict[str, Any]:
+def results(names: Sequence[str], total: JobResults) -> dict[str, Any]:
     """Return the contents of the ``--result`` file."""
     return {
         "contenders": {
@@ -182,12 +182,14 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     return args
 
 
-def _contenders(args: argparse.Namespace, form: Form, counts: list[int]) -> dict[str, Contender]:
+def _contenders(
+    args: argparse.Namespace, form: TensorSet, counts: list[int]
+) -> dict[str, Contender]:
     found = {"gradsum": form.contender}
     if args.gloo:
         found["gloo"] = Contender(gloo)
     if args.ddp:
-        found["ddp"] = Contender(Buckets(counts).reduce)
+        found["ddp"] = Contender(GlooBuckets(counts).reduce)
     return found
 
 
@@ -196,7 +198,7 @@ def _publish(args: argparse.Namespace, measured: dict[str, Any]) -> None:
         args.result.write_text(json.dumps(measured), encoding="utf-8")
         return
     rounds, asked = args.rounds - args.warmup, default.get().session.settings.transport
-    job = Job(
+    job = BenchConfig(
         api.size(), 0, args.bytes, args.tensors, args.form, args.wire, asked, args.warmup, rounds
     )
     found = report(job, measured)

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from gradsum.deploy.commands.status import amount, ask, columns
+from gradsum.deploy.commands.status import ask, columns, format_bytes
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import coloured, paint, printable
+from gradsum.deploy.terminal_text import paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError, Unreachable
 from gradsum.proto import kernels
 from gradsum.proto.address import (
@@ -60,7 +60,7 @@ class Finding(NamedTuple):
     hint: str = ""
 
 
-class Look(NamedTuple):
+class CheckContext(NamedTuple):
     """The input of the checks.
 
     Attributes:
@@ -74,16 +74,16 @@ class Look(NamedTuple):
 def run(settings: Settings, timeout: float, *, as_json: bool) -> int:
     """Run all checks, and print the findings and the settings. Returns 1 if a finding is a
     failure."""
-    found = examine(Look(settings, timeout))
+    found = examine(CheckContext(settings, timeout))
     rows = [(name, _shown(value), origin, doc) for name, value, origin, doc in settings.table()]
     if as_json:
         keys = ("name", "value", "origin", "doc")
         table = [dict(zip(keys, row, strict=True)) for row in settings.table()]
         print(json.dumps({"checks": [f._asdict() for f in found], "settings": table}, indent=2))
     else:
-        colour = coloured(sys.stdout)
+        color = use_color(sys.stdout)
         for finding in found:
-            level = paint(f"{finding.level:4}", STYLE[finding.level], colour=colour)
+            level = paint(f"{finding.level:4}", STYLE[finding.level], color=color)
             print(f"{level}  {printable(finding.name)}: {printable(finding.text)}")
             if finding.hint and finding.level != OK:
                 print(f"      hint: {printable(finding.hint)}")
@@ -92,13 +92,13 @@ def run(settings: Settings, timeout: float, *, as_json: bool) -> int:
     return int(any(finding.level == FAIL for finding in found))
 
 
-def examine(look: Look) -> list[Finding]:
+def examine(context: CheckContext) -> list[Finding]:
     """Run all checks and return their findings in order."""
     found: list[Finding] = []
     with Progress("checking") as progress:
         for check in CHECKS:
             progress.text = f"checking {check.__name__.strip('_').replace('_', ' ')}"
-            found += check(look)
+            found += check(context)
     return found
 
 
@@ -106,14 +106,14 @@ def _shown(value: Any) -> str:
     return "-" if value is None else str(value)
 
 
-def _python(look: Look) -> Iterator[Finding]:
+def _python(context: CheckContext) -> Iterator[Finding]:
     version = ".".join(map(str, sys.version_info[:3]))
     good = sys.version_info >= (3, 11)
     text, hint = f"{version} ({sys.executable})", "use Python 3.11 or newer"
     yield Finding("python", OK if good else FAIL, text, hint)
 
 
-def _packages(look: Look) -> Iterator[Finding]:
+def _packages(context: CheckContext) -> Iterator[Finding]:
     """Report the installed package versions without importing the packages."""
     for name in ("gradsum", "torch", "pyzmq", "numpy", "msgpack", "uvloop", "psutil"):
         try:
@@ -125,7 +125,7 @@ def _packages(look: Look) -> Iterator[Finding]:
     yield Finding("libzmq", OK, zmq.zmq_version())
 
 
-def _kernels(look: Look) -> Iterator[Finding]:
+def _kernels(context: CheckContext) -> Iterator[Finding]:
     if kernels.native is not None:
         yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
         return
@@ -134,28 +134,28 @@ def _kernels(look: Look) -> Iterator[Finding]:
     yield Finding("kernels", WARN, text, hint if "not built" in text else "")
 
 
-def _cores(look: Look) -> Iterator[Finding]:
+def _cores(context: CheckContext) -> Iterator[Finding]:
     yield Finding("cores", OK, f"{machine_limits.cores():g} usable of {os.cpu_count() or 1}")
 
 
-def _memory(look: Look) -> Iterator[Finding]:
+def _memory(context: CheckContext) -> Iterator[Finding]:
     memory = machine_limits.memory()
     level = OK if memory.available >= _WANTED_MEMORY else WARN
-    text = f"{amount(memory.available)} available of {amount(memory.total)}"
+    text = f"{format_bytes(memory.available)} available of {format_bytes(memory.total)}"
     yield Finding("memory", level, text, "a server holds one copy of the tensors it sums")
 
 
-def _files(look: Look) -> Iterator[Finding]:
+def _files(context: CheckContext) -> Iterator[Finding]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     level = OK if soft >= _WANTED_FILES or soft == resource.RLIM_INFINITY else WARN
     most = (open_files.allowed() - open_files.OTHERS) // 2
     text = f"ulimit -n {soft} (hard {hard}, enough for {most} workers)"
     yield Finding("open files", level, text, f"ulimit -n {_WANTED_FILES} or more")
-    if lack := open_files.lacking(look.settings.world_size or 1):
-        yield Finding("open files", FAIL, lack)
+    if warning := open_files.limit_warning(context.settings.world_size or 1):
+        yield Finding("open files", FAIL, warning)
 
 
-def _shared_memory(look: Look) -> Iterator[Finding]:
+def _shared_memory(context: CheckContext) -> Iterator[Finding]:
     """Check that the shared memory transport works and that /dev/shm has space for DataLoader."""
     memory = SharedMemory(wanted=True)
     shared = bool(memory.offer()[0])
@@ -171,12 +171,15 @@ def _shared_memory(look: Look) -> Iterator[Finding]:
     free = found.f_bavail * found.f_frsize
     level = OK if free >= _WANTED_SHM else WARN
     yield Finding(
-        "shared memory", level, f"{amount(free)} free in /dev/shm", "containers: --shm-size 1g"
+        "shared memory",
+        level,
+        f"{format_bytes(free)} free in /dev/shm",
+        "containers: --shm-size 1g",
     )
 
 
-def _listening(look: Look) -> Iterator[Finding]:
-    settings, literal = look.settings, ""
+def _listening(context: CheckContext) -> Iterator[Finding]:
+    settings, literal = context.settings, ""
     for host in dict.fromkeys(("127.0.0.1", settings.bind)):
         try:
             literal = resolve(host)
@@ -195,39 +198,39 @@ def _listening(look: Look) -> Iterator[Finding]:
         yield Finding("listen", WARN, f"daemons: {error.message}", error.hint or "")
 
 
-def _variables(look: Look) -> Iterator[Finding]:
-    for doubt in look.settings.doubts():
-        text, _, instead = doubt.partition("; ")
+def _variables(context: CheckContext) -> Iterator[Finding]:
+    for warning in context.settings.variable_warnings():
+        text, _, instead = warning.partition("; ")
         yield Finding("variables", WARN, text, instead or "see the settings below")
 
 
-def _keys(look: Look) -> Iterator[Finding]:
+def _keys(context: CheckContext) -> Iterator[Finding]:
     """Check which roles have keys on this machine and whether the keys are valid."""
-    if look.settings.keys is None:
+    if context.settings.keys is None:
         return
-    folder = Path(look.settings.keys)
+    folder = Path(context.settings.keys)
     roles = [role for role in ROLES if (folder / f"{role}.secret").exists()]
     if not roles:
         hint = "gradsum keygen makes a folder; copy what this machine needs"
         yield Finding("keys", FAIL, f"no secret key in {folder}", hint)
     for role in roles:
         try:
-            keys = keys_of(look.settings, role)
+            keys = keys_of(context.settings, role)
             allowed = 0 if keys is None else len(keys.allowed_keys())
             yield Finding("keys", OK, f"{role}: valid, {allowed} public keys are allowed")
         except GradsumError as error:
             yield Finding("keys", FAIL, error.message, error.hint or "")
 
 
-def _service(look: Look) -> Iterator[Finding]:
+def _service(context: CheckContext) -> Iterator[Finding]:
     """Check that the coordinator responds and that servers are reachable from it and from here."""
-    address = look.settings.coordinator
+    address = context.settings.coordinator
     if address is None:
         yield Finding("coordinator", OK, "not set, so no connection was tested")
         return
     start = time.monotonic()
     try:
-        status = ask(address, look.timeout, keys_of(look.settings, "admin"))
+        status = ask(address, context.timeout, keys_of(context.settings, "admin"))
     except GradsumError as error:
         yield Finding("coordinator", FAIL, error.message, error.hint or "")
         return
@@ -237,35 +240,35 @@ def _service(look: Look) -> Iterator[Finding]:
     if status["missing"]:
         yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
     for server in status["servers"]:
-        yield _server(server, address, look)
+        yield _server(server, address, context)
     for relay in status.get("relays", ()):
-        yield _relay(relay, look)
+        yield _relay(relay, context)
 
 
-def _relay(relay: dict[str, Any], look: Look) -> Finding:
+def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
     """Check a relay by its heartbeat only, since it accepts connections only from its own
     machine."""
     name, ranks = f"relay {relay['index']}", format_ranges(relay["ranks"])
     heard = f"heard by the coordinator {relay['age']:.1f} s ago"
-    if not relay["connected"] or relay["age"] > look.settings.suspect:
+    if not relay["connected"] or relay["age"] > context.settings.suspect:
         hint = f"its workers wait: start gradsum server --relay on host {relay['host']}"
         return Finding(name, FAIL, f"last {heard}", hint)
     what = f"sums for rank {ranks}" if ranks else "has no workers at present"
     return Finding(name, OK, f"{what} on host {relay['host']}; {heard}")
 
 
-def _server(server: dict[str, Any], coordinator: str, look: Look) -> Finding:
+def _server(server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
     name = f"server {server['index']}"
     where = parse_address(server["address"], name)
     heard = f"heard by the coordinator {server['age']:.1f} s ago"
-    if not server["connected"] or server["age"] > look.settings.suspect:
+    if not server["connected"] or server["age"] > context.settings.suspect:
         return Finding(name, FAIL, f"last {heard}", f"check the server on host {server['host']}")
     near = all(is_loopback(_literal(each.host)) for each in parse_addresses(coordinator))
     if is_loopback(where.host) and not near:
         hint = f"start it with --bind or --advertise on {server['host']}"
         text = f"advertises the loopback address {where}, which other hosts cannot reach"
         return Finding(name, FAIL, text, hint)
-    why = reachable(where.host, where.port, look.timeout)
+    why = reachable(where.host, where.port, context.timeout)
     if why is not None:
         hint = "check firewalls, and that server's --advertise"
         return Finding(name, FAIL, f"cannot be reached at {where}: {why}; {heard}", hint)
@@ -279,7 +282,7 @@ def _literal(host: str) -> str:
         return host
 
 
-Check = Callable[[Look], Iterator[Finding]]
+Check = Callable[[CheckContext], Iterator[Finding]]
 CHECKS: tuple[Check, ...] = (
     _python,
     _packages,

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.deploy.commands.flight_records import FlightRecord, aligned, gather, newest_job
-from gradsum.deploy.commands.stall_analysis import Missing, StallAnalysis, sentence
+from gradsum.deploy.commands.stall_analysis import StallAnalysis, Straggler, describe_straggler
 from gradsum.deploy.commands.status import columns
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import lines_of, printable
+from gradsum.deploy.terminal_text import join_printable, printable
 from gradsum.tracing.flight import Event
 
 SHOWN: Final = 40
 """Number of events in the table, the latest ones; ``--json`` prints all."""
 
-WIDEST: Final = 100
+MAX_CELL_WIDTH: Final = 100
 """Maximum number of characters in a table cell."""
 
 
@@ -54,7 +54,7 @@ def run(folder: Path, *, as_json: bool) -> int:
         print(json.dumps(summary, indent=2))
     else:
         silent = analysis.silent()
-        print(lines_of(_lines(analysis.failure, missing, silent, records, line[-SHOWN:])))
+        print(join_printable(_lines(analysis.failure, missing, silent, records, line[-SHOWN:])))
         if len(found) > len(records):
             print(f"\n{len(found) - len(records)} records of earlier processes were ignored")
     return int(bool(missing or analysis.failure))
@@ -81,7 +81,7 @@ def _record(record: FlightRecord) -> dict[str, Any]:
 
 def _lines(
     failure: str,
-    missing: Sequence[Missing],
+    missing: Sequence[Straggler],
     silent: Sequence[str],
     records: Sequence[FlightRecord],
     line: Sequence[tuple[str, Event]],
@@ -89,7 +89,7 @@ def _lines(
     if failure:
         yield f"the job failed: {failure}"
     for one in missing:
-        yield sentence(one)
+        yield describe_straggler(one)
         yield f"    {one.last}"
     if not missing:
         yield "no process was waiting for another"
@@ -128,9 +128,9 @@ def _lines(
 
 
 def _cut(text: str) -> str:
-    """Return the text as one line of at most WIDEST characters."""
+    """Return the text as one line of at most MAX_CELL_WIDTH characters."""
     line = " ".join(text.split())
-    return line if len(line) <= WIDEST else f"{line[:WIDEST]}..."
+    return line if len(line) <= MAX_CELL_WIDTH else f"{line[:MAX_CELL_WIDTH]}..."
 
 
 def _shown(value: object) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from gradsum.deploy.commands.status import answer, ask, table_of
-from gradsum.deploy.terminal_text import lines_of
+from gradsum.deploy.commands.status import ask, format_jobs, query_coordinator
+from gradsum.deploy.terminal_text import join_printable
 from gradsum.proto.control import StopJob, Stopped
 from gradsum.proto.transport.keys import keys_of
 from gradsum.scheduler.coordinator.jobs.service_status import summary
@@ -21,13 +21,13 @@ def show(settings: Settings, timeout: float, *, as_json: bool) -> int:
     if as_json:
         print(json.dumps({"jobs": jobs, "most_jobs": status.get("most_jobs", 1)}, indent=2))
     else:
-        print(lines_of(table_of(jobs)) if jobs else "no job is running")
+        print(join_printable(format_jobs(jobs)) if jobs else "no job is running")
     return 0
 
 
 def stop(settings: Settings, job: str, timeout: float, *, as_json: bool) -> int:
     """Stop a job and return 0. Raise UsageError if it is not running."""
     keys = keys_of(settings, "admin")
-    answer(settings.coordinator or "", StopJob(1, job), Stopped, timeout, keys)
+    query_coordinator(settings.coordinator or "", StopJob(1, job), Stopped, timeout, keys)
     print(json.dumps({"stopped": job}) if as_json else f"job {job!r} is stopped")
     return 0

@@ -19,18 +19,18 @@ from gradsum.deploy.commands.flight_records import FlightRecord
 from gradsum.ranges import format_ranges
 from gradsum.tracing.flight import Seen, Waiting
 
-ROUND: Final = 0.5
+MIN_STALL: Final = 0.5
 """Seconds that a round may take normally. Shorter waits are not reported."""
 
-OLD: Final = 10.0
+STALE_AGE: Final = 10.0
 """Seconds by which a record may be older than the latest one before its age is mentioned."""
 
-PUSHED: Final = "has not pushed"
-SENT: Final = "has submitted, but the servers have not received,"
-COME: Final = "has not reached"
+NOT_PUSHED: Final = "has not pushed"
+NOT_RECEIVED: Final = "has submitted, but the servers have not received,"
+NOT_REACHED: Final = "has not reached"
 
 
-class Missing(NamedTuple):
+class Straggler(NamedTuple):
     """A straggler, and the tensor or barrier at which other ranks wait for it.
 
     Attributes:
@@ -52,7 +52,7 @@ class Missing(NamedTuple):
     last: str
 
 
-class Wait(NamedTuple):
+class RankWait(NamedTuple):
     """Rank ``who`` waits for ``rank``."""
 
     who: int
@@ -83,47 +83,47 @@ class StallAnalysis:
             for rank, record in self._workers.items()
         }
         relayed = {rank for record in records for rank in record.head.speaks_for}
-        self._lacking: dict[tuple[int, int], set[int]] = {}
+        self._missing_ranks: dict[tuple[int, int], set[int]] = {}
         for record in records:
             others = set() if record.head.role == "relay" else relayed
             for round_ in record.head.rounds:
                 name = (round_.unit, round_.version)
-                self._lacking.setdefault(name, set()).update(set(round_.missing) - others)
+                self._missing_ranks.setdefault(name, set()).update(set(round_.missing) - others)
 
-    def missing(self) -> list[Missing]:
+    def missing(self) -> list[Straggler]:
         """Return the missing ranks, the one with the longest wait first."""
-        groups: dict[tuple[int | None, str], list[Wait]] = {}
-        for wait in (*self._tensors(), *self._meetings()):
+        groups: dict[tuple[int | None, str], list[RankWait]] = {}
+        for wait in (*self._tensor_waits(), *self._barrier_waits()):
             groups.setdefault((wait.rank, wait.what), []).append(wait)
-        return sorted(map(self._summed, groups.values()), key=lambda found: -found.seconds)
+        return sorted(map(self._summarize, groups.values()), key=lambda found: -found.seconds)
 
-    def _tensors(self) -> Iterator[Wait]:
-        least = 0.0 if self.failure else ROUND
+    def _tensor_waits(self) -> Iterator[RankWait]:
+        least = 0.0 if self.failure else MIN_STALL
         for who, record in self._workers.items():
             for op in record.head.waiting:
                 if who is not None and record.head.at - op.since >= least:
-                    for rank, what, tensor in self._blamed(who, op):
-                        yield Wait(who, op.since, rank, what, tensor, op.version)
+                    for rank, what, tensor in self._find_causes(who, op):
+                        yield RankWait(who, op.since, rank, what, tensor, op.version)
 
-    def _blamed(self, who: int, op: Waiting) -> Iterator[tuple[int | None, str, str]]:
+    def _find_causes(self, who: int, op: Waiting) -> Iterator[tuple[int | None, str, str]]:
         if op.lacks:
-            yield who, PUSHED, op.lacks[0]
+            yield who, NOT_PUSHED, op.lacks[0]
             return
         if "held" in op.slices:  # it waits for its earlier version, which is listed too, or a fence
             return
-        ranks = self._lacking.get((op.unit, op.version), op.missing or ())
+        ranks = self._missing_ranks.get((op.unit, op.version), op.missing or ())
         for rank in ranks:
             own = self._ops.get(rank, {}).get((op.tensor, op.version))
             if own is None:
-                yield rank, PUSHED, op.tensor
+                yield rank, NOT_PUSHED, op.tensor
             elif own.lacks:
-                yield rank, PUSHED, own.lacks[0]
+                yield rank, NOT_PUSHED, own.lacks[0]
             else:
-                yield rank, SENT, op.tensor
+                yield rank, NOT_RECEIVED, op.tensor
         if not ranks:
-            yield None, PUSHED, op.tensor
+            yield None, NOT_PUSHED, op.tensor
 
-    def _meetings(self) -> Iterator[Wait]:
+    def _barrier_waits(self) -> Iterator[RankWait]:
         """Yield the waits at barriers, gathers and fences.
 
         A rank that is blocked there makes no other calls, so its idle time is the length of the
@@ -132,16 +132,16 @@ class StallAnalysis:
         members = [m for m in self._seen.values() if (m.role, m.state) == ("worker", "here")]
         for name, awaited in self._awaited:
             here = {m.number: m.idle for m in members if m.number not in awaited}
-            if min(here.values(), default=0.0) >= ROUND:
+            if min(here.values(), default=0.0) >= MIN_STALL:
                 for rank in awaited:
                     for who, seconds in here.items():
-                        yield Wait(who, self._end - seconds, rank, COME, name, None)
+                        yield RankWait(who, self._end - seconds, rank, NOT_REACHED, name, None)
 
-    def _summed(self, waits: list[Wait]) -> Missing:
+    def _summarize(self, waits: list[RankWait]) -> Straggler:
         first = min(waits, key=lambda wait: wait.since)
         names = {(wait.tensor, wait.version) for wait in waits}
         waiting = tuple(sorted({wait.who for wait in waits} - {first.rank}))
-        return Missing(
+        return Straggler(
             first.rank,
             self._process(first.rank),
             first.what,
@@ -183,28 +183,28 @@ class StallAnalysis:
             return f"{text}; the coordinator last heard from it {member.age:.1f} s earlier"
         head = record.head
         late = self._end - head.at
-        said = [f"it wrote its record {late:.0f} s before the others"] if late > OLD else []
+        parts = [f"it wrote its record {late:.0f} s before the others"] if late > STALE_AGE else []
         if record.events:
             event = record.events[-1]
             about = " ".join(filter(None, (event.kind, event.tensor or event.text)))
             about += "" if event.version is None else f" version {event.version}"
-            said.append(f"its last event, {about}, was {self._end - event.at:.1f} s earlier")
-        place = _place(head.threads.get("MainThread", ()))
-        said.append(f"its script last called gradsum {late + head.idle:.1f} s earlier{place}")
-        return "; ".join(said)
+            parts.append(f"its last event, {about}, was {self._end - event.at:.1f} s earlier")
+        place = _describe_frame(head.threads.get("MainThread", ()))
+        parts.append(f"its script last called gradsum {late + head.idle:.1f} s earlier{place}")
+        return "; ".join(parts)
 
 
-def _place(frames: Sequence[str]) -> str:
+def _describe_frame(frames: Sequence[str]) -> str:
     """Describe the innermost stack frame that belongs to the user's script."""
     own = [f for f in frames if "/site-packages/" not in f and "/lib/python3" not in f] or frames
     where, _, function = (own[-1] if own else "").rpartition(" ")
     return f" and is in {function} ({where})" if where else ""
 
 
-def sentence(found: Missing) -> str:
+def describe_straggler(found: Straggler) -> str:
     """Format a sentence that names the straggler, the tensor and the waiting ranks."""
     version = "" if found.version is None else f" version {found.version}"
-    name = found.tensor if found.what == COME else repr(found.tensor)
+    name = found.tensor if found.what == NOT_REACHED else repr(found.tensor)
     what = f"{name}{version}" + (f" (and {found.more} more)" if found.more else "")
     ranks = f"rank{'s' if len(found.waiting) > 1 else ''} {format_ranges(found.waiting)}"
     have = "have" if len(found.waiting) > 1 else "has"

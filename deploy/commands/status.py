@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import lines_of
+from gradsum.deploy.terminal_text import join_printable
 from gradsum.errors import GradsumError, ProtocolError, UsageError
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Failed, StatusQuery, StatusReply
@@ -28,12 +28,12 @@ def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> 
     Raises:
         Unreachable: If the coordinator does not reply within ``timeout`` seconds.
     """
-    status = ask_now(settings, timeout, job)
-    print(json.dumps(status, indent=2) if as_json else lines_of(describe(status)))
+    status = fetch_status(settings, timeout, job)
+    print(json.dumps(status, indent=2) if as_json else join_printable(describe(status)))
     return 0
 
 
-def ask_now(settings: Settings, timeout: float, job: str = "") -> dict[str, Any]:
+def fetch_status(settings: Settings, timeout: float, job: str = "") -> dict[str, Any]:
     """Request the coordinator's status while showing a progress indicator."""
     with Progress(f"waiting for the coordinator at {settings.coordinator}"):
         return ask(settings.coordinator or "", timeout, keys_of(settings, "admin"), job)
@@ -44,15 +44,15 @@ def ask(
 ) -> dict[str, Any]:
     """Request the status of a coordinator, or of one of its jobs. Raises Unreachable, ConfigError,
     ProtocolError, or UsageError if there is no such job."""
-    reply = answer(coordinator, StatusQuery(1, job), StatusReply, timeout, keys)
+    reply = query_coordinator(coordinator, StatusQuery(1, job), StatusReply, timeout, keys)
     if job and reply.status["job"] != job:  # a coordinator of one job does not look at the name
         raise unknown(job)
     return reply.status
 
 
-def answer(
+def query_coordinator(
     coordinator: str,
-    question: tuple[Any, ...],
+    message: tuple[Any, ...],
     kind: type[Reply],
     timeout: float,
     keys: Keys | None,
@@ -60,7 +60,7 @@ def answer(
     """Send a request to the coordinator and return its reply of type ``kind``, or raise its
     error."""
     address, *others = parse_addresses(coordinator, "--coordinator")
-    reply = request(address, question, timeout, keys, tuple(others))
+    reply = request(address, message, timeout, keys, tuple(others))
     if isinstance(reply, Failed):
         error = UsageError if reply.kind == UsageError.__name__ else GradsumError
         raise error(reply.message, hint=reply.hint)
@@ -77,7 +77,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield the status as lines of text."""
     members, servers = status["members"], status["servers"]
     if len(status.get("jobs", ())) > 1:
-        yield from table_of(status["jobs"])
+        yield from format_jobs(status["jobs"])
         yield ""
         yield "--job NAME shows the members of a job"
         return
@@ -97,7 +97,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
     if status.get("tensors"):
         yield (
             f"plan     epoch {status['epoch']}, {status['tensors']} tensors, "
-            f"{amount(status['bytes'])}, slices of {amount(status['slice_bytes'])}"
+            f"{format_bytes(status['bytes'])}, slices of {format_bytes(status['slice_bytes'])}"
         )
     chosen = (members[0].get("info") or {}).get("compression") if members else None
     if isinstance(chosen, str):
@@ -141,7 +141,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def table_of(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the lines of a table with one row per job."""
     yield from columns(
         ("job", "state", "workers", "servers", "step", "tensors", "size", "about"),
@@ -153,7 +153,7 @@ def table_of(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 f"{job['servers']} of {job['servers_expected']}",
                 job["step"],
                 job["tensors"],
-                amount(job["bytes"]),
+                format_bytes(job["bytes"]),
                 job["about"] or "-",
             )
             for job in jobs
@@ -175,9 +175,9 @@ def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
     counts = (member.get("info") or {}).get("missing_steps")
     if not isinstance(counts, list | tuple) or not any(counts):
         return
-    whole = sum(counts)
+    total = sum(counts)
     parts = [
-        f"{'up to ' if kind > 2 else ''}{1 << kind >> 1} in {100 * count / whole:.0f} %"
+        f"{'up to ' if kind > 2 else ''}{1 << kind >> 1} in {100 * count / total:.0f} %"
         for kind, count in enumerate(counts)
         if count
     ]
@@ -194,7 +194,7 @@ def _link(member: Mapping[str, Any]) -> tuple[str, str]:
     """Format a member's transports to the servers and its measured uplink bandwidth."""
     info = member.get("info") or {}
     rate = info.get("uplink") or 0.0
-    return _links(info.get("links") or {}), f"{amount(rate)}/s" if rate else "-"
+    return _links(info.get("links") or {}), f"{format_bytes(rate)}/s" if rate else "-"
 
 
 def _state(member: Mapping[str, Any]) -> str:
@@ -223,7 +223,7 @@ def columns(head: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def amount(number: float) -> str:
+def format_bytes(number: float) -> str:
     """Format a byte count, such as ``1.5 MiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if abs(number) < 1024:

@@ -18,7 +18,7 @@ from typing import Any, Final
 from gradsum.deploy.commands.clocks import Offset, bounds, offsets
 from gradsum.deploy.commands.status import columns
 from gradsum.deploy.progress import Progress, counted
-from gradsum.deploy.terminal_text import lines_of, printable
+from gradsum.deploy.terminal_text import join_printable, printable
 from gradsum.errors import ConfigError
 from gradsum.tracing.trace import FORMAT, document, microseconds, replace
 
@@ -33,7 +33,7 @@ Ends = dict[str, Event]
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class TraceFile:
     """The timeline of one process."""
 
     path: Path
@@ -49,8 +49,8 @@ class Source:
     def order(self) -> tuple[int, int, int]:
         """The sort key of the process: workers by rank, then relays, then servers."""
         about = self.about
-        place = ROLES.index(about["role"]) if about["role"] in ROLES else len(ROLES)
-        return place, about["number"], about["pid"]
+        index = ROLES.index(about["role"]) if about["role"] in ROLES else len(ROLES)
+        return index, about["number"], about["pid"]
 
     def ends(self, end: str) -> Ends:
         """Return the flow start ("s") or flow finish ("f") events, keyed by flow ID."""
@@ -61,9 +61,9 @@ class Source:
 class Arrow:
     """A frame that was recorded by its sender and its receiver."""
 
-    source: Source
+    source: TraceFile
     departure: Event
-    target: Source
+    target: TraceFile
     arrival: Event
 
 
@@ -99,11 +99,11 @@ def merge(folder: Path, out: Path | None, *, as_json: bool) -> int:
         "ends_without_arrow": ends - 2 * len(arrows),
         "skipped": {str(path): why for path, why in skipped.items()},
     }
-    print(json.dumps(summary, indent=2) if as_json else lines_of(_lines(summary)))
+    print(json.dumps(summary, indent=2) if as_json else join_printable(_lines(summary)))
     return int(bool(skipped))
 
 
-def gather(folder: Path) -> tuple[list[Source], dict[Path, str]]:
+def gather(folder: Path) -> tuple[list[TraceFile], dict[Path, str]]:
     """Return the timelines in a directory, and for each file that cannot be used the reason."""
     hint = "pass the folder that was set with --trace or GRADSUM_TRACE when the job ran"
     try:
@@ -112,7 +112,7 @@ def gather(folder: Path) -> tuple[list[Source], dict[Path, str]]:
         raise ConfigError(f"cannot read the folder {folder}: {error.strerror}", hint=hint) from None
     if not paths:
         raise ConfigError(f"there are no timelines in {folder}", hint=hint)
-    sources: list[Source] = []
+    sources: list[TraceFile] = []
     skipped: dict[Path, str] = {}
     for path in counted(paths, len(paths), "reading timeline"):
         try:
@@ -124,24 +124,29 @@ def gather(folder: Path) -> tuple[list[Source], dict[Path, str]]:
     return sorted(sources, key=lambda source: source.order), skipped
 
 
-def read(path: Path) -> Source:
+def read(path: Path) -> TraceFile:
     """Parse a timeline file. Raise ValueError if it is malformed or truncated."""
     try:
-        whole = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
         raise ValueError(f"not JSON, perhaps cut off: {error}") from None
-    about = whole.get("otherData") if isinstance(whole, dict) else None
-    events = whole.get("traceEvents") if isinstance(whole, dict) else None
+    about = content.get("otherData") if isinstance(content, dict) else None
+    events = content.get("traceEvents") if isinstance(content, dict) else None
     if not isinstance(about, dict) or about.get("format") != FORMAT:
         raise ValueError(f"not a timeline of gradsum, format {FORMAT}")
     texts = all(isinstance(about.get(name), str) for name in _TEXTS)
     numbers = all(type(about.get(name)) in (int, float) for name in _NUMBERS)
-    if not texts or not numbers or not isinstance(events, list) or not all(map(_whole, events)):
+    if (
+        not texts
+        or not numbers
+        or not isinstance(events, list)
+        or not all(map(_is_valid_event, events))
+    ):
         raise ValueError("a timeline with missing or invalid fields")
-    return Source(path, about, events)
+    return TraceFile(path, about, events)
 
 
-def _whole(event: object) -> bool:
+def _is_valid_event(event: object) -> bool:
     """Return whether an event has all fields that merging needs."""
     if not isinstance(event, dict) or type(event.get("pid")) is not int:
         return False
@@ -151,14 +156,14 @@ def _whole(event: object) -> bool:
     return timed and (event.get("ph") == "X" or isinstance(event.get("id"), str))
 
 
-def pair(sources: Sequence[Source]) -> list[Arrow]:
+def pair(sources: Sequence[TraceFile]) -> list[Arrow]:
     """Match send and receive events by flow ID, and return the complete pairs in ID order."""
     starts = {name: (s, event) for s in sources for name, event in s.ends("s").items()}
     stops = {name: (s, event) for s in sources for name, event in s.ends("f").items()}
     return [Arrow(*starts[name], *stops[name]) for name in sorted(starts.keys() & stops.keys())]
 
 
-def clocks(sources: Sequence[Source]) -> dict[str, Offset]:
+def clocks(sources: Sequence[TraceFile]) -> dict[str, Offset]:
     """Return the offset of each clock from that of the first source."""
     least = bounds(
         (
@@ -174,7 +179,7 @@ def clocks(sources: Sequence[Source]) -> dict[str, Offset]:
 
 
 def combined(
-    sources: Sequence[Source], arrows: Sequence[Arrow], found: dict[str, Offset]
+    sources: Sequence[TraceFile], arrows: Sequence[Arrow], found: dict[str, Offset]
 ) -> Iterator[Event]:
     """Yield all events on the reference clock, starting at 0, with processes and flows
     renumbered."""
@@ -204,7 +209,7 @@ def combined(
             yield moved
 
 
-def _described(source: Source, offset: Offset) -> dict[str, Any]:
+def _described(source: TraceFile, offset: Offset) -> dict[str, Any]:
     about = source.about
     return {
         "name": source.name,

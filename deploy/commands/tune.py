@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from gradsum.deploy.commands.status import amount, ask_now, columns
-from gradsum.deploy.terminal_text import lines_of
+from gradsum.deploy.commands.status import columns, fetch_status, format_bytes
+from gradsum.deploy.terminal_text import join_printable
 from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.tuning.tune_record import TuneRecord, dump, parse
 from gradsum.settings.table import Settings
@@ -25,14 +25,14 @@ def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> 
         Unreachable: If the coordinator does not reply.
         UsageError: If tuning is off.
     """
-    status = ask_now(settings, timeout, job)
+    status = fetch_status(settings, timeout, job)
     if not status.get("tunes"):
         raise UsageError(
             "tuning is off",
             hint="start the coordinator, or launch --standalone, with --tune or GRADSUM_TUNE=1",
         )
-    picture = status.get("tune") or {"state": "no job", "current": None, "best": None, "points": []}
-    print(json.dumps(picture, indent=2) if as_json else lines_of(describe(picture)))
+    state = status.get("tune") or {"state": "no job", "current": None, "best": None, "points": []}
+    print(json.dumps(state, indent=2) if as_json else join_printable(describe(state)))
     return 0
 
 
@@ -45,26 +45,26 @@ def show(path: Path, *, as_json: bool) -> int:
         raise ConfigError(f"cannot read {path}: {error.strerror}", hint="see --file") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}", hint="is it a tune_file of this release?") from None
-    print(dump(records).rstrip() if as_json else lines_of(_kept(records)))
+    print(dump(records).rstrip() if as_json else join_printable(_describe_records(records)))
     return 0
 
 
-def describe(picture: Mapping[str, Any]) -> Iterator[str]:
+def describe(state: Mapping[str, Any]) -> Iterator[str]:
     """Yield the tuning state as lines of text, the fastest setting first."""
-    yield f"state    {picture['state']}"
+    yield f"state    {state['state']}"
     for name in ("current", "best"):
-        if picture[name]:
-            yield f"{name:<8} {_text(picture[name])}"
-    points = sorted(picture["points"], key=lambda point: point["seconds"])
+        if state[name]:
+            yield f"{name:<8} {_text(state[name])}"
+    points = sorted(state["points"], key=lambda point: point["seconds"])
     if points:
         yield ""
         yield from columns(
             ("slice", "window", "pack", "step ms", "steps", "predicted ms", "deviation"),
             [
                 (
-                    amount(p["slice_bytes"]),
+                    format_bytes(p["slice_bytes"]),
                     p["window"],
-                    amount(p["pack_bytes"]),
+                    format_bytes(p["pack_bytes"]),
                     f"{p['seconds'] * 1e3:.2f}",
                     p["steps"],
                     f"{p['predicted'] * 1e3:.2f}",
@@ -76,19 +76,19 @@ def describe(picture: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _text(setting: Mapping[str, int]) -> str:
-    size, pack = amount(setting["slice_bytes"]), amount(setting["pack_bytes"])
+    size, pack = format_bytes(setting["slice_bytes"]), format_bytes(setting["pack_bytes"])
     return f"slices of {size}, {setting['window']} in flight, {pack} packed"
 
 
-def _kept(records: Mapping[str, TuneRecord]) -> Iterator[str]:
+def _describe_records(records: Mapping[str, TuneRecord]) -> Iterator[str]:
     yield from columns(
         ("job", "slice", "window", "pack", "step ms", "state", "tried"),
         [
             (
                 key,
-                amount(r.setting.slice_bytes),
+                format_bytes(r.setting.slice_bytes),
                 r.setting.window,
-                amount(r.setting.pack_bytes),
+                format_bytes(r.setting.pack_bytes),
                 f"{r.seconds * 1e3:.2f}",
                 r.state,
                 r.points,

@@ -57,7 +57,7 @@ class Child:
     process: subprocess.Popen[bytes]
     command: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
-    listens: bool = False
+    has_stdin: bool = False
     """Whether the child inherits the launcher's stdin."""
     terminal: bool = False
     """Whether the child's stdin is a terminal, so that prompts must appear immediately."""
@@ -99,7 +99,7 @@ class Child:
         return any(line.startswith("Traceback (most recent call last)") for line in self.tail)
 
     @property
-    def verdict(self) -> int:
+    def launcher_code(self) -> int:
         """The exit code for the launcher if this child caused the failure.
 
         This is the child's own code, except that Python's code 1 for an uncaught gradsum error is
@@ -114,7 +114,7 @@ class Child:
         it."""
         return self.code == 0 and any("leaving the job as asked" in line for line in self.tail)
 
-    def story(self) -> str:
+    def describe_failure(self) -> str:
         """Describe in one sentence how the child failed."""
         code = self.process.returncode or 0
         if code < 0:
@@ -138,25 +138,25 @@ def spawn(
     label: str,
     name: str,
     daemon: bool,
-    listens: bool = False,
+    has_stdin: bool = False,
 ) -> Child:
     """Start a process in a session of its own, with its output in pipes. Raises OSError.
 
     Args:
-        listens: it gets the launcher's standard input, if that can be read.
+        has_stdin: it gets the launcher's standard input, if that can be read.
     """
-    listens = listens and _readable()
+    has_stdin = has_stdin and _readable()
     process = subprocess.Popen(
         list(command),
         env=dict(env),
-        stdin=None if listens else subprocess.DEVNULL,
+        stdin=None if has_stdin else subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         start_new_session=True,
         preexec_fn=partial(end_with_parent, os.getpid()),
     )
-    terminal = listens and os.isatty(0)
-    return Child(label, name, daemon, process, tuple(command), env, listens, terminal)
+    terminal = has_stdin and os.isatty(0)
+    return Child(label, name, daemon, process, tuple(command), env, has_stdin, terminal)
 
 
 def _readable() -> bool:
@@ -184,25 +184,25 @@ def reap(children: Iterable[Child]) -> list[Child]:
     return ended
 
 
-def descendants(spared: Iterable[Child] = ()) -> list[psutil.Process]:
-    """Return all live descendants of this process, except the ``spared`` children and theirs."""
+def descendants(excluded: Iterable[Child] = ()) -> list[psutil.Process]:
+    """Return all live descendants of this process, except the ``excluded`` children and theirs."""
     safe = set()
-    for child in spared:
+    for child in excluded:
         with contextlib.suppress(psutil.NoSuchProcess):
             root = psutil.Process(child.process.pid)
             safe |= {root, *root.children(recursive=True)}
     own = psutil.Process().children(recursive=True)
-    return [process for process in own if process not in safe and _lives(process)]
+    return [process for process in own if process not in safe and _is_alive(process)]
 
 
-def _lives(process: psutil.Process) -> bool:
+def _is_alive(process: psutil.Process) -> bool:
     try:
         return bool(process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
 
 
-def heads(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
+def tree_roots(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
     """Return the root of each process tree, plus the children of shells, which do not forward
     signals."""
     among = {process.pid: process for process in processes}

@@ -16,14 +16,15 @@ from types import FrameType
 from typing import IO
 
 from gradsum.deploy.launch.child_processes import Child, descendants, listeners, reap, send
-from gradsum.deploy.launch.output import Console, unnamed
+from gradsum.deploy.launch.output import Console, strip_rank_prefix
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that end the job
-ASKING = (signal.SIGUSR1, signal.SIGUSR2)  # passed on to workers; Slurm sends them before it ends
+TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that end the job
+# passed on to workers; Slurm sends them before it ends
+FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 TICK = 0.2  # seconds to wait for events; a prompt appears after this time
 
 
-class Watch:
+class ChildMonitor:
     """The event loop that handles the output and exits of children, and signals to the launcher.
 
     ``signals`` lists the termination signals received so far. Setting ``ending`` hides the daemons'
@@ -33,7 +34,7 @@ class Watch:
     def __init__(self, console: Console, *, verbose: bool) -> None:
         self.children: list[Child] = []
         self.signals: list[int] = []
-        self._asked: list[signal.Signals] = []
+        self._to_forward: list[signal.Signals] = []
         self.ending = False
         self._console = console
         self._verbose = verbose
@@ -54,30 +55,30 @@ class Watch:
     def tick(self, limit: float = TICK) -> list[Child]:
         """Wait up to ``limit`` seconds for events and handle them. Returns the children that have
         ended."""
-        spoke = set()
+        printed = set()
         for key, _ in self._selector.select(limit):
             if key.data is None:
                 with suppress(BlockingIOError):
                     os.read(key.fd, 4096)
             else:
                 self._read(*key.data)
-                spoke.add(key.data[0].process.pid)
-        while self._asked:
-            self._pass_on(self._asked.pop(0))
+                printed.add(key.data[0].process.pid)
+        while self._to_forward:
+            self._forward_signal(self._to_forward.pop(0))
         for child in self.children:
-            if child.terminal and child.running and child.process.pid not in spoke:
+            if child.terminal and child.running and child.process.pid not in printed:
                 self._prompt(child)
         ended = reap(self.children)
         for child in ended:
             self.finish(child)
         return ended
 
-    def _pass_on(self, number: signal.Signals) -> None:
+    def _forward_signal(self, number: signal.Signals) -> None:
         """Forward a user signal, such as a checkpoint request, to the workers that handle it."""
-        hearing = listeners(descendants(spared=self.running(daemons=True)), number)
-        if not hearing:
+        targets = listeners(descendants(excluded=self.running(daemons=True)), number)
+        if not targets:
             self._console.note(f"{number.name} has no effect: no worker handles it")
-        send(hearing, number)
+        send(targets, number)
 
     def _read(self, child: Child, number: int, pipe: IO[bytes]) -> bool:
         """Read and print a child's pending output. Return False if there is none or at EOF."""
@@ -109,7 +110,7 @@ class Watch:
                     pass
 
     def _show(self, child: Child, number: int, line: bytes) -> None:
-        line = unnamed(line, child.label)
+        line = strip_rank_prefix(line, child.label)
         if number == 2:
             child.tail.append(line.decode(errors="replace"))
         if not child.daemon:
@@ -125,18 +126,20 @@ class Watch:
         self._selector.close()
 
     @contextmanager
-    def hearing(self) -> Iterator[None]:
+    def handle_signals(self) -> Iterator[None]:
         """Install handlers that record signals and wake the loop; restore the previous ones on
         exit."""
-        told = dict.fromkeys(ENDING, self._note) | dict.fromkeys(ASKING, self._ask)
+        handlers = dict.fromkeys(TERMINATION_SIGNALS, self._record_signal) | dict.fromkeys(
+            FORWARDED_SIGNALS, self._queue_signal
+        )
         reader, writer = os.pipe()
         os.set_blocking(reader, False)
         os.set_blocking(writer, False)
         self._selector.register(reader, selectors.EVENT_READ, None)
         former_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         # Signals that are ignored stay ignored, such as SIGHUP under nohup.
-        heard = [number for number in told if signal.getsignal(number) != signal.SIG_IGN]
-        former = {number: signal.signal(number, told[number]) for number in heard}
+        heard = [number for number in handlers if signal.getsignal(number) != signal.SIG_IGN]
+        former = {number: signal.signal(number, handlers[number]) for number in heard}
         former[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda number, frame: None)
         try:
             yield
@@ -147,8 +150,8 @@ class Watch:
             os.close(reader)
             os.close(writer)
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _record_signal(self, number: int, frame: FrameType | None) -> None:
         self.signals.append(number)
 
-    def _ask(self, number: int, frame: FrameType | None) -> None:
-        self._asked.append(signal.Signals(number))
+    def _queue_signal(self, number: int, frame: FrameType | None) -> None:
+        self._to_forward.append(signal.Signals(number))

@@ -48,13 +48,13 @@ DEFAULT_MASTER_PORT = 29_500  # torchrun's default; several launchers cannot agr
 @dataclass(frozen=True, slots=True)
 class Layout:
     """The launchers of a job: this is number ``launcher`` of ``launchers``, each with ``workers``
-    workers. On this host it is number ``host_place`` of ``host_launchers`` launchers."""
+    workers. On this host it is number ``host_index`` of ``host_launchers`` launchers."""
 
     workers: int
     launchers: int = 1
     launcher: int = 0
     host_launchers: int = 1
-    host_place: int = 0
+    host_index: int = 0
 
     @property
     def world(self) -> int:
@@ -70,8 +70,8 @@ def layout(workers: int, nodes: int | None, node: int | None, env: Mapping[str, 
     else a single launcher. Raises ConfigError."""
     outer = {} if nodes == 1 or node is not None else _outer(env)
     if nodes is None and node is None and "world_size" in outer:
-        host_launchers, host_place = outer.get("local_size", 1), outer.get("local_rank", 0)
-        return Layout(workers, outer["world_size"], outer["rank"], host_launchers, host_place)
+        host_launchers, host_index = outer.get("local_size", 1), outer.get("local_rank", 0)
+        return Layout(workers, outer["world_size"], outer["rank"], host_launchers, host_index)
     nodes = 1 if nodes is None else nodes
     if node is None and nodes > 1:
         node = outer.get("rank")
@@ -93,7 +93,7 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
     inherited = {*_RANKS, "GRADSUM_LAUNCHER"}
     if "SLURM_STEP_ID" not in env:
         inherited.add("SLURM_PROCID")  # in a batch script, which is the job's only launcher
-    found = launchers.place({name: v for name, v in env.items() if name not in inherited})
+    found = launchers.read_ranks({name: v for name, v in env.items() if name not in inherited})
     for variable, text in found.values():
         if not (text.isascii() and text.isdecimal()):
             raise ConfigError(f"{variable}={text!r} is not a number", hint="its launcher sets it")
@@ -119,7 +119,7 @@ def without_ranks(env: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if name not in _RANKS}
 
 
-def without_place(env: Mapping[str, str]) -> dict[str, str]:
+def without_global_rank(env: Mapping[str, str]) -> dict[str, str]:
     """Remove the global rank variables, for a worker whose rank the coordinator will assign."""
     said = {*_RANKS, "TORCHELASTIC_RUN_ID"}  # with it, frameworks expect torchrun's ranks
     return {name: value for name, value in env.items() if name not in said or "LOCAL" in name}
@@ -155,7 +155,7 @@ def worker_variables(where: Layout, local: int) -> dict[str, str]:
     return {
         "RANK": rank,
         "WORLD_SIZE": world,
-        "LOCAL_RANK": str(where.host_place * where.workers + local),
+        "LOCAL_RANK": str(where.host_index * where.workers + local),
         "LOCAL_WORLD_SIZE": str(where.host_launchers * where.workers),
         "GROUP_RANK": str(where.launcher),
         "GROUP_WORLD_SIZE": str(where.launchers),

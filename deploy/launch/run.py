@@ -5,8 +5,8 @@ Rules for failures:
 - If the job can continue without a failed child, it does. The child is restarted, unless that has
   happened ``max_restarts`` times already. Any other failure ends the job, with the child's exit
   code.
-- Some children fail only because another one has. The launcher waits SETTLE seconds for the real
-  cause, and reports that.
+- Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
+  the root cause, and reports that.
 
 Rules for the end of a job:
 
@@ -39,11 +39,11 @@ from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
     descendants,
-    heads,
     send,
     spawn,
+    tree_roots,
 )
-from gradsum.deploy.launch.events import Watch
+from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
@@ -52,10 +52,10 @@ from gradsum.proto.transport.ports import free_port
 from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
 from gradsum.system.service_notify import VARIABLE
 
-SETTLE = 3.0  # seconds to wait for the process that has caused the failure of others
+ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
 RELAY = "relay"  # label of the relay's lines; shards add their number
-RELAYS = 20  # maximum restarts of a relay; more failures indicate a persistent cause
-LAST_LIMIT = 5.0  # seconds to wait for killed processes to disappear
+MAX_RELAY_RESTARTS = 20  # maximum restarts of a relay; more failures indicate a persistent cause
+KILL_TIMEOUT = 5.0  # seconds to wait for killed processes to disappear
 
 
 DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's directory must not shadow modules
@@ -102,7 +102,7 @@ class Launch:
         return self.local == "relay" or (self.local == "auto" and wanted)
 
 
-def require_fitting(args: argparse.Namespace) -> None:
+def validate_options(args: argparse.Namespace) -> None:
     """Raise ConfigError for options that contradict each other."""
     if args.standalone and args.coordinator:
         raise ConfigError(
@@ -142,7 +142,7 @@ def run(launch: Launch) -> int:
     become_reaper()
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     with scratch(PREFIX) as folder:
-        return _Job(launch, console, folder, shards).run()
+        return _Launcher(launch, console, folder, shards).run()
 
 
 def _require_sizes(workers: int, least: int, most: int) -> None:
@@ -159,15 +159,15 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
         raise ConfigError(f"--max-workers {most} for {workers} workers", hint=hint)
 
 
-SILENT: Final = ("--http", "off")
+NO_HTTP: Final = ("--http", "off")
 """Flags that disable monitoring on servers and relays: the coordinator owns the ``http`` port."""
 
 
 def _daemon_environment(launch: Launch) -> dict[str, str]:
     """Return the daemons' environment, without rank variables and those already warned about."""
     env = rank_variables.clean(launch.env) | launch.job_variables
-    not_theirs = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
-    return {name: value for name, value in env.items() if name not in not_theirs}
+    excluded = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
+    return {name: value for name, value in env.items() if name not in excluded}
 
 
 def _coordinator_command(launch: Launch, port_file: Path) -> tuple[str, ...]:
@@ -194,14 +194,14 @@ def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
     Args:
         address: the coordinator's.
     """
-    options = ("--coordinator", address, "--shards", "1", *SILENT)
+    options = ("--coordinator", address, "--shards", "1", *NO_HTTP)
     return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
 
 
 def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
     """Return the command line of a shard of this machine's relay; only the workers here connect to
     it."""
-    options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *SILENT]
+    options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *NO_HTTP]
     if shards > 1:
         options += ["--shards", str(shards), "--shard", str(shard)]
     return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
@@ -212,13 +212,13 @@ def _log_options(env: Mapping[str, str], verbose: bool) -> tuple[str, ...]:
     return () if verbose or "GRADSUM_LOG_LEVEL" in env else ("--log-level", "WARNING")
 
 
-class _Job:
+class _Launcher:
     def __init__(self, launch: Launch, console: Console, folder: Path, shards: int) -> None:
         self._shards = shards  # of the relay
         self._launch = launch
         self._console = console
         self._folder = folder
-        self._watch = Watch(console, verbose=launch.verbose)
+        self._monitor = ChildMonitor(console, verbose=launch.verbose)
         self._failed: list[Child] = []  # in the order in which the failures were noticed
         self._restarts = 0
         self._relays = 0  # restarts of the relay, which are not counted as the others
@@ -226,13 +226,13 @@ class _Job:
         self._answered = 0  # signals acknowledged so far; any further one kills the job
 
     def run(self) -> int:
-        with self._watch.hearing():
+        with self._monitor.handle_signals():
             try:
                 if self._start():
-                    self._wait(lambda: not self._watch.running(daemons=False))
-                code = self._blame()
+                    self._wait(lambda: not self._monitor.running(daemons=False))
+                code = self._report_outcome()
             finally:
-                self._end()
+                self._terminate_all()
         return code
 
     # start
@@ -260,9 +260,9 @@ class _Job:
             env = base | rank_variables.worker_variables(self._launch.layout, local)
             label, name = f"w{rank}", f"rank {rank}"
             if self._launch.join:
-                env = rank_variables.without_place(env)
+                env = rank_variables.without_global_rank(env)
                 label, name = f"new{local}", f"new worker {local}"
-            self._spawn(self._launch.command, env, label, name, listens=local == 0)
+            self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
         return True
 
     def _common(self, address: str | None) -> dict[str, str]:
@@ -291,9 +291,9 @@ class _Job:
         command = _coordinator_command(launch, file)
         self._spawn(command, env, "coordinator", "the coordinator", daemon=True)
         if not self._wait(file.exists, launch.start_timeout):
-            if not self._failed and not self._watch.signals:
+            if not self._failed and not self._monitor.signals:
                 self._console.note(f"the coordinator is not ready after {launch.start_timeout:g} s")
-                self._failed.append(self._watch.children[0])
+                self._failed.append(self._monitor.children[0])
             return None
         address = file.read_text().strip()
         for index in range(launch.servers):
@@ -309,15 +309,15 @@ class _Job:
         name: str,
         *,
         daemon: bool = False,
-        listens: bool = False,
+        has_stdin: bool = False,
     ) -> None:
         try:
-            child = spawn(command, env, label=label, name=name, daemon=daemon, listens=listens)
+            child = spawn(command, env, label=label, name=name, daemon=daemon, has_stdin=has_stdin)
         except OSError as error:
             raise ConfigError(
                 f"cannot start {command[0]}: {error.strerror}", hint="is it an executable file?"
             ) from None
-        self._watch.add(child)
+        self._monitor.add(child)
 
     # while it runs
 
@@ -325,7 +325,7 @@ class _Job:
         """Wait up to ``limit`` seconds for a condition. Return False if the time is up, a child has
         failed or a signal has arrived."""
         deadline = time.monotonic() + limit
-        while not (self._failed or self._watch.signals):
+        while not (self._failed or self._monitor.signals):
             if condition():
                 return True
             if time.monotonic() >= deadline:
@@ -335,17 +335,17 @@ class _Job:
 
     def _tick(self) -> None:
         """Handle the next events: restart children that have failed, or note the failure."""
-        for child in self._watch.tick():
-            if child.code and self._dispensable(child):
+        for child in self._monitor.tick():
+            if child.code and self._can_continue_without(child):
                 again = self._restart(child)
                 how = "starting it again" if again else "the job continues without it"
-                self._console.note(f"{child.story()}; {how}")
+                self._console.note(f"{child.describe_failure()}; {how}")
             elif child.code:
                 self._failed.append(child)
             elif not child.daemon and not child.left:
                 self._done = True
 
-    def _dispensable(self, child: Child) -> bool:
+    def _can_continue_without(self, child: Child) -> bool:
         """Return whether the job can continue without a failed child.
 
         - A server: if another one is running or can be started.
@@ -354,15 +354,15 @@ class _Job:
           done.
         - Never a child that has failed because the job has.
         """
-        if self._watch.signals or child.victim or child.label == "coordinator":
+        if self._monitor.signals or child.victim or child.label == "coordinator":
             return False
         if child.label.startswith(RELAY):  # its workers wait for the next one
-            return self._relays < RELAYS * self._shards
+            return self._relays < MAX_RELAY_RESTARTS * self._shards
         if child.daemon:
-            running = self._watch.running(daemons=True)
+            running = self._monitor.running(daemons=True)
             others = any(not c.label.startswith(("coordinator", RELAY)) for c in running)
             return others or self._restarts < self._launch.max_restarts
-        others = bool(self._watch.running(daemons=False))
+        others = bool(self._monitor.running(daemons=False))
         return self._launch.min_workers > 0 and (others or self._restartable)
 
     @property
@@ -381,21 +381,26 @@ class _Job:
             self._restarts += 1
         env = {**child.env, "GRADSUM_RESTART_COUNT": str(self._restarts)}
         self._spawn(
-            child.command, env, child.label, child.name, daemon=child.daemon, listens=child.listens
+            child.command,
+            env,
+            child.label,
+            child.name,
+            daemon=child.daemon,
+            has_stdin=child.has_stdin,
         )
         return True
 
     # shutdown
 
-    def _blame(self) -> int:
+    def _report_outcome(self) -> int:
         """Report why the job has failed or was interrupted. Returns the exit code, 0 for
         success."""
-        deadline, signals = time.monotonic() + SETTLE, self._watch.signals
+        deadline, signals = time.monotonic() + ROOT_CAUSE_TIMEOUT, self._monitor.signals
         while (
             not signals
             and self._failed
             and all(child.victim for child in self._failed)
-            and any(child.running for child in self._watch.children)
+            and any(child.running for child in self._monitor.children)
             and time.monotonic() < deadline
         ):
             self._tick()
@@ -406,26 +411,28 @@ class _Job:
             return 128 + signals[0]
         if not self._failed:
             return 0
-        guilty = min(self._failed, key=lambda child: (child.victim, child.label != "coordinator"))
-        self._console.note(guilty.story())
-        return guilty.verdict
+        root_cause = min(
+            self._failed, key=lambda child: (child.victim, child.label != "coordinator")
+        )
+        self._console.note(root_cause.describe_failure())
+        return root_cause.launcher_code
 
-    def _end(self) -> None:
+    def _terminate_all(self) -> None:
         """Terminate all remaining processes, workers first, and wait for them to exit."""
-        start, watch = time.monotonic(), self._watch
-        watch.ending = True
-        told: set[psutil.Process] = set()
-        while (left := descendants()) or any(child.running for child in watch.children):
+        start, monitor = time.monotonic(), self._monitor
+        monitor.ending = True
+        signaled: set[psutil.Process] = set()
+        while (left := descendants()) or any(child.running for child in monitor.children):
             late = time.monotonic() - start - self._launch.grace
-            if late > LAST_LIMIT:
+            if late > KILL_TIMEOUT:
                 pids = ", ".join(str(process.pid) for process in left)
                 self._console.note(f"could not end these processes: {pids}")
                 break
-            if late > 0 or len(watch.signals) > self._answered:
+            if late > 0 or len(monitor.signals) > self._answered:
                 send(left, signal.SIGKILL)
             else:
-                turn = set(heads(descendants(spared=watch.running(daemons=True)) or left))
-                send(turn - told, signal.SIGTERM)
-                told |= turn
-            watch.tick(0.05)
-        watch.close()
+                turn = set(tree_roots(descendants(excluded=monitor.running(daemons=True)) or left))
+                send(turn - signaled, signal.SIGTERM)
+                signaled |= turn
+            monitor.tick(0.05)
+        monitor.close()

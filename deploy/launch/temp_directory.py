@@ -21,7 +21,7 @@ _LOCK: Final = "lock"
 @contextmanager
 def scratch(prefix: str) -> Iterator[Path]:
     """Create a locked temporary directory, and remove it when the context exits."""
-    _tidy(prefix)
+    _remove_stale(prefix)
     with tempfile.TemporaryDirectory(prefix=prefix) as name:
         folder = Path(name)
         with (folder / "new").open("w") as lock:
@@ -31,7 +31,7 @@ def scratch(prefix: str) -> Iterator[Path]:
             yield folder
 
 
-def _tidy(prefix: str) -> None:
+def _remove_stale(prefix: str) -> None:
     for folder in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
         with suppress(OSError):  # another user's, still in use, or removed meanwhile
             if folder.lstat().st_uid == os.getuid():

@@ -19,7 +19,7 @@ MEASURED: Final = Path(__file__).with_suffix(".json")
 
 
 @dataclass(frozen=True, slots=True)
-class Need:
+class CoreRequirement:
     """The cores that one role needs to fill its link in both directions, by kind of thread."""
 
     role: str
@@ -52,20 +52,22 @@ def _parse_cost(entry: Mapping[str, float]) -> Cost:
     return Cost(frame / 1e6, byte / 1e9)
 
 
-def count_cores(costs: Mapping[bool, Processors], rate: float, size: int) -> tuple[Need, ...]:
+def count_cores(
+    costs: Mapping[bool, Processors], rate: float, size: int
+) -> tuple[CoreRequirement, ...]:
     """Return the cores that each role needs for ``rate`` bytes/s in slices of ``size`` bytes.
 
     Args:
         costs: CPU costs, keyed by whether data is encrypted.
     """
     return tuple(
-        Need(role, encrypted, each.protocol.cores(rate, size), each.io.cores(rate, size))
+        CoreRequirement(role, encrypted, each.protocol.cores(rate, size), each.io.cores(rate, size))
         for encrypted, both in costs.items()
         for role, each in (("worker", both.worker), ("server", both.server))
     )
 
 
-def describe_needs(needs: tuple[Need, ...], rate: float) -> Iterator[str]:
+def describe_needs(needs: tuple[CoreRequirement, ...], rate: float) -> Iterator[str]:
     """Yield the table of cores. A protocol thread can use one core, which limits its process."""
     yield "to fill one link in both directions:"
     rows = []

@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from typing import Final
 
 from gradsum.deploy.commands.status import columns
-from gradsum.deploy.plan.costs import Need, describe_needs
+from gradsum.deploy.plan.costs import CoreRequirement, describe_needs
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.run import simulate
 
-EVERY: Final = (10, 50, 500)
+SYNC_INTERVALS: Final = (10, 50, 500)
 """The local SGD ``sync_every`` values that the report shows."""
 
-_NOTHING: Final = 1e-6  # seconds of computation
+_NEGLIGIBLE_COMPUTE: Final = 1e-6  # seconds of computation
 
 
 @dataclass(frozen=True, slots=True)
-class Ahead:
+class AsyncEstimate:
     """The estimated mean step time of asynchronous or local SGD training, in seconds.
 
     Attributes:
@@ -34,21 +34,23 @@ class Ahead:
     overlapped: float
 
 
-def ahead(shape: Profile, cluster: Cluster) -> tuple[Ahead, ...]:
+def ahead(shape: Profile, cluster: Cluster) -> tuple[AsyncEstimate, ...]:
     """Estimate asynchronous and local SGD step times from the compute time and one simulated
     sum."""
     compute = shape.seconds
-    alone = simulate(shape.paced(_NOTHING), cluster, barrier=True).seconds
+    alone = simulate(shape.paced(_NEGLIGIBLE_COMPUTE), cluster, barrier=True).seconds
     return (
-        Ahead("slack=1", None, max(compute, alone)),
+        AsyncEstimate("slack=1", None, max(compute, alone)),
         *(
-            Ahead(f"sync_every={steps}", compute + alone / steps, max(compute, alone / steps))
-            for steps in EVERY
+            AsyncEstimate(
+                f"sync_every={steps}", compute + alone / steps, max(compute, alone / steps)
+            )
+            for steps in SYNC_INTERVALS
         ),
     )
 
 
-def _describe_ahead(found: tuple[Ahead, ...], servers: int) -> Iterator[str]:
+def _describe_ahead(found: tuple[AsyncEstimate, ...], servers: int) -> Iterator[str]:
     """Yield the table of asynchronous and local SGD step times."""
     yield f"without a sum in each step, with {servers} CPU servers:"
     yield from columns(
@@ -65,7 +67,7 @@ def _describe_ahead(found: tuple[Ahead, ...], servers: int) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class StepEstimate:
     """The estimates for one number of servers.
 
     Attributes:
@@ -87,7 +89,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PlanReport:
     """The results and inputs of ``gradsum plan``, in bytes, seconds and bytes per second.
 
     Attributes:
@@ -110,18 +112,18 @@ class Answer:
     assumed: bool
     all_reduce: float
     knee: int
-    rows: tuple[Row, ...]
+    rows: tuple[StepEstimate, ...]
     workers_per_machine: int
     flat_all_reduce: float
     adds: float
-    ahead: tuple[Ahead, ...]
+    ahead: tuple[AsyncEstimate, ...]
     encrypted: bool
     processors: Processors
     slice_bytes: int
-    needs: tuple[Need, ...]
+    needs: tuple[CoreRequirement, ...]
 
 
-def describe(found: Answer) -> Iterator[str]:
+def describe(found: PlanReport) -> Iterator[str]:
     """Yield the report as lines of text."""
     several = found.workers_per_machine > 1
     members = f"{found.workers} workers"
@@ -148,7 +150,7 @@ def describe(found: Answer) -> Iterator[str]:
     yield from _assumptions(found, several)
 
 
-def _describe_processors(found: Answer) -> Iterator[str]:
+def _describe_processors(found: PlanReport) -> Iterator[str]:
     cpu = found.processors
     cores = f"--cores {cpu.cores:g}" if cpu.cores else "a core for each thread"
     yield (
@@ -161,7 +163,7 @@ def _describe_processors(found: Answer) -> Iterator[str]:
     )
 
 
-def _table(found: Answer, several: bool) -> Iterator[str]:
+def _table(found: PlanReport, several: bool) -> Iterator[str]:
     flat = ["local=off ms"] if several else []
     fifo = "FIFO ms" if several else "without scheduling ms"  # there is less room
     head = (
@@ -192,7 +194,7 @@ def _table(found: Answer, several: bool) -> Iterator[str]:
     )
 
 
-def _assumptions(found: Answer, several: bool) -> Iterator[str]:
+def _assumptions(found: PlanReport, several: bool) -> Iterator[str]:
     model = f"simulated with {found.latency * 1e6:g} us between machines"
     if not several:
         yield f"step: {model}; other times are lower bounds"

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.deploy.plan.costs import MEASURED, count_cores, read_costs
-from gradsum.deploy.plan.report import Answer, Row, ahead, describe
+from gradsum.deploy.plan.report import PlanReport, StepEstimate, ahead, describe
 from gradsum.deploy.progress import counted
 from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
@@ -35,17 +35,17 @@ from gradsum.system.paths import typed
 GOODPUT: Final = 1448 / 1514
 """Fraction of a link's rate that carries payload: that of TCP in Ethernet frames of 1,500 bytes."""
 
-NEAR: Final = 1.02
+KNEE_TOLERANCE: Final = 1.02
 """The recommended number of servers (the knee) is the smallest one whose step takes at most this
 factor times the best step."""
 
-MOST: Final = 10_000
+MAX_MACHINES: Final = 10_000
 """Maximum number of workers or servers to plan for."""
 
-MOST_PER_MACHINE: Final = 64
+MAX_PER_MACHINE: Final = 64
 """Maximum number of workers on one machine to plan for."""
 
-FEW: Final = 4
+MAX_SERIAL_ROWS: Final = 4
 """Maximum number of rows to compute serially; starting a process pool would take longer."""
 
 DEFAULT_ROWS: Final = 65
@@ -76,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--workers-per-machine",
-        type=partial(_number, most=MOST_PER_MACHINE),
+        type=partial(_number, most=MAX_PER_MACHINE),
         default=1,
         metavar="W",
         help="workers on each of them, such as one for each GPU (default %(default)s)",
@@ -156,7 +156,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PlanInputs:
     """The inputs shared by all simulations, in seconds and bytes per second.
 
     Attributes:
@@ -172,12 +172,12 @@ class Question:
     all_reduce: float
     per_machine: int
 
-    def row(self, servers: int) -> Row:
+    def row(self, servers: int) -> StepEstimate:
         """Estimate the step times for the given number of servers."""
         shape, workers, rate = self.shape, self.workers, self.rate
         seconds = self._step(servers, relays=True)
         flat = self._step(servers, relays=False) if self.per_machine > 1 else seconds
-        return Row(
+        return StepEstimate(
             servers,
             seconds,
             optimum(shape, workers, servers, rate),
@@ -214,7 +214,7 @@ def answer(
     per_machine: int = 1,
     *,
     encrypted: bool = False,
-) -> Answer:
+) -> PlanReport:
     """Simulate each server count and recommend one.
 
     Args:
@@ -232,12 +232,12 @@ def answer(
     ring = all_reduce(paced, workers, 0, rate)
     # A ring enters and leaves each machine once, whatever the number of its workers.
     flat_ring = all_reduce(paced, workers * per_machine if workers > 1 else 1, 0, rate)
-    question = Question(paced, workers, rate, latency, processors, ring, per_machine)
-    rows = list(counted(_rows(question, servers), len(servers), "simulated"))
+    inputs = PlanInputs(paced, workers, rate, latency, processors, ring, per_machine)
+    rows = list(counted(_rows(inputs, servers), len(servers), "simulated"))
     best = min(row.seconds for row in rows)
-    knee = min(row.servers for row in rows if row.seconds <= NEAR * best)
-    size = question.cluster(knee).slice_bytes(shape.nbytes)
-    return Answer(
+    knee = min(row.servers for row in rows if row.seconds <= KNEE_TOLERANCE * best)
+    size = inputs.cluster(knee).slice_bytes(shape.nbytes)
+    return PlanReport(
         shape.name,
         shape.nbytes,
         workers,
@@ -252,7 +252,7 @@ def answer(
         per_machine,
         flat_ring,
         ADDS,
-        ahead(paced, question.cluster(knee)),
+        ahead(paced, inputs.cluster(knee)),
         encrypted,
         processors,
         size,
@@ -266,9 +266,9 @@ def spread(workers: int) -> tuple[int, ...]:
     return tuple(round(workers * row / rows) for row in range(rows + 1))
 
 
-def _rows(question: Question, servers: tuple[int, ...]) -> Iterator[Row]:
-    if len(servers) <= FEW:
-        yield from map(question.row, servers)
+def _rows(inputs: PlanInputs, servers: tuple[int, ...]) -> Iterator[StepEstimate]:
+    if len(servers) <= MAX_SERIAL_ROWS:
+        yield from map(inputs.row, servers)
         return
     count = min(os.cpu_count() or 1, len(servers))
     context = multiprocessing.get_context("fork")  # other methods add an intermediate process
@@ -278,7 +278,7 @@ def _rows(question: Question, servers: tuple[int, ...]) -> Iterator[Row]:
             # this mask, so the signal of a terminal is for this one alone.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             try:
-                rows = [pool.submit(question.row, each) for each in servers]
+                rows = [pool.submit(inputs.row, each) for each in servers]
             finally:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
             for row in rows:  # not pool.map: it cancels rows, on which a killed pool's thread fails
@@ -343,7 +343,7 @@ def _figure() -> Any:
     return Figure()
 
 
-def _plot(figure: Any, found: Answer, path: Path) -> None:
+def _plot(figure: Any, found: PlanReport, path: Path) -> None:
     axes = figure.subplots()
     servers = [row.servers for row in found.rows]
     axes.plot(servers, [row.seconds * 1e3 for row in found.rows], marker=".", label="gradsum")
@@ -358,7 +358,7 @@ def _plot(figure: Any, found: Answer, path: Path) -> None:
         raise ConfigError(f"cannot write {path}: {error}", hint="such as plan.png") from None
 
 
-def _number(text: str, most: int = MOST) -> int:
+def _number(text: str, most: int = MAX_MACHINES) -> int:
     if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= most:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {most}")
     return int(text)
@@ -380,7 +380,7 @@ def _range(text: str) -> tuple[int, ...]:
     for part in text.split(","):
         low, dots, high = part.partition("..")
         ends = (low, high if dots else low)
-        if not all(end.isascii() and end.isdigit() and int(end) <= MOST for end in ends):
+        if not all(end.isascii() and end.isdigit() and int(end) <= MAX_MACHINES for end in ends):
             expected = "numbers or ranges, such as 4, 0..64 or 0,8,16"
             raise argparse.ArgumentTypeError(f"{text!r}: expected {expected}")
         found.update(range(int(ends[0]), int(ends[1]) + 1))

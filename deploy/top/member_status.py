@@ -7,21 +7,21 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from gradsum.deploy.top.view import Server, View, Wait, Worker
+from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
 from gradsum.ranges import named
 
 SILENT: Final = 3.0
 """Seconds without a heartbeat before a member is flagged; raised if all heartbeats are slower."""
 
-SLOWER: Final = 1.2
+SLOW_FACTOR: Final = 1.2
 """Factor on the median step time from which a worker counts as slow."""
 
-LESS: Final = 0.2
+STRAGGLER_MARGIN: Final = 0.2
 """A worker is flagged as a straggler if its fraction of time waiting is this far below the
 median."""
 
 
-class Note(NamedTuple):
+class StatusLabel(NamedTuple):
     """A member's status label in ``gradsum top``. Rows are sorted by ascending ``order``."""
 
     order: int
@@ -29,16 +29,16 @@ class Note(NamedTuple):
     style: str = ""
 
 
-def notes(view: View) -> list[tuple[Worker, Note]]:
+def notes(view: View) -> list[tuple[WorkerView, StatusLabel]]:
     """Return each worker with its status label, sorted by severity and then by rank."""
-    crowd = _Crowd.of(view.workers)
-    lacks = {rank: wait for wait in reversed(view.waits) for rank in wait.ranks}
-    lacked = {rank: wait for wait in reversed(view.waits) for rank in wait.missing}
-    found = [(w, _note(w, crowd, lacked.get(w.rank), lacks.get(w.rank))) for w in view.workers]
+    medians = _Medians.of(view.workers)
+    waiting = {rank: wait for wait in reversed(view.waits) for rank in wait.ranks}
+    awaited = {rank: wait for wait in reversed(view.waits) for rank in wait.missing}
+    found = [(w, _note(w, medians, awaited.get(w.rank), waiting.get(w.rank))) for w in view.workers]
     return sorted(found, key=lambda pair: (pair[1].order, pair[0].rank))
 
 
-class _Crowd(NamedTuple):
+class _Medians(NamedTuple):
     """Medians over all workers, used as the baseline for detecting stragglers."""
 
     heard: float
@@ -47,7 +47,7 @@ class _Crowd(NamedTuple):
     waiting: float
 
     @classmethod
-    def of(cls, workers: Sequence[Worker]) -> _Crowd:
+    def of(cls, workers: Sequence[WorkerView]) -> _Medians:
         def median(values: Iterator[float | None]) -> float:
             known = [value for value in values if value is not None]
             return statistics.median_low(known) if known else 0.0
@@ -60,40 +60,42 @@ class _Crowd(NamedTuple):
         )
 
 
-def _note(worker: Worker, crowd: _Crowd, lacked: Wait | None, lacks: Wait | None) -> Note:
+def _note(
+    worker: WorkerView, medians: _Medians, awaited: WaitView | None, waiting: WaitView | None
+) -> StatusLabel:
     if worker.state in ("lost", "cut off"):
-        return Note(0, worker.state, "red")
+        return StatusLabel(0, worker.state, "red")
     if worker.state in ("left", "joined", "coming"):
-        return Note(9, worker.state, "dim")
+        return StatusLabel(9, worker.state, "dim")
     if worker.unreachable:
-        return Note(1, f"no answer from {named('server', worker.unreachable)}", "red")
-    if worker.state == "busy" or worker.heard > max(SILENT, 3 * crowd.heard):
-        return Note(2, f"silent for {worker.heard:.0f} s", "red")
-    if lacked is not None:
-        others = f"{len(lacked.ranks)} ranks" if len(lacked.ranks) > 3 else ""
-        return Note(3, f"awaited by {others or named('rank', lacked.ranks)}", "yellow")
-    if worker.step < crowd.step - 1:
-        return Note(4, f"{crowd.step - worker.step:.0f} steps behind", "yellow")
-    if (worker.step_seconds or 0.0) > SLOWER * crowd.step_seconds:
-        return Note(4, "slower than others", "yellow")
-    if worker.waiting is not None and worker.waiting < crowd.waiting - LESS:
-        return Note(4, "others wait for it", "yellow")
-    if lacks is not None:
-        whom = named("rank", lacks.missing) if lacks.missing else "others"
-        return Note(5, f"waits for {whom}")
-    return Note(6, "running", "green")
+        return StatusLabel(1, f"no answer from {named('server', worker.unreachable)}", "red")
+    if worker.state == "busy" or worker.heard > max(SILENT, 3 * medians.heard):
+        return StatusLabel(2, f"silent for {worker.heard:.0f} s", "red")
+    if awaited is not None:
+        others = f"{len(awaited.ranks)} ranks" if len(awaited.ranks) > 3 else ""
+        return StatusLabel(3, f"awaited by {others or named('rank', awaited.ranks)}", "yellow")
+    if worker.step < medians.step - 1:
+        return StatusLabel(4, f"{medians.step - worker.step:.0f} steps behind", "yellow")
+    if (worker.step_seconds or 0.0) > SLOW_FACTOR * medians.step_seconds:
+        return StatusLabel(4, "slower than others", "yellow")
+    if worker.waiting is not None and worker.waiting < medians.waiting - STRAGGLER_MARGIN:
+        return StatusLabel(4, "others wait for it", "yellow")
+    if waiting is not None:
+        whom = named("rank", waiting.missing) if waiting.missing else "others"
+        return StatusLabel(5, f"waits for {whom}")
+    return StatusLabel(6, "running", "green")
 
 
-def daemons(view: View) -> list[tuple[str, Server, Note]]:
+def daemons(view: View) -> list[tuple[str, ServerView, StatusLabel]]:
     """Return (role, member, status label) for all relays and servers, unhealthy ones first."""
     kinds = (("relay", view.relays), ("server", view.servers))
     found = [(kind, each, _daemon_note(each)) for kind, group in kinds for each in group]
     return sorted(found, key=lambda row: row[2].order)
 
 
-def _daemon_note(daemon: Server) -> Note:
+def _daemon_note(daemon: ServerView) -> StatusLabel:
     if daemon.state not in ("here", "busy"):
-        return Note(0, daemon.state, "red")
+        return StatusLabel(0, daemon.state, "red")
     if daemon.state == "busy" or daemon.heard > SILENT:
-        return Note(1, f"silent for {daemon.heard:.0f} s", "red")
-    return Note(2, "running", "green")
+        return StatusLabel(1, f"silent for {daemon.heard:.0f} s", "red")
+    return StatusLabel(2, "running", "green")

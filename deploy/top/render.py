@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.terminal_text import Line, Span, columns, pad, printable
 from gradsum.deploy.top.member_status import daemons, notes
-from gradsum.deploy.top.view import Server, View, Wait, Worker
+from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
 from gradsum.ranges import named
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -27,19 +27,19 @@ class Column(NamedTuple):
     """A table column of ``gradsum top``.
 
     Attributes:
-        from_width: the minimum terminal width at which it is shown.
+        min_width: the minimum terminal width at which it is shown.
         right: whether it is right-aligned.
-        seldom: whether to hide it if no row has a value.
+        hide_if_empty: whether to hide it if no row has a value.
     """
 
     title: str
     cell: Callable[[Any], str]
-    from_width: int = 0
+    min_width: int = 0
     right: bool = True
-    seldom: bool = False
+    hide_if_empty: bool = False
 
 
-class Frame(NamedTuple):
+class Viewport(NamedTuple):
     """The terminal size and other display state of ``gradsum top``.
 
     Attributes:
@@ -54,7 +54,7 @@ class Frame(NamedTuple):
     corner: Sequence[str] = ()
 
 
-def picture(view: View, steps: Sequence[float], frame: Frame) -> list[Line]:
+def render(view: View, steps: Sequence[float], frame: Viewport) -> list[Line]:
     """Render the job summary, waits, workers and servers, truncating tables to fit the terminal."""
     head = [*_head(view, steps, frame), *_waits(view.waits)]
     services = daemons(view)
@@ -74,7 +74,7 @@ def _faded(line: Line) -> Line:
     return tuple(span._replace(style="dim") for span in line)
 
 
-def _head(view: View, steps: Sequence[float], frame: Frame) -> Iterator[Line]:
+def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]:
     job = f"job {printable(view.job)}" if view.job else "no job"
     here = sum(worker.state not in ("left", "lost") for worker in view.workers)
     members = (
@@ -100,7 +100,7 @@ def _head(view: View, steps: Sequence[float], frame: Frame) -> Iterator[Line]:
             yield (Span(f"no step for {duration(view.stuck)}", "yellow"),)
 
 
-def _waits(waits: Sequence[Wait]) -> Iterator[Line]:
+def _waits(waits: Sequence[WaitView]) -> Iterator[Line]:
     for wait in waits[:WAITS]:
         whom = named("rank", wait.missing) if wait.missing else "others"
         verb = "waits" if len(wait.ranks) == 1 else "wait"
@@ -133,8 +133,8 @@ def _table(
     used = [
         column
         for column in layout
-        if width >= column.from_width
-        and not (column.seldom and all(column.cell(row) == "-" for row in shown))
+        if width >= column.min_width
+        and not (column.hide_if_empty and all(column.cell(row) == "-" for row in shown))
     ]
     cells = [[column.cell(row) for column in used] for row in shown]
     titles = [column.title for column in used]
@@ -184,7 +184,7 @@ def share(value: float | None) -> str:
     return "-" if value is None else f"{min(value, 1.0):.0%}"
 
 
-def _host(member: Worker | Server) -> str:
+def _host(member: WorkerView | ServerView) -> str:
     return printable(member.host)[:24]
 
 
@@ -194,7 +194,7 @@ WORKER: Final = (
     Column("PID", lambda row: str(row[0].pid), 100),
     Column("STEP", lambda row: str(row[0].step), 30),
     Column("STEP TIME", lambda row: duration(row[0].step_seconds), 40),
-    Column("WAITS", lambda row: share(row[0].waiting), 60, seldom=True),
+    Column("WAITS", lambda row: share(row[0].waiting), 60, hide_if_empty=True),
     Column("PUSH/s", lambda row: rate(row[0].pushed_per_second), 70),
     Column("PULL/s", lambda row: rate(row[0].pulled_per_second), 70),
     Column("LAST CALL", lambda row: duration(row[0].called), 100),

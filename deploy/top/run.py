@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from gradsum.deploy.commands.status import ask
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import coloured, controllable, draw, printable
-from gradsum.deploy.top.render import BARS, PLAIN_BARS, Frame, picture
+from gradsum.deploy.terminal_text import draw, printable, supports_ansi, use_color
+from gradsum.deploy.top.render import BARS, PLAIN_BARS, Viewport, render
 from gradsum.deploy.top.screen import Screen, size
-from gradsum.deploy.top.tracker import Follower
+from gradsum.deploy.top.tracker import JobTracker
 from gradsum.deploy.top.view import View
 from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.transport.keys import keys_of
@@ -30,16 +30,16 @@ from gradsum.settings.table import Settings
 LATE: Final = 2.0
 """Seconds by which a reply may be overdue before a warning is shown."""
 
-PATIENCE: Final = 5
+MAX_POLLS: Final = 5
 """Maximum number of intervals that ``--once`` waits for a step to finish, to get a step time."""
 
 PIPE_WIDTH: Final = 120
 """Output width in columns when stdout is not a terminal."""
 
-Ask = Callable[[], Mapping[str, Any]]
+Poll = Callable[[], Mapping[str, Any]]
 
 
-class Question:
+class StatusPoller:
     """A callable that fetches the status of the job that ``gradsum top`` shows.
 
     If ``job`` is "", it selects the only running job and keeps following it when others start.
@@ -82,53 +82,53 @@ def run(
     Raises:
         Unreachable: If the first poll (with ``once``, any poll) times out.
     """
-    question = Question(settings, timeout, job)
+    poll = StatusPoller(settings, timeout, job)
     if once:
-        view, follower = _once(question, interval)
-        _print(view, follower, as_json=as_json, indent=2)
-    elif as_json or not controllable(sys.stdout):
-        _stream(question, interval, as_json=as_json)
+        view, tracker = _once(poll, interval)
+        _print(view, tracker, as_json=as_json, indent=2)
+    elif as_json or not supports_ansi(sys.stdout):
+        _stream(poll, interval, as_json=as_json)
     else:
         with suppress(KeyboardInterrupt):  # Ctrl-C quits normally, like q
-            _live(question, question.address, interval)
+            _live(poll, poll.address, interval)
     return 0
 
 
-def _once(question: Ask, interval: float) -> tuple[View, Follower]:
+def _once(poll: Poll, interval: float) -> tuple[View, JobTracker]:
     """Take one snapshot of the job, polling repeatedly because rates need two samples."""
-    follower = Follower()
+    tracker = JobTracker()
     with Progress("waiting for the rates"):
-        view = _watched(question, interval, follower)
-    return view, follower
+        view = _poll_until_step(poll, interval, tracker)
+    return view, tracker
 
 
-def _watched(question: Ask, interval: float, follower: Follower) -> View:
-    view = follower.add(question(), time.monotonic())
-    for _ in range(PATIENCE):
+def _poll_until_step(poll: Poll, interval: float, tracker: JobTracker) -> View:
+    view = tracker.add(poll(), time.monotonic())
+    for _ in range(MAX_POLLS):
         if view.step is None or view.step_seconds is not None:
             break
         time.sleep(interval)
-        view = follower.add(question(), time.monotonic())
+        view = tracker.add(poll(), time.monotonic())
     return view
 
 
-def _stream(question: Ask, interval: float, *, as_json: bool) -> None:
-    follower = Follower()
-    status = question()
+def _stream(poll: Poll, interval: float, *, as_json: bool) -> None:
+    tracker = JobTracker()
+    status = poll()
     while True:
-        _print(follower.add(status, time.monotonic()), follower, as_json=as_json)
-        status = _next(question, interval)
+        _print(tracker.add(status, time.monotonic()), tracker, as_json=as_json)
+        status = _next(poll, interval)
         if not as_json:
             print()
 
 
-def _next(question: Ask, interval: float) -> Mapping[str, Any]:
+def _next(poll: Poll, interval: float) -> Mapping[str, Any]:
     """Sleep for one interval and poll the status, retrying until that succeeds."""
     said = False
     while True:
         time.sleep(interval)
         try:
-            return question()
+            return poll()
         except GradsumError as error:
             if not said:
                 text = f"gradsum top: {error.message}; trying again"
@@ -136,20 +136,20 @@ def _next(question: Ask, interval: float) -> Mapping[str, Any]:
             said = True
 
 
-def _print(view: View, follower: Follower, *, as_json: bool, indent: int | None = None) -> None:
+def _print(view: View, tracker: JobTracker, *, as_json: bool, indent: int | None = None) -> None:
     if as_json:
         print(json.dumps(asdict(view), indent=indent), flush=True)
         return
-    frame = Frame(PIPE_WIDTH, bars=_bars())
+    frame = Viewport(PIPE_WIDTH, bars=_bars())
     if sys.stdout.isatty():
         width, height = size()
         frame = frame._replace(width=width, height=height - 1)  # one line for the prompt
-    print("\n".join(_drawn(view, follower, frame)), flush=True)
+    print("\n".join(_drawn(view, tracker, frame)), flush=True)
 
 
-def _drawn(view: View, follower: Follower, frame: Frame) -> list[str]:
-    colour = coloured(sys.stdout)
-    return [draw(line, frame.width, colour=colour) for line in picture(view, follower.steps, frame)]
+def _drawn(view: View, tracker: JobTracker, frame: Viewport) -> list[str]:
+    color = use_color(sys.stdout)
+    return [draw(line, frame.width, color=color) for line in render(view, tracker.steps, frame)]
 
 
 def _bars() -> str:
@@ -161,13 +161,13 @@ def _bars() -> str:
     return BARS
 
 
-def _live(question: Ask, address: str, interval: float) -> None:
-    follower = Follower()
+def _live(poll: Poll, address: str, interval: float) -> None:
+    tracker = JobTracker()
     with Progress(f"waiting for the coordinator at {address}"):
-        view = follower.add(question(), time.monotonic())
+        view = tracker.add(poll(), time.monotonic())
     answered, lost = time.monotonic(), ""
     with Screen() as screen:
-        answers = _Answers(question, interval, screen.wake)
+        answers = _PollThread(poll, interval, screen.wake)
         keys = ""
         while not set(keys) & set("qQ"):
             for answer in answers.take():
@@ -175,7 +175,7 @@ def _live(question: Ask, address: str, interval: float) -> None:
                     lost = "" if isinstance(answer, Unreachable) else answer.message
                 else:
                     answered, lost = time.monotonic(), ""
-                    view = follower.add(answer, answered)
+                    view = tracker.add(answer, answered)
             away = time.monotonic() - answered
             if away > interval + LATE:
                 lost = lost or f"no answer from {address}"
@@ -183,17 +183,17 @@ def _live(question: Ask, address: str, interval: float) -> None:
             else:
                 said = ""
             corner = f"{time.strftime('%H:%M:%S')}  q: quit", "q: quit"
-            frame = Frame(*size(), bars=_bars(), lost=said, corner=corner)
-            screen.show(_drawn(view, follower, frame))
+            frame = Viewport(*size(), bars=_bars(), lost=said, corner=corner)
+            screen.show(_drawn(view, tracker, frame))
             keys = screen.wait(1.0)
 
 
-class _Answers(threading.Thread):
+class _PollThread(threading.Thread):
     """Polls the coordinator in the background, so that the keyboard stays responsive."""
 
-    def __init__(self, question: Ask, interval: float, tell: Callable[[], None]) -> None:
+    def __init__(self, poll: Poll, interval: float, tell: Callable[[], None]) -> None:
         super().__init__(name="gradsum-top", daemon=True)
-        self._question = question
+        self._question = poll
         self._interval = interval
         self._tell = tell
         self._found: queue.SimpleQueue[Mapping[str, Any] | Exception] = queue.SimpleQueue()

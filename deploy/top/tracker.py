@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from gradsum.deploy.top.view import Server, View, Wait, Worker
+from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
 
-AT_WORK: Final = ("here", "busy")
+ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
 """Number of step times kept for the sparkline: one per column of the widest terminal."""
 
@@ -26,14 +26,12 @@ STEPS: Final = 3
 """Minimum number of steps in the averaging window, since data is sent in one burst per step."""
 
 
-class Rates:
+class RateWindow:
     """Computes one process's throughput and step time from its recent heartbeats.
 
     Workers timestamp their last finished step with their own clock, so the mean step time is exact
     however late the reports arrive. Byte counts are divided by the time between heartbeats.
     """
-
-    __slots__ = ("_counts", "_passed")
 
     def __init__(self) -> None:
         self._counts: deque[tuple[float, Mapping[str, Any]]] = deque()
@@ -80,7 +78,7 @@ def _mean(first: tuple[int, float], last: tuple[int, float]) -> float | None:
     return seconds if seconds > 0 else None
 
 
-class Follower:
+class JobTracker:
     """Turns successive status replies into views of a job.
 
     ``steps`` holds recent step times, one for each reply that reported a new step.
@@ -88,7 +86,7 @@ class Follower:
 
     def __init__(self) -> None:
         self.steps: deque[float] = deque(maxlen=SAMPLES)
-        self._rates: dict[Key, Rates] = {}
+        self._rates: dict[Key, RateWindow] = {}
         self._since: dict[tuple[str, tuple[int, ...]], float] = {}  # when a wait was first seen
         self._step = -1
         self._moved = 0.0  # when the job's step last changed
@@ -100,10 +98,10 @@ class Follower:
         for name, entries in everyone.items():
             for entry in entries:
                 key = _key(name, entry)
-                rates = self._rates[key] = known.get(key) or Rates()
+                rates = self._rates[key] = known.get(key) or RateWindow()
                 rates.add(entry.get("info") or {}, now - entry["age"])
         workers = tuple(self._worker(entry) for entry in everyone["members"])
-        working = [worker for worker in workers if worker.state in AT_WORK]
+        working = [worker for worker in workers if worker.state in ACTIVE_STATES]
         times = [w.step_seconds for w in working if w.step_seconds is not None]
         self._follow_step(everyone["members"], min((w.step for w in working), default=-1), now)
         return View(
@@ -134,12 +132,12 @@ class Follower:
         if known := [seconds for seconds in last if seconds is not None]:
             self.steps.append(max(known))
 
-    def _waits(self, status: Status, working: set[int], now: float) -> Iterator[Wait]:
+    def _waits(self, status: Status, working: set[int], now: float) -> Iterator[WaitView]:
         """Yield the tensor waits that workers report, then the coordinator's pending gathers and
         fence."""
         for entry in status.get("waits") or ():
             what = f"tensor {entry['tensor']}"
-            yield Wait(what, tuple(entry["ranks"]), tuple(entry["missing"]), entry["seconds"])
+            yield WaitView(what, tuple(entry["ranks"]), tuple(entry["missing"]), entry["seconds"])
         calls = dict(status.get("gathers") or {})
         if fence := status.get("fence"):
             calls[f"change of plan at step {fence.get('step')}"] = fence.get("awaited") or ()
@@ -150,12 +148,12 @@ class Follower:
             if not absent or not ranks:
                 continue
             since = self._since[what, absent] = known.get((what, absent), now)
-            yield Wait(what, ranks, absent, round(now - since, 3) if since < now else None)
+            yield WaitView(what, ranks, absent, round(now - since, 3) if since < now else None)
 
-    def _worker(self, entry: Status) -> Worker:
+    def _worker(self, entry: Status) -> WorkerView:
         state = _state(entry)
-        rates = self._rates[_key("members", entry)] if state in AT_WORK else Rates()
-        return Worker(
+        rates = self._rates[_key("members", entry)] if state in ACTIVE_STATES else RateWindow()
+        return WorkerView(
             rank=entry["rank"],
             host=entry["host"],
             pid=entry["pid"],
@@ -170,9 +168,9 @@ class Follower:
             unreachable=tuple(map(int, (entry.get("info") or {}).get("silent") or ())),
         )
 
-    def _server(self, kind: str, entry: Status) -> Server:
+    def _server(self, kind: str, entry: Status) -> ServerView:
         rates, load = self._rates[_key(kind, entry)], (entry.get("info") or {}).get("load")
-        return Server(
+        return ServerView(
             index=entry["index"],
             host=entry["host"],
             pid=entry["pid"],

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 
-class Wait(NamedTuple):
+class WaitView(NamedTuple):
     """A group of ranks that is blocked on other ranks.
 
     Attributes:
@@ -27,7 +27,7 @@ class Wait(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Worker:
+class WorkerView:
     """A worker as shown by ``gradsum top``.
 
     Attributes:
@@ -52,7 +52,7 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerView:
     """A server or relay as shown by ``gradsum top``. ``load`` is its machine's CPU utilization."""
 
     index: int
@@ -86,7 +86,7 @@ class View:
     step: int | None
     step_seconds: float | None
     stuck: float
-    waits: tuple[Wait, ...]
-    workers: tuple[Worker, ...]
-    servers: tuple[Server, ...]
-    relays: tuple[Server, ...]
+    waits: tuple[WaitView, ...]
+    workers: tuple[WorkerView, ...]
+    servers: tuple[ServerView, ...]
+    relays: tuple[ServerView, ...]

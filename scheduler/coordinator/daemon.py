@@ -75,8 +75,8 @@ def run(
         service = _service(settings, terms, elastic, learnt, journal, file, shares)
     elif file is not None:
         require_same(file.durable, config)
-    open_files.take_all()
-    if lack := open_files.lacking(config.places):
+    open_files.raise_soft_limit()
+    if lack := open_files.limit_warning(config.places):
         _LOG.warning("%s", lack)
     context = new_context()
     try:

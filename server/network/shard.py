@@ -424,7 +424,7 @@ class Shard:
                 self._workers.disconnect_all(now)
             self._step(event, now)
             if isinstance(event, Adopt):
-                if lack := open_files.lacking(len(event.plan.peers)):
+                if lack := open_files.limit_warning(len(event.plan.peers)):
                     log.warning("%s", lack)
             if self._timeline is not None:
                 self._timeline.follow(event, protocol.welcome)

@@ -66,7 +66,7 @@ _WRAPPERS: Final = (
     "State",
 )
 _LIFECYCLE: Final = ("resume", "run", "suspend")
-_HOMES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
+_DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_WRAPPERS, "gradsum.worker.wrappers"),
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
     "Compression": "gradsum.worker.tensors.compression",
@@ -78,8 +78,10 @@ _MODULES: Final = ("horovod", "torch")
 
 
 def __getattr__(name: str) -> Any:
-    if name in _HOMES:
-        found = globals()[name] = getattr(import_module(_HOMES[name]), name)  # looked up once
+    if name in _DEFINING_MODULES:
+        found = globals()[name] = getattr(
+            import_module(_DEFINING_MODULES[name]), name
+        )  # looked up once
         return found
     if name in _MODULES:
         return import_module(f"gradsum.{name}")
@@ -87,4 +89,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOMES, *_MODULES})
+    return sorted({*globals(), *_DEFINING_MODULES, *_MODULES})

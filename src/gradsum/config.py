@@ -37,11 +37,11 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
     """
     path = file or configfile.find(flags.get("config") or env.get(CONFIG_VARIABLE))
     table = configfile.read(path, _names()) if path else {}
-    said = launchers.said(env)
+    launcher_values = launchers.launcher_values(env)
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     for option in options():
-        found = next(_candidates(option, flags, env, said), None)
+        found = next(_candidates(option, flags, env, launcher_values), None)
         folder = START
         if found is None and path and option.name in table:
             found, folder = (path.name, table[option.name]), path.absolute().parent
@@ -59,10 +59,10 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
         unknown=tuple(foreign_variables.unknown(env, known)),
         run=runs.find_run(env, values.get("world_size")),
         unnamed=runs.is_unnamed(job, origins.get("job", "default"), env),
-        company="" if chosen else launchers.company(env),
+        company="" if chosen else launchers.multiprocess_hint(env),
         file=str(path.absolute()) if path else None,
     )
-    _check_together(settings)
+    _check_consistency(settings)
     return settings
 
 
@@ -81,21 +81,24 @@ def _names() -> list[str]:
 
 
 def _candidates(
-    option: Option, flags: Mapping[str, Any], env: Mapping[str, str], said: launchers.Words
+    option: Option,
+    flags: Mapping[str, Any],
+    env: Mapping[str, str],
+    launcher_values: launchers.EnvValues,
 ) -> Iterator[tuple[str, Any]]:
     """Yield (origin, raw value) from every source except the file, highest precedence first."""
     if flags.get(option.name) is not None:
         yield f"flag {option.flag}", flags[option.name]
     if env.get(option.variable):
         yield option.variable, env[option.variable].rstrip("\r")  # from scripts with CRLF lines
-    if option.name in said:
-        yield said[option.name]
+    if option.name in launcher_values:
+        yield launcher_values[option.name]
 
 
 def _parse(option: Option, origin: str, raw: Any) -> Any:
-    whole = None if isinstance(raw, bool) else index(raw)
+    integer = None if isinstance(raw, bool) else index(raw)
     try:
-        return option.kind.read(raw if whole is None else whole)
+        return option.kind.read(raw if integer is None else integer)
     except (ValueError, TypeError, OverflowError):
         shown = "(secret)" if option.kind is SECRET else repr(raw)
         raise ConfigError(
@@ -107,7 +110,7 @@ def _parse(option: Option, origin: str, raw: Any) -> Any:
 _ASCENDING = (("heartbeat", "suspect"), ("suspect", "lease"), ("stall_warning", "stall_timeout"))
 
 
-def _check_together(settings: Settings) -> None:
+def _check_consistency(settings: Settings) -> None:
     """Raise ConfigError for values that contradict each other."""
 
     def name(key: str) -> str:

@@ -36,7 +36,7 @@ MOVED: Final = MappingProxyType(
 )
 
 
-class _Former(MetaPathFinder, Loader):
+class _AliasFinder(MetaPathFinder, Loader):
     """An import hook that resolves an old module path to a proxy for the moved module."""
 
     def find_spec(
@@ -45,10 +45,10 @@ class _Former(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self) if fullname in MOVED else None
 
     def exec_module(self, module: ModuleType) -> None:
-        def passed_on(name: str) -> Any:
+        def forward(name: str) -> Any:
             return getattr(import_module(MOVED[module.__name__]), name)
 
-        module.__dict__["__getattr__"] = passed_on
+        module.__dict__["__getattr__"] = forward
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the code of the moved module, so that ``python -m`` accepts the old path."""
@@ -59,5 +59,5 @@ class _Former(MetaPathFinder, Loader):
 
 def install() -> None:
     """Append the import hook for old module paths to ``sys.meta_path``, once."""
-    if not any(isinstance(finder, _Former) for finder in sys.meta_path):
-        sys.meta_path.append(_Former())
+    if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
+        sys.meta_path.append(_AliasFinder())

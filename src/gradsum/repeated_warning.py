@@ -13,21 +13,19 @@ class Reminder:
     """Schedules repeated warnings about a wait at growing intervals, restarting for each new
     wait."""
 
-    __slots__ = ("_due", "_gaps", "_said", "_since")
-
     def __init__(self, gaps: tuple[float, ...] = GAPS) -> None:
         self._gaps = gaps
         self._since = -math.inf
-        self._said = 0
+        self._count = 0
         self._due = -math.inf
 
     def due(self, since: float, now: float) -> bool:
         """Return whether to warn now about the wait that began at ``since``, and if so advance the
         schedule. The first warning is due immediately."""
         if since != self._since:
-            self._since, self._said, self._due = since, 0, now
+            self._since, self._count, self._due = since, 0, now
         if now < self._due:
             return False
-        self._due = now + self._gaps[min(self._said, len(self._gaps) - 1)]
-        self._said += 1
+        self._due = now + self._gaps[min(self._count, len(self._gaps) - 1)]
+        self._count += 1
         return True

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from gradsum.deploy.bench import run
-from gradsum.deploy.bench.probe import Probe
+from gradsum.deploy.bench.probe import MachineRates
 from gradsum.errors import UsageError
 
 
@@ -55,7 +55,7 @@ def stub(monkeypatch: pytest.MonkeyPatch, program: str) -> None:
         return [sys.executable, "-c", program, str(result)]
 
     monkeypatch.setattr(run, "command", command)
-    monkeypatch.setattr(run, "probe", lambda: Probe(2.0, 8.0, 6.0))
+    monkeypatch.setattr(run, "probe", lambda: MachineRates(2.0, 8.0, 6.0))
 
 
 def option(words: list[str], name: str) -> str:

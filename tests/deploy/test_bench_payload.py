@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.bench.pattern import MAX_RANKS, STEP, Numbers
+from gradsum.deploy.bench.pattern import MAX_RANKS, STEP, SumPattern
 from gradsum.deploy.bench.payload import Payload, shapes
 
 WIRES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
@@ -64,12 +64,12 @@ def test_a_right_mean_is_the_exact_sum_divided_once(wire: str, size: int) -> Non
 @pytest.mark.parametrize(("wire", "limit"), [("fp32", 2**24), ("fp16", 2048), ("bf16", 256)])
 def test_every_size_of_job_is_exact_and_the_next_is_refused(wire: str, limit: int) -> None:
     for size in range(1, MAX_RANKS[wire] + 1):
-        numbers = Numbers.of(wire, size)
+        numbers = SumPattern.of(wire, size)
         assert size * (numbers.bases - 1 + numbers.stamps - 1) <= limit
         assert numbers.stamps > size
         assert STEP % numbers.bases
     with pytest.raises(ValueError, match=f"{MAX_RANKS[wire] + 1} ranks"):
-        Numbers.of(wire, MAX_RANKS[wire] + 1)
+        SumPattern.of(wire, MAX_RANKS[wire] + 1)
 
 
 @every_wire
@@ -86,14 +86,14 @@ def test_the_largest_job_is_exact_in_its_type(wire: str) -> None:
 def test_one_wrong_element_is_found_and_named(wire: str, data: st.DataObject) -> None:
     tensors = summed(2, 4, wire)
     tensor = data.draw(st.integers(0, 2))
-    place = data.draw(st.integers(0, len(tensors[tensor]) - 1))
-    right = tensors[tensor][place].item()
+    offset = data.draw(st.integers(0, len(tensors[tensor]) - 1))
+    right = tensors[tensor][offset].item()
     got = data.draw(st.sampled_from([right + 1, right - 1, 0.0, float("inf"), float("nan")]))
     if got == right:
         return
-    tensors[tensor][place] = got
+    tensors[tensor][offset] = got
     wrong = Payload(COUNTS, 0, 2, wire).check(tensors, 4)
-    assert wrong[:3] == (1, tensor, place)
+    assert wrong[:3] == (1, tensor, offset)
     assert wrong.expected == right
 
 
@@ -130,7 +130,7 @@ def test_what_a_broken_service_would_return_is_wrong_nearly_everywhere(wire: str
 @given(st.integers(0, 10**6), st.integers(0, 10**4))
 def test_ranks_have_different_stamps_in_a_round(round_number: int, tensor: int) -> None:
     for wire, size in MAX_RANKS.items():
-        numbers = Numbers.of(wire, size)
+        numbers = SumPattern.of(wire, size)
         assert len({numbers.stamp(rank, round_number, tensor) for rank in range(size)}) == size
 
 
@@ -139,7 +139,7 @@ def test_a_rank_has_different_stamps_in_rounds_that_are_near(
     wire: str, first: int, data: st.DataObject
 ) -> None:
     size = data.draw(st.integers(1, MAX_RANKS[wire]))
-    numbers = Numbers.of(wire, size)
+    numbers = SumPattern.of(wire, size)
     rank = data.draw(st.integers(0, size - 1))
     later = first + data.draw(st.integers(1, numbers.stamps - 2))
     assert numbers.stamp(rank, first, 0) != numbers.stamp(rank, later, 0)

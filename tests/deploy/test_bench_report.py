@@ -6,9 +6,17 @@ from typing import Any
 
 import pytest
 
-from gradsum.deploy.bench.report import Job, duration, figures, link_bytes, rate, report, table
+from gradsum.deploy.bench.report import (
+    BenchConfig,
+    duration,
+    figures,
+    link_bytes,
+    rate,
+    report,
+    table,
+)
 
-JOB = Job(4, 2, 10**9, 16, "tensors", "fp32", "auto", warmup=1, rounds=2)
+JOB = BenchConfig(4, 2, 10**9, 16, "tensors", "fp32", "auto", warmup=1, rounds=2)
 PROBE = {"stream_gb_per_second": 2.0, "copy_gb_per_second": 8.0, "add_gb_per_second": 6.0}
 
 

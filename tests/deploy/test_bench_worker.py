@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 
 from gradsum.deploy.bench import contenders
-from gradsum.deploy.bench.contenders import FORMS, WIRES, Buckets, Contender, Gradients
+from gradsum.deploy.bench.contenders import FORMS, WIRES, Contender, GlooBuckets, Gradients
 from gradsum.deploy.bench.payload import Payload
-from gradsum.deploy.bench.worker import Usage, combine, main, measure, parse, results
+from gradsum.deploy.bench.worker import CpuUsage, combine, main, measure, parse, results
 from gradsum.worker import api
 from tests.deploy.processes import Processes
 
@@ -113,9 +113,9 @@ def test_the_result_has_every_round_and_the_usage_of_each_rank() -> None:
 
 
 def test_usage_is_the_difference_of_two_readings() -> None:
-    before = Usage(1, 2.0, 3.0, 4.0)
-    assert Usage(11, 2.5, 4.0, 6.0).since(before) == (10, 0.5, 1.0, 2.0)
-    now = Usage.now()
+    before = CpuUsage(1, 2.0, 3.0, 4.0)
+    assert CpuUsage(11, 2.5, 4.0, 6.0).since(before) == (10, 0.5, 1.0, 2.0)
+    now = CpuUsage.now()
     assert now.minor_faults > 0 and 0 <= now.idle_seconds <= now.machine_seconds
 
 
@@ -134,7 +134,7 @@ def test_buckets_hold_every_tensor_and_sum_it_in_place(
     counts = [300, 400, 200, 350]
     tensors = [torch.arange(count).float() + 1000 * i for i, count in enumerate(counts)]
     expected = [2 * tensor for tensor in tensors]
-    Buckets(counts).reduce(tensors)
+    GlooBuckets(counts).reduce(tensors)
     assert all(map(torch.equal, tensors, expected))
     assert flats == {1: [350, 200, 400, 300], 2000: [550, 700], 1 << 30: [1250]}[limit]
 

@@ -12,14 +12,14 @@ import pytest
 
 from gradsum.config import load
 from gradsum.deploy.commands import doctor
-from gradsum.deploy.commands.doctor import FAIL, OK, WARN, Finding, Look
+from gradsum.deploy.commands.doctor import FAIL, OK, WARN, CheckContext, Finding
 from gradsum.proto import kernels
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
 
 
-def look(settings: Settings | None = None) -> Look:
-    return Look(settings or Settings(), 1.0)
+def look(settings: Settings | None = None) -> CheckContext:
+    return CheckContext(settings or Settings(), 1.0)
 
 
 def by_name(found: list[Finding]) -> dict[str, Finding]:

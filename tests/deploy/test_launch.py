@@ -586,7 +586,7 @@ class Terminal:
     """A terminal whose shell runs the launcher."""
 
     def __init__(self, bench: Bench, command: str) -> None:
-        self._end, there = pty.openpty()
+        self._terminate_all, there = pty.openpty()
         self._shell = subprocess.Popen(
             ["bash", "-c", command],
             stdin=there,
@@ -610,19 +610,19 @@ class Terminal:
         deadline = time.monotonic() + LIMIT
         while text not in self.shown:
             left = deadline - time.monotonic()
-            assert select.select([self._end], [], [], max(left, 0))[0], self.shown
-            self.shown += os.read(self._end, 1 << 16).decode()
+            assert select.select([self._terminate_all], [], [], max(left, 0))[0], self.shown
+            self.shown += os.read(self._terminate_all, 1 << 16).decode()
         self.shown = self.shown.partition(text)[2]
 
     def types(self, text: str) -> None:
-        os.write(self._end, text.encode())
+        os.write(self._terminate_all, text.encode())
 
     def close(self) -> int:
         """The shell's exit code."""
         with contextlib.suppress(OSError):  # the other end is closed
-            while os.read(self._end, 1 << 16):
+            while os.read(self._terminate_all, 1 << 16):
                 pass
-        os.close(self._end)
+        os.close(self._terminate_all)
         return self._shell.wait(LIMIT)
 
 

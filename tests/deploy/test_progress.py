@@ -10,7 +10,7 @@ import pytest
 
 from gradsum.deploy import progress
 from gradsum.deploy.progress import Progress, counted
-from gradsum.deploy.terminal_text import coloured, paint
+from gradsum.deploy.terminal_text import paint, use_color
 
 
 class Terminal(io.StringIO):
@@ -61,10 +61,10 @@ def test_items_are_counted(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) 
     ],
 )
 def test_colours_are_for_terminals_that_want_them(environ: dict[str, str], wanted: bool) -> None:
-    assert coloured(Terminal(), environ) is wanted
-    assert not coloured(io.StringIO(), environ)
+    assert use_color(Terminal(), environ) is wanted
+    assert not use_color(io.StringIO(), environ)
 
 
 def test_paint() -> None:
-    assert paint("ok", "green", colour=True) == "\033[32mok\033[0m"
-    assert paint("ok", "green", colour=False) == "ok"
+    assert paint("ok", "green", color=True) == "\033[32mok\033[0m"
+    assert paint("ok", "green", color=False) == "ok"

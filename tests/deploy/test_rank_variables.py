@@ -10,7 +10,7 @@ from gradsum.deploy.launch.rank_variables import (
     first_host,
     layout,
     master_address,
-    without_place,
+    without_global_rank,
     without_ranks,
     worker_variables,
 )
@@ -55,7 +55,7 @@ def test_slurm_one_launcher_a_node() -> None:
 
 def test_slurm_one_launcher_a_task() -> None:
     where = layout(1, None, None, STEP)
-    assert where == Layout(1, launchers=4, launcher=3, host_launchers=2, host_place=1)
+    assert where == Layout(1, launchers=4, launcher=3, host_launchers=2, host_index=1)
     found = worker_variables(where, 0)
     assert [found[n] for n in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")] == [
         "3",
@@ -143,4 +143,6 @@ def test_only_ranks_and_jobs_are_taken_out_of_the_environment() -> None:
     assert clean(env) == {"HOME": "/", "GRADSUM_LEASE": "9"}
     assert without_ranks(env) == clean(env) | {"GRADSUM_JOB": "a", "MASTER_ADDR": "b"}
     torchruns = {"RANK": "1", "LOCAL_RANK": "1", "TORCHELASTIC_RUN_ID": "a"}
-    assert without_place(torchruns) == {"LOCAL_RANK": "1"}, "who has no rank is none of torchrun's"
+    assert without_global_rank(torchruns) == {"LOCAL_RANK": "1"}, (
+        "who has no rank is none of torchrun's"
+    )

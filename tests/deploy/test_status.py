@@ -105,7 +105,7 @@ def test_a_journal_that_fails_is_said() -> None:
     [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (1 << 30, "1 GiB"), (5 << 40, "5 TiB")],
 )
 def test_amounts(number: int, text: str) -> None:
-    assert status.amount(number) == text
+    assert status.format_bytes(number) == text
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.config import load
 from gradsum.deploy.top import run
-from gradsum.deploy.top.run import Question
+from gradsum.deploy.top.run import StatusPoller
 from gradsum.errors import UsageError
 
 
@@ -25,7 +25,7 @@ def service(monkeypatch: pytest.MonkeyPatch, running: list[str]) -> None:
 def test_the_job_that_was_alone_stays_in_view(monkeypatch: pytest.MonkeyPatch) -> None:
     running = ["ann"]
     service(monkeypatch, running)
-    ask = Question(load({"coordinator": "h:1"}, {}), 1.0)
+    ask = StatusPoller(load({"coordinator": "h:1"}, {}), 1.0)
     assert ask()["job"] == "ann"
     running.append("bob")
     assert ask()["job"] == "ann"
@@ -37,5 +37,5 @@ def test_the_user_chooses_one_of_several(monkeypatch: pytest.MonkeyPatch) -> Non
     service(monkeypatch, ["ann", "bob"])
     settings = load({"coordinator": "h:1"}, {})
     with pytest.raises(UsageError, match="2 jobs are running: ann, bob"):
-        Question(settings, 1.0)()
-    assert Question(settings, 1.0, "bob")()["job"] == "bob"
+        StatusPoller(settings, 1.0)()
+    assert StatusPoller(settings, 1.0, "bob")()["job"] == "bob"

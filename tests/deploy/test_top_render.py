@@ -8,8 +8,8 @@ import pytest
 
 from gradsum.deploy.terminal_text import columns, cut, draw, printable
 from gradsum.deploy.top.member_status import notes
-from gradsum.deploy.top.render import PLAIN_BARS, Frame, duration, picture, rate, sparkline
-from gradsum.deploy.top.tracker import Follower
+from gradsum.deploy.top.render import PLAIN_BARS, Viewport, duration, rate, render, sparkline
+from gradsum.deploy.top.tracker import JobTracker
 
 MIB = 1 << 20
 
@@ -52,53 +52,53 @@ def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
     } | more
 
 
-def text(follower: Follower, reply: dict[str, Any], now: float, **frame: Any) -> list[str]:
-    shown = Frame(**{"width": 80} | frame)
-    view = follower.add(reply, now)
-    return [draw(line, shown.width, colour=False) for line in picture(view, follower.steps, shown)]
+def text(tracker: JobTracker, reply: dict[str, Any], now: float, **frame: Any) -> list[str]:
+    shown = Viewport(**{"width": 80} | frame)
+    view = tracker.add(reply, now)
+    return [draw(line, shown.width, color=False) for line in render(view, tracker.steps, shown)]
 
 
 def test_step_times_are_by_the_workers_clocks_and_rates_by_the_heartbeats() -> None:
-    follower = Follower()
-    follower.add(status(member(0, 10, 5000.0), member(1, 10, 70.0)), 100.0)
+    tracker = JobTracker()
+    tracker.add(status(member(0, 10, 5000.0), member(1, 10, 70.0)), 100.0)
     later = status(member(0, 14, 5001.0), member(1, 14, 72.0), tensors=3, bytes=9)
-    view = follower.add(later, 102.0)
+    view = tracker.add(later, 102.0)
     assert [worker.step_seconds for worker in view.workers] == [0.25, 0.5]
     assert [worker.pushed_per_second for worker in view.workers] == [2 * MIB, 2 * MIB]
     assert view.servers[0].received_per_second == 2 * MIB
     assert (view.step, view.step_seconds, view.stuck) == (14, 0.5, 0.0)
-    assert (view.tensors, view.bytes, list(follower.steps)) == (3, 9, [0.5])
+    assert (view.tensors, view.bytes, list(tracker.steps)) == (3, 9, [0.5])
 
 
 def test_the_time_before_the_first_step_is_no_step() -> None:
-    follower = Follower()
+    tracker = JobTracker()
     for step, at in ((0, 0.0), (1, 30.0)):
-        view = follower.add(status(member(0, step, at)), at)
+        view = tracker.add(status(member(0, step, at)), at)
         assert view.step_seconds is None
-    assert follower.add(status(member(0, 2, 30.5)), 31.0).step_seconds == 0.5
+    assert tracker.add(status(member(0, 2, 30.5)), 31.0).step_seconds == 0.5
 
 
 @pytest.mark.parametrize("new", ["incarnation", "pid"])
 def test_another_process_has_no_rates_yet(new: str) -> None:
-    follower = Follower()
-    follower.add(status(member(0, 10, 5.0)), 1.0)
-    view = follower.add(status(member(0, 12, 7.0, **{new: 5})), 3.0)
+    tracker = JobTracker()
+    tracker.add(status(member(0, 10, 5.0)), 1.0)
+    view = tracker.add(status(member(0, 12, 7.0, **{new: 5})), 3.0)
     assert (view.workers[0].step_seconds, view.workers[0].pushed_per_second) == (None, None)
 
 
 def test_old_values_count_no_more() -> None:
-    follower = Follower()
+    tracker = JobTracker()
     for second in range(30):
         took = 1.0 if second < 15 else 0.5
         step = second if second < 15 else 15 + 2 * (second - 15)
-        view = follower.add(status(member(0, step, float(second))), float(second))
+        view = tracker.add(status(member(0, step, float(second))), float(second))
     assert (view.step_seconds, took) == (0.5, 0.5)
     assert view.workers[0].pushed_per_second == 2 * MIB
 
 
 def test_who_waits_for_whom_comes_first() -> None:
     waits = [{"missing": [2], "ranks": [0, 1], "seconds": 5.25, "tensor": "layer\x1b[2J"}]
-    lines = text(Follower(), status(*map(member, range(4)), waits=waits), 1.0)
+    lines = text(JobTracker(), status(*map(member, range(4)), waits=waits), 1.0)
     assert "ranks 0-1 wait for rank 2: 5.25 s, tensor layer?[2J" in lines
     rows = [line.split(maxsplit=5) for line in lines if " node " in line]
     assert [row[0] for row in rows] == ["2", "0", "1", "3"]
@@ -107,10 +107,10 @@ def test_who_waits_for_whom_comes_first() -> None:
 
 
 def test_a_call_that_others_wait_in_has_a_time_once_it_is_seen_twice() -> None:
-    follower, reply = Follower(), status(member(0), member(1), gathers={"barrier": [1]})
-    assert "rank 0 waits for rank 1: barrier" in text(follower, reply, 1.0)
-    assert "rank 0 waits for rank 1: 3.00 s, barrier" in text(follower, reply, 4.0)
-    assert not follower.add(status(member(0), member(1)), 5.0).waits
+    tracker, reply = JobTracker(), status(member(0), member(1), gathers={"barrier": [1]})
+    assert "rank 0 waits for rank 1: barrier" in text(tracker, reply, 1.0)
+    assert "rank 0 waits for rank 1: 3.00 s, barrier" in text(tracker, reply, 4.0)
+    assert not tracker.add(status(member(0), member(1)), 5.0).waits
 
 
 def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
@@ -128,9 +128,9 @@ def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
             member(9, step, at, info={"silent": {"1": 4.0}}),
         ]
 
-    follower = Follower()
-    follower.add(status(*crew(10, 1.0)), 1.0)
-    found = [(w.rank, note.text) for w, note in notes(follower.add(status(*crew(14, 2.0)), 2.0))]
+    tracker = JobTracker()
+    tracker.add(status(*crew(10, 1.0)), 1.0)
+    found = [(w.rank, note.text) for w, note in notes(tracker.add(status(*crew(14, 2.0)), 2.0))]
     assert found == [
         (4, "lost"),
         (9, "no answer from server 1"),
@@ -148,13 +148,13 @@ def test_trouble_comes_before_slowness_and_slowness_before_the_others() -> None:
 def test_a_long_job_fits_and_says_how_many_are_not_shown() -> None:
     workers = [member(rank, 3) for rank in range(500)]
     workers[321]["step"] = 1
-    lines = text(Follower(), status(*workers), 1.0, height=24)
+    lines = text(JobTracker(), status(*workers), 1.0, height=24)
     assert len(lines) <= 24
     rows = [line for line in lines if " node " in line]
     assert rows[0].split()[0] == "321"
     assert f"and {500 - len(rows)} more workers" in lines
     assert [line for line in lines if " cpu " in line], "the server is shown, too"
-    whole = text(Follower(), status(*workers), 1.0)
+    whole = text(JobTracker(), status(*workers), 1.0)
     assert len([line for line in whole if " node " in line]) == 500
 
 
@@ -162,7 +162,7 @@ def test_a_long_job_fits_and_says_how_many_are_not_shown() -> None:
 @pytest.mark.parametrize("height", [1, 3, 10, 24])
 def test_every_size_is_respected(width: int, height: int) -> None:
     reply = status(member(0, host="名前" * 20), member(1), job="j" * 300, failure="f\n" * 90)
-    lines = text(Follower(), reply, 1.0, width=width, height=height, corner=("12:00:00", "q"))
+    lines = text(JobTracker(), reply, 1.0, width=width, height=height, corner=("12:00:00", "q"))
     assert 0 < len(lines) <= height
     assert all(columns(line) <= width and line.isprintable() for line in lines)
 
@@ -175,7 +175,7 @@ def test_servers_in_trouble_come_first() -> None:
         server | {"index": 2, "incarnation": 101, "connected": False},
     ]
     relay = server | {"incarnation": 102}
-    lines = text(Follower(), status(servers=servers, relays=[relay]), 1.0, corner=("x" * 50, "q"))
+    lines = text(JobTracker(), status(servers=servers, relays=[relay]), 1.0, corner=("x" * 50, "q"))
     rows = [line.split(" cpu ") for line in lines if " cpu " in line]
     assert [row[0].strip() for row in rows] == ["2", "1", "relay 0", "0"]
     assert [row[1].split("  ")[-1] for row in rows] == [
@@ -189,7 +189,7 @@ def test_servers_in_trouble_come_first() -> None:
 
 def test_without_a_job_it_says_who_is_missing() -> None:
     reply = status(job=None, state="idle", missing="worker ranks 0-1", servers=[])
-    lines = text(Follower(), reply, 1.0, lost="no answer from h:1")
+    lines = text(JobTracker(), reply, 1.0, lost="no answer from h:1")
     assert lines == [
         "no job  0 of 0 workers, 0 of 1 servers",
         "no answer from h:1",
@@ -198,9 +198,9 @@ def test_without_a_job_it_says_who_is_missing() -> None:
 
 
 def test_a_job_that_stands_still_says_so() -> None:
-    follower = Follower()
-    assert "no step for 20.0 s" not in text(follower, status(member(0, 5, 1.0)), 10.0)
-    assert "no step for 20.0 s" in text(follower, status(member(0, 5, 1.0)), 30.0)
+    tracker = JobTracker()
+    assert "no step for 20.0 s" not in text(tracker, status(member(0, 5, 1.0)), 10.0)
+    assert "no step for 20.0 s" in text(tracker, status(member(0, 5, 1.0)), 30.0)
 
 
 def test_sparklines_have_their_median_in_the_middle() -> None:

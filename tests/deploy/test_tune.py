@@ -26,7 +26,7 @@ RECORDS = {"ab-2w-1s": TuneRecord("ab-2w-1s", Setting(*FAST.values()), 0.2, "set
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, status: dict[str, Any]) -> None:
-    monkeypatch.setattr(tune, "ask_now", lambda settings, timeout, job: status)
+    monkeypatch.setattr(tune, "fetch_status", lambda settings, timeout, job: status)
 
 
 def test_the_surface_is_shown_with_the_fastest_first() -> None:

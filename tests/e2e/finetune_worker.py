@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import gradsum
 import gradsum.torch
 from gradsum import config
-from gradsum.deploy.commands.status import ask_now
+from gradsum.deploy.commands.status import fetch_status
 
 MODEL = "distilbert/distilgpt2"
 TEXT = Path(__file__).parents[2] / "LICENSE"
@@ -68,7 +68,7 @@ def main(autocast):
     ranks = [None] * size
     dist.all_gather_object(ranks, distances)
     if rank == 0:
-        members = ask_now(config.load({}, os.environ), 60.0)["members"]
+        members = fetch_status(config.load({}, os.environ), 60.0)["members"]
         sent = STEPS * sum(parameter.nbytes for parameter in expected)
         print(json.dumps({"ranks": ranks, "members": members, "bytes_per_style": sent}))
     gradsum.barrier()

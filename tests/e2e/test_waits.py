@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from gradsum.deploy.commands.status import ask
-from gradsum.deploy.top.tracker import Follower
+from gradsum.deploy.top.tracker import JobTracker
 from gradsum.deploy.top.view import View
 from tests.e2e.daemons import running, until
 from tests.e2e.plain_worker import expected, members, mine, outcomes
@@ -19,10 +19,10 @@ from tests.e2e.plain_worker import expected, members, mine, outcomes
 
 @pytest.mark.slow
 def test_a_rank_that_does_not_push_is_awaited(tmp_path: Path) -> None:
-    follower, views = Follower(), list[View]()
+    tracker, views = JobTracker(), list[View]()
 
     def view() -> Any:
-        views.append(follower.add(ask(service.address, 10.0), time.monotonic()))
+        views.append(tracker.add(ask(service.address, 10.0), time.monotonic()))
         return views[-1]
 
     with running(tmp_path, workers=2, servers=1) as service:

@@ -19,16 +19,16 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> dict[int, tuple[int, int]]:
 
 
 def test_a_daemon_raises_its_soft_limit_to_the_hard_one(limits: dict[int, tuple[int, int]]) -> None:
-    open_files.take_all()
+    open_files.raise_soft_limit()
     assert limits[resource.RLIMIT_NOFILE] == (4096, 4096)
 
 
 def test_a_job_that_is_too_large_is_told_what_it_needs(limits: dict[int, tuple[int, int]]) -> None:
-    assert open_files.lacking(2023) == ""
-    text = open_files.lacking(2024)
+    assert open_files.limit_warning(2023) == ""
+    text = open_files.limit_warning(2024)
     assert "2024 workers need 4098 open files, and 4096 are allowed" in text
     limits[resource.RLIMIT_NOFILE] = (1024, resource.RLIM_INFINITY)
-    assert open_files.lacking(60_000) == ""
+    assert open_files.limit_warning(60_000) == ""
 
 
 def test_a_worker_raises_its_limit_only_for_many_connections(limits):

@@ -57,7 +57,7 @@ def test_every_public_name_is_there_and_documented() -> None:
     names = [name for name in dir(gradsum) if not name.startswith("_")]
     assert {"init", "push_pull", "DistributedOptimizer", "Compression", "join"} <= set(names)
     assert {"DistributedDataParallel", "CrossBarrier"} <= set(names)
-    for name in gradsum._HOMES:
+    for name in gradsum._DEFINING_MODULES:
         assert inspect.getdoc(getattr(gradsum, name)), name
     with pytest.raises(AttributeError, match="no attribute 'push_pul'"):
         gradsum.push_pul  # noqa: B018
@@ -68,7 +68,7 @@ def test_the_names_for_type_checkers_are_those_of_the_table() -> None:
     (block,) = [node for node in tree.body if isinstance(node, ast.If)]
     imports = [node for node in block.body if isinstance(node, ast.ImportFrom)]
     told = {alias.asname: node.module for node in imports for alias in node.names}
-    assert told == gradsum._HOMES
+    assert told == gradsum._DEFINING_MODULES
 
 
 def test_arguments_keep_their_order() -> None:

@@ -52,7 +52,7 @@ class GlobalSession:
         who = "[w]" if settings.rank is None else f"[w{settings.rank}]"
         logger = log.setup(settings.log_level, settings.log_format, who)
         if self.settings is None and settings.launcher is None and not settings.rank:
-            for doubt in settings.doubts():  # otherwise the launcher or rank 0 logs them
+            for doubt in settings.variable_warnings():  # else the launcher or rank 0 logs them
                 logger.warning("%s", doubt)
         restarts = settings.restart_count if self.settings is None else 0  # a rejoin is no restart
         session = self._session(dataclasses.replace(settings, restart_count=restarts))

@@ -19,7 +19,7 @@ from gradsum.settings.values import Kind, automatic, count, seconds
 from gradsum.system.paths import typed
 
 DEFAULT_PORT = 7700
-_ELSEWHERE = ("bench", "plan")
+_LAZY_COMMANDS = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
 
 
@@ -160,24 +160,24 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse the command line. If it is invalid, print the usage and exit with code 2."""
     if words[:1] == ["help"]:
         words = [*words[1:2], "--help"]
-    parser, parsers = _parsers(lambda name: name not in _ELSEWHERE or [name] == list(words[:1]))
+    parser, parsers = _parsers(lambda name: name not in _LAZY_COMMANDS or [name] == list(words[:1]))
     if not words:
         parser.print_help(sys.stderr)
         parser.exit(2)
     if not words[0].startswith("-") and words[0] not in _COMMANDS:
         names = ", ".join(_COMMANDS)
-        parser.error(f"no command {words[0]!r}{_meant(words[0], _COMMANDS)} (commands: {names})")
+        parser.error(f"no command {words[0]!r}{_suggest(words[0], _COMMANDS)} (commands: {names})")
     args, unknown = parser.parse_known_args(words)
     if args.command == "coordinator" and not (args.workers or args.jobs or unknown):
         parsers["coordinator"].error("the following arguments are required: --workers")
     if unknown:
         sub = parsers[args.command]
-        meant = _meant(unknown[0], sub._option_string_actions)
-        sub.error(f"unrecognized arguments: {' '.join(unknown)}{meant}")
+        suggestion = _suggest(unknown[0], sub._option_string_actions)
+        sub.error(f"unrecognized arguments: {' '.join(unknown)}{suggestion}")
     return args
 
 
-def every_parser() -> Mapping[str, argparse.ArgumentParser]:
+def command_parsers() -> Mapping[str, argparse.ArgumentParser]:
     """Return the parsers of all commands, with all of their options."""
     return _parsers(lambda name: True)[1]
 
@@ -205,7 +205,7 @@ def _parsers(
     return parser, parsers
 
 
-def _meant(word: str, known: Iterable[str]) -> str:
+def _suggest(word: str, known: Iterable[str]) -> str:
     """Return a "did you mean" suffix for a misspelled or abbreviated command or option, or ""."""
     plain = word.partition("=")[0].lower().replace("_", "-")
     plain = "--nproc" if plain in ("-n", "-np") else plain  # as in mpirun and horovodrun

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 PATH: Final = "FILE"
-FOLDER: Final = "DIR"
+DIRECTORY: Final = "DIR"
 SETTINGS: Final = "settings"
 """Title of the argparse group of settings, which several commands share."""
 

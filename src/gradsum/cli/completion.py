@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
-from gradsum.cli.command_tree import FOLDER, PATH, Argument, Command
+from gradsum.cli.command_tree import DIRECTORY, PATH, Argument, Command
 
 BASH = r"""# Completion of gradsum for bash: source <(gradsum completion bash)
 _gradsum() {
@@ -97,7 +97,7 @@ def bash(commands: Sequence[Command]) -> str:
 def _bash_value(argument: Argument) -> str:
     if argument.words:
         return f'words="{" ".join(argument.words)}"'
-    return {PATH: "paths=-f", FOLDER: "paths=-d", "command": "paths=-f"}.get(argument.value, ":")
+    return {PATH: "paths=-f", DIRECTORY: "paths=-d", "command": "paths=-f"}.get(argument.value, ":")
 
 
 def zsh(commands: Sequence[Command]) -> str:
@@ -123,15 +123,15 @@ def _zsh_options(command: Command) -> Iterator[str]:
 
 
 def _zsh_operands(command: Command) -> Iterator[str]:
-    for place, operand in enumerate(command.operands, 1):
-        yield ZSH_COMMAND if operand.repeats else f"{place}:{_zsh_value(operand)}"
+    for position, operand in enumerate(command.operands, 1):
+        yield ZSH_COMMAND if operand.repeats else f"{position}:{_zsh_value(operand)}"
 
 
 def _zsh_value(argument: Argument) -> str:
     name = argument.value.replace(":", r"\:")
     if argument.words:
         return f"{name}:({' '.join(argument.words)})"
-    return f"{name}:{ {PATH: '_files', FOLDER: '_files -/'}.get(argument.value, ' ') }"
+    return f"{name}:{ {PATH: '_files', DIRECTORY: '_files -/'}.get(argument.value, ' ') }"
 
 
 def fish(commands: Sequence[Command]) -> str:
@@ -158,7 +158,7 @@ def _fish_flag(flag: str) -> str:
 def _fish_value(argument: Argument) -> str:
     if argument.words:
         return f"-f -a '{' '.join(argument.words)}'"
-    if argument.value == FOLDER:
+    if argument.value == DIRECTORY:
         return "-f -a '(__fish_complete_directories)'"
     return "-F" if argument.value in (PATH, "command") else "-f"
 

@@ -19,10 +19,10 @@ from pathlib import Path
 from types import MappingProxyType
 
 from gradsum import __version__, log
-from gradsum.cli.arguments import DEFAULT_PORT, every_parser, parse
-from gradsum.cli.exit_codes import INTERRUPTED, MEANINGS, NOBODY_READS, code_of
+from gradsum.cli.arguments import DEFAULT_PORT, command_parsers, parse
+from gradsum.cli.exit_codes import BROKEN_PIPE, INTERRUPTED, MEANINGS, exit_code_for
 from gradsum.config import CONFIG_VARIABLE, load
-from gradsum.deploy.terminal_text import LINE_END, coloured, paint, printable
+from gradsum.deploy.terminal_text import LINE_END, paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.address import Address, is_unspecified, parse_address
 from gradsum.proto.transport.ports import numeric
@@ -39,29 +39,29 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             return _run(list(sys.argv[1:] if argv is None else argv))
         except GradsumError as error:
-            complain(error)
-            return code_of(error)
+            _print_error(error)
+            return exit_code_for(error)
         finally:
             sys.stdout.flush()
     except KeyboardInterrupt:
         return INTERRUPTED
     except OSError as error:
-        code = lost_output(error)
+        code = _handle_output_error(error)
         if code is None:
             raise  # another pipe or file has failed
         return code
 
 
-def complain(what: object) -> None:
+def _print_error(what: object) -> None:
     """Print an error to stderr, ignoring write failures."""
-    name = paint("gradsum:", "red", colour=coloured(sys.stderr))
+    name = paint("gradsum:", "red", color=use_color(sys.stderr))
     try:
         print(f"{name} {printable(what, keep=LINE_END)}", file=sys.stderr, flush=True)
     except OSError:
         _discard(2)
 
 
-def lost_output(error: OSError) -> int | None:
+def _handle_output_error(error: OSError) -> int | None:
     """Handle a closed stdout or a full disk and return the exit code; return None for other errors.
 
     Readers such as ``head`` close the pipe early. That is not a failure, and Python must not report
@@ -69,10 +69,10 @@ def lost_output(error: OSError) -> int | None:
     """
     if isinstance(error, BrokenPipeError) and _reader_gone():
         _discard(1)
-        return NOBODY_READS
+        return BROKEN_PIPE
     if error.errno == errno.ENOSPC and error.filename is None:
         _discard(1)
-        complain(f"cannot write the output: {error.strerror}")
+        _print_error(f"cannot write the output: {error.strerror}")
         return 1
     return None
 
@@ -111,8 +111,8 @@ def _load(args: argparse.Namespace, **more: object) -> Settings:
 
 def _start_log(settings: Settings, prefix: str) -> None:
     logger = log.setup(settings.log_level, settings.log_format, prefix)
-    for doubt in settings.doubts():
-        logger.warning("%s", doubt)
+    for warning in settings.variable_warnings():
+        logger.warning("%s", warning)
 
 
 def _coordinator(args: argparse.Namespace) -> int:
@@ -164,9 +164,9 @@ def _server(args: argparse.Namespace) -> int:
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
     from gradsum.deploy.launch.rank_variables import choose_run_id, layout, without_ranks
-    from gradsum.deploy.launch.run import Launch, require_fitting, run
+    from gradsum.deploy.launch.run import Launch, run, validate_options
 
-    require_fitting(args)
+    validate_options(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)
     where = layout(args.nproc_per_node, args.nnodes, args.node_rank, os.environ)
     if args.standalone and where.launchers > 1:
@@ -185,7 +185,7 @@ def _launch(args: argparse.Namespace) -> int:
         Launch(
             command=tuple(command),
             layout=where,
-            env=os.environ | _exported(args, settings),
+            env=os.environ | _child_variables(args, settings),
             servers=(args.servers or 1) if args.standalone else 0,
             coordinator=None if args.standalone else settings.coordinator,
             min_workers=args.min_workers,
@@ -208,7 +208,7 @@ def _launch(args: argparse.Namespace) -> int:
     )
 
 
-def _exported(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
+def _child_variables(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
     """Return the variables that give child processes the same settings. Flags are passed as typed;
     paths are made absolute, wherever they come from, since a child may change its working
     directory."""
@@ -219,7 +219,7 @@ def _exported(args: argparse.Namespace, settings: Settings) -> dict[str, str]:
     return texts | ({CONFIG_VARIABLE: settings.file} if settings.file else {})
 
 
-def _asking(args: argparse.Namespace) -> Settings:
+def _load_query_settings(args: argparse.Namespace) -> Settings:
     """Load the settings of a query command, defaulting to the local standalone job's
     coordinator."""
     from gradsum.deploy.commands.local_jobs import with_coordinator
@@ -228,28 +228,28 @@ def _asking(args: argparse.Namespace) -> Settings:
 
 
 def _status(args: argparse.Namespace) -> int:
-    settings = _asking(args)
+    settings = _load_query_settings(args)
     from gradsum.deploy.commands.status import run
 
     return run(settings, args.timeout, as_json=args.json, job=args.job or "")
 
 
 def _jobs(args: argparse.Namespace) -> int:
-    settings = _asking(args)
+    settings = _load_query_settings(args)
     from gradsum.deploy.commands.jobs import show
 
     return show(settings, args.timeout, as_json=args.json)
 
 
 def _stop(args: argparse.Namespace) -> int:
-    settings = _asking(args)
+    settings = _load_query_settings(args)
     from gradsum.deploy.commands.jobs import stop
 
     return stop(settings, args.job, args.timeout, as_json=args.json)
 
 
 def _top(args: argparse.Namespace) -> int:
-    settings = _asking(args)
+    settings = _load_query_settings(args)
     from gradsum.deploy.top.run import run
 
     return run(
@@ -262,16 +262,16 @@ def _tune(args: argparse.Namespace) -> int:
 
     if args.file is not None:
         return show(args.file, as_json=args.json)
-    settings = _asking(args)
+    settings = _load_query_settings(args)
     return run(settings, args.timeout, as_json=args.json, job=args.job or "")
 
 
 def _doctor(args: argparse.Namespace) -> int:
     if args.flight is not None:
-        from gradsum.deploy.commands.flight import run as look
+        from gradsum.deploy.commands.flight import run as analyze
 
         folder = args.flight or _load(args, flight=None).flight or default_folder()
-        return look(typed(folder), as_json=args.json)
+        return analyze(typed(folder), as_json=args.json)
     from gradsum.deploy.commands.doctor import run
 
     return run(_load(args), args.timeout, as_json=args.json)
@@ -308,7 +308,7 @@ def _describe(args: argparse.Namespace) -> int:
     """Print a completion script or the man page, generated from the argument parsers."""
     from gradsum.cli import command_tree, completion, man_page
 
-    commands, version = command_tree.tree(every_parser()), __version__
+    commands, version = command_tree.tree(command_parsers()), __version__
     if args.command == "man":
         print(man_page.page(commands, version, MEANINGS), end="")
     else:

@@ -9,7 +9,7 @@ from typing import Final
 
 from gradsum.errors import ConfigError, GradsumError, NotBuilt, PeerLost, Unreachable, UsageError
 
-NOBODY_READS: Final = 128 + signal.SIGPIPE
+BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 INTERRUPTED: Final = 128 + signal.SIGINT
 
 MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
@@ -20,7 +20,7 @@ MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
         3: "the coordinator cannot be reached",
         4: "a member of the job was lost",
         INTERRUPTED: "interrupted by SIGINT",
-        NOBODY_READS: "the reader of the output has closed it",
+        BROKEN_PIPE: "the reader of the output has closed it",
         128 + signal.SIGTERM: "ended by SIGTERM",
     }
 )
@@ -34,6 +34,6 @@ _KINDS: Final[tuple[tuple[type[GradsumError], int], ...]] = (
 )
 
 
-def code_of(error: GradsumError) -> int:
+def exit_code_for(error: GradsumError) -> int:
     """Return the exit code for a command that raised ``error``."""
     return next((code for kind, code in _KINDS if isinstance(error, kind)), 1)

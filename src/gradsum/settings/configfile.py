@@ -20,7 +20,7 @@ from gradsum.system.paths import absolute
 CONFIG_FILE: Final = "gradsum.toml"
 CONFIG_VARIABLE: Final = "GRADSUM_CONFIG"
 
-_OF_COMMANDS: Final[Mapping[str, str]] = {
+_COMMAND_OPTIONS: Final[Mapping[str, str]] = {
     option: command
     for command, names in {
         "status": "json timeout",
@@ -49,7 +49,7 @@ def read(path: Path, known: Collection[str]) -> dict[str, Any]:
     """Read settings from a TOML file. Raise ConfigError if it is unreadable or has an unknown
     key."""
     try:
-        whole = tomllib.loads(textfile.read(path))
+        document = tomllib.loads(textfile.read(path))
     except OSError as error:
         gone = path.is_symlink() and not path.exists()
         text = f"it leads to {os.readlink(path)}, which is not there" if gone else error.strerror
@@ -63,24 +63,24 @@ def read(path: Path, known: Collection[str]) -> dict[str, Any]:
         ) from None
     except ValueError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
-    table = _settings(whole, path)
+    table = _settings(document, path)
     require_known(table, known, f"{path}: ")
     return table
 
 
-def _settings(whole: dict[str, Any], path: Path) -> dict[str, Any]:
+def _settings(document: dict[str, Any], path: Path) -> dict[str, Any]:
     """Extract gradsum's settings from a parsed TOML document."""
-    tool = whole.get("tool")
+    tool = document.get("tool")
     if isinstance(tool, dict) and isinstance(tool.get("gradsum"), dict):
         return dict(tool["gradsum"])
     if path.name == "pyproject.toml":
         raise ConfigError(f"{path} has no table [tool.gradsum]", hint="put the settings there")
-    own = whole.pop("gradsum", {})
+    own = document.pop("gradsum", {})
     if not isinstance(own, dict):
         raise ConfigError(f"{path}: gradsum is {own!r}", hint="put settings into a table [gradsum]")
-    if twice := own.keys() & whole.keys():
+    if twice := own.keys() & document.keys():
         raise ConfigError(f"{path} sets {min(twice)} twice", hint="at the top and in [gradsum]")
-    return whole | own
+    return document | own
 
 
 def require_known(names: Iterable[str], known: Collection[str], where: str = "") -> None:
@@ -91,8 +91,8 @@ def require_known(names: Iterable[str], known: Collection[str], where: str = "")
             continue
         plain = name.strip().lower().replace("-", "_").removeprefix("gradsum_")
         close = difflib.get_close_matches(plain, known, n=1)
-        if plain in _OF_COMMANDS:
-            command, flag = _OF_COMMANDS[plain], "--" + plain.replace("_", "-")
+        if plain in _COMMAND_OPTIONS:
+            command, flag = _COMMAND_OPTIONS[plain], "--" + plain.replace("_", "-")
             hint = f"it is an option of a command: gradsum {command} {flag}"
         elif close:
             hint = f"did you mean {close[0]}?"

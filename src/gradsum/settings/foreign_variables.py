@@ -32,7 +32,7 @@ _SETTINGS: Final[Mapping[str, str]] = {
 }
 """The gradsum variable that corresponds to another system's."""
 
-_OTHERWISE: Final[Mapping[str, str]] = {
+_ADVICE: Final[Mapping[str, str]] = {
     "BYTEPS_ENABLE_ASYNC": "a step waits for all workers, unless you pass slack=None to "
     "DistributedOptimizer",
     "BYTEPS_SERVER_ENGINE_THREAD": "start gradsum server with --shards",
@@ -46,15 +46,15 @@ def unknown(env: Mapping[str, str], known: Collection[str]) -> Iterator[str]:
             service = _SERVICE.fullmatch(name) or (name.endswith("_PORT") and "://" in value)
             if name not in known and not service:
                 yield name
-        elif name in _SETTINGS or name in _OTHERWISE:
+        elif name in _SETTINGS or name in _ADVICE:
             if value.lower() not in _OFF and not env.get(_SETTINGS.get(name, "")):
                 yield name
 
 
 def remedy(name: str, known: Collection[str]) -> str:
     """Return advice on what to use instead of an ignored variable, or "" if there is none."""
-    if name in _OTHERWISE:
-        return _OTHERWISE[name]
+    if name in _ADVICE:
+        return _ADVICE[name]
     if name in _SETTINGS:
         return f"set {_SETTINGS[name]}"
     close = suggestion(name, known)

@@ -37,7 +37,7 @@ def find_run(env: Mapping[str, str], world_size: int | None) -> Run:
         return Run(env.get(RUN_VARIABLE, "") if started in (None, size) else "")  # None: a relay
     if env.get("TORCHELASTIC_RUN_ID") and started == size:
         return _find_torchrun(env)
-    place = launchers.place(env)
+    place = launchers.read_ranks(env)
     if "rank" not in place or "world_size" not in place or place["world_size"].text != size:
         return Run()
     match place["rank"].variable:

@@ -12,9 +12,9 @@ from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.settings.runs import DEFAULT_JOB, Run
 from gradsum.settings.values import (
     ADDRESSES,
+    DIRECTORY,
     FILE,
     FLAG,
-    FOLDER,
     LISTENING,
     PORTS,
     SECRET,
@@ -84,7 +84,7 @@ class Settings:
         None, PORTS, "ports that servers and relays listen on, two for each process; default: any"
     )
     keys: str | None = _option(
-        None, FOLDER, "folder of keys from gradsum keygen, which authenticate all connections"
+        None, DIRECTORY, "folder of keys from gradsum keygen, which authenticate all connections"
     )
     insecure: bool = _option(
         False, FLAG, "permission to listen beyond loopback without authentication"
@@ -197,11 +197,11 @@ class Settings:
     )
     log_format: str = _option("text", choice("text", "json"), "format of log lines")
     trace: str | None = _option(
-        None, FOLDER, "folder for the timelines of workers and servers; see gradsum trace merge"
+        None, DIRECTORY, "folder for the timelines of workers and servers; see gradsum trace merge"
     )
     flight: str | None = _option(
         None,
-        FOLDER,
+        DIRECTORY,
         "folder for flight records of processes that wait or fail; default: "
         "gradsum-flight-UID in the system's temporary folder; see gradsum doctor --flight",
     )
@@ -236,7 +236,7 @@ class Settings:
         value = getattr(self, option.name)
         return "(secret)" if value and option.kind is SECRET else value
 
-    def doubts(self) -> Iterator[str]:
+    def variable_warnings(self) -> Iterator[str]:
         """Yield a warning, with advice, for each environment variable that has no effect."""
         for name in self.unknown:
             instead = foreign_variables.remedy(name, known_variables())

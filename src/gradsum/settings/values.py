@@ -172,9 +172,9 @@ PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725"
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
 TEXT = Kind("TEXT", "printable text", _text)
 # config.load makes paths absolute, since it knows the directory that they refer to
-FOLDER = Kind("DIR", "the path of a folder", _path)
+DIRECTORY = Kind("DIR", "the path of a folder", _path)
 FILE = Kind("FILE", "the path of a file", _path)
-PATHS = (FOLDER, FILE)
+PATHS = (DIRECTORY, FILE)
 ADDRESSES = Kind(
     "HOST:PORT", "HOST:PORT, or several with commas, with an IPv6 host in brackets", _addresses
 )

@@ -91,11 +91,11 @@ def _read(path: Path) -> str:
 
 def _groups(proc: Path, controller: str) -> Iterator[Path]:
     """Yield the cgroup directories of this process, from its own up to the mounted root."""
-    places = dict(_places(proc))
+    paths = dict(_cgroup_paths(proc))
     for root, mount, name in _mounts(proc, controller):
-        place = places.get(name) or "/"
+        path = paths.get(name) or "/"
         # A container may see a part of the tree only, which begins with its own group.
-        inside = os.path.relpath(place, root)
+        inside = os.path.relpath(path, root)
         folder = mount if inside.startswith("..") else mount / inside
         while folder != mount:
             yield folder
@@ -103,16 +103,17 @@ def _groups(proc: Path, controller: str) -> Iterator[Path]:
         yield mount
 
 
-def _places(proc: Path) -> Iterator[tuple[str, str]]:
+def _cgroup_paths(proc: Path) -> Iterator[tuple[str, str]]:
     """Yield (controller, cgroup path) for this process. The controller is "" for cgroup v2."""
     for line in _read(proc / "cgroup").splitlines():
-        controllers, _, place = line.partition(":")[2].partition(":")
+        controllers, _, path = line.partition(":")[2].partition(":")
         for controller in controllers.split(","):
-            yield controller, place
+            yield controller, path
 
 
 def _mounts(proc: Path, controller: str) -> Iterator[tuple[str, Path, str]]:
-    """Yield (root cgroup, mount point, key in ``_places``) for each mount with this controller."""
+    """Yield (root cgroup, mount point, key in ``_cgroup_paths``) for each mount with this
+    controller."""
     for line in _read(proc / "mountinfo").splitlines():
         where, _, what = line.partition(" - ")
         fields, kind = where.split(), what.split()

@@ -34,17 +34,17 @@ def reserve(connections: int) -> None:
     """Raise the soft open-file limit if these connections, at four descriptors each, need over
     half."""
     if 8 * connections > resource.getrlimit(resource.RLIMIT_NOFILE)[0]:
-        take_all()
+        raise_soft_limit()
 
 
-def take_all() -> None:
+def raise_soft_limit() -> None:
     """Raise this process's soft limit on open files to the hard limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with suppress(OSError, ValueError):  # the system-wide limit may be lower
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def lacking(workers: int) -> str:
+def limit_warning(workers: int) -> str:
     """Return a warning if the open-file limit is too low for this many workers, otherwise ""."""
     if wanted(workers) <= allowed():
         return ""

@@ -12,7 +12,7 @@ from typing import Final
 VARIABLE: Final = "NOTIFY_SOCKET"
 
 PAUSE: Final = 1.0  # seconds from a change to its report
-_PATIENCE: Final = 1.0  # seconds; systemd may not be reading
+_SEND_TIMEOUT: Final = 1.0  # seconds; systemd may not be reading
 
 _LOG = logging.getLogger("gradsum")
 
@@ -26,7 +26,7 @@ def notify(state: str = "", status: str = "") -> None:
     where = f"\0{path[1:]}" if path.startswith("@") else path  # @: an abstract socket
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-            channel.settimeout(_PATIENCE)
+            channel.settimeout(_SEND_TIMEOUT)
             channel.sendto("\n".join(lines).encode(), where)
     except OSError as error:
         _LOG.warning("%s %s cannot be written: %s", VARIABLE, path, error)
@@ -38,16 +38,16 @@ class StatusLine:
 
     def __init__(self, text: Callable[[], str]) -> None:
         self.text = text
-        self._told = ""
+        self._last_sent = ""
         self._timer: asyncio.TimerHandle | None = None
 
     def soon(self) -> None:
         """Schedule a status update for systemd, unless one is already pending."""
         if self._timer is None and VARIABLE in os.environ:
-            self._timer = asyncio.get_running_loop().call_later(PAUSE, self._now)
+            self._timer = asyncio.get_running_loop().call_later(PAUSE, self._send)
 
-    def _now(self) -> None:
+    def _send(self) -> None:
         self._timer = None
-        if (text := self.text()) != self._told:
-            self._told = text
+        if (text := self.text()) != self._last_sent:
+            self._last_sent = text
             notify(status=text)

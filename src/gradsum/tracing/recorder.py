@@ -32,13 +32,15 @@ from gradsum.tracing.trace import clock_name, require_writable
 
 EVENTS: Final = 4096  # events kept per process
 
-KEPT: Final = 100  # files kept in the default directory; other directories are never cleaned up
+# files kept in the default directory; other directories are never cleaned up
+MAX_FILES: Final = 100
 
-PAUSE: Final = 60.0  # minimum seconds between two records triggered by stalls
+STALL_INTERVAL: Final = 60.0  # minimum seconds between two records triggered by stalls
 
-TOGETHER: Final = 1.0  # seconds within which requests from peers count as the same stall
+# seconds within which requests from peers count as the same stall
+PEER_REQUEST_INTERVAL: Final = 1.0
 
-PATIENCE: Final = 1.0
+WRITE_TIMEOUT: Final = 1.0
 """Seconds to wait for a record to be written; too short for peers to notice a missed heartbeat."""
 
 FRAMES: Final = 20  # innermost stack frames recorded per thread
@@ -54,8 +56,6 @@ def default_folder() -> Path:
 class FlightRecorder:
     """A ring buffer of a process's recent events that can be dumped to a file for debugging."""
 
-    __slots__ = ("_announced", "_asked", "_events", "_folder", "_stall", "_writer", "role")
-
     def __init__(self, role: str, folder: str | None) -> None:
         """Raise ConfigError if a directory is given and cannot be written."""
         self.role = role
@@ -64,7 +64,7 @@ class FlightRecorder:
         self._asked = ""
         self._announced = ""  # the file that was already logged
         self._writer: threading.Thread | None = None
-        self._stall = -PAUSE  # when a file was last written because of a stall
+        self._stall = -STALL_INTERVAL  # when a file was last written because of a stall
         if self._folder is not None:
             require_writable(self._folder, "flight")
 
@@ -94,14 +94,14 @@ class FlightRecorder:
     def stalled(self, since: float, now: float) -> bool:
         """Return whether to write a record for a stall that began at ``since``: once each,
         rate-limited."""
-        return self._worth(self._stall < since and now - self._stall >= PAUSE, now)
+        return self._mark_if_due(self._stall < since and now - self._stall >= STALL_INTERVAL, now)
 
     def told(self, now: float) -> bool:
         """Return whether to honor a peer's request for a flight record; False if one was just
         written."""
-        return self._worth(now - self._stall >= TOGETHER, now)
+        return self._mark_if_due(now - self._stall >= PEER_REQUEST_INTERVAL, now)
 
-    def _worth(self, due: bool, now: float) -> bool:
+    def _mark_if_due(self, due: bool, now: float) -> bool:
         self._stall = now if due else self._stall
         return due
 
@@ -112,7 +112,8 @@ class FlightRecorder:
         about: Callable[[], Mapping[str, Any]],
         name: Callable[[int], str],
     ) -> None:
-        """Write the flight record in a background thread, waiting at most PATIENCE seconds for it.
+        """Write the flight record in a background thread, waiting at most WRITE_TIMEOUT seconds for
+        it.
 
         Args:
             reason: what triggered the record.
@@ -129,16 +130,16 @@ class FlightRecorder:
             lines = list(self._lines(reason, number, about(), name))
             self._writer = threading.Thread(target=self._save, args=(file, lines), daemon=True)
             self._writer.start()
-            self._writer.join(PATIENCE)
+            self._writer.join(WRITE_TIMEOUT)
         except Exception as error:  # also from ``about``: the caller may be failing already
             log.warning("no flight record: %r", error)
 
     def _save(self, file: str, lines: list[str]) -> None:
         try:
-            folder = self._folder or _own_folder(default_folder())
+            folder = self._folder or _private_directory(default_folder())
             _replace(folder / file, lines)
             if self._folder is None:
-                _tidy(folder)
+                _delete_oldest(folder)
         except OSError as error:
             log.warning("the flight record cannot be written: %s", error)
         else:
@@ -187,7 +188,7 @@ def _stacks() -> dict[str, tuple[str, ...]]:
     return found
 
 
-def _own_folder(folder: Path) -> Path:
+def _private_directory(folder: Path) -> Path:
     """Create the directory if needed and return it. Raise OSError unless it is private to this
     user, since other users can predict its name."""
     with suppress(FileExistsError):
@@ -210,11 +211,11 @@ def _replace(path: Path, lines: list[str]) -> None:
         partial.unlink(missing_ok=True)
 
 
-def _tidy(folder: Path) -> None:
+def _delete_oldest(folder: Path) -> None:
     """Delete the oldest files; another process may be doing the same."""
     ages: list[tuple[float, Path]] = []
     for path in folder.iterdir():
         with suppress(FileNotFoundError):
             ages.append((path.stat().st_mtime, path))
-    for _, path in sorted(ages)[:-KEPT]:
+    for _, path in sorted(ages)[:-MAX_FILES]:
         path.unlink(missing_ok=True)
