@@ -142,7 +142,7 @@ class _ActorGroup:
         if not self._group.wait(timeout):
             groups.remove_placement_group(self._group)
             raise ConfigError(
-                f"Ray has had no room for {bundles} processes with {resources} ({strategy}) within "
+                f"Ray could not schedule {bundles} processes with {resources} ({strategy}) within "
                 f"{timeout:g} s",
                 hint="`ray status` shows what is free; ask for less, or add nodes",
             )
@@ -160,7 +160,7 @@ class _ActorGroup:
         try:
             return str(self._ray.get(self._actors[-1].address.remote()))
         except self._ray.exceptions.RayActorError as error:
-            hint = "the log of its actor says why"
+            hint = "see the Ray actor's log for the cause"
             raise Unreachable(f"gradsum {command} has not started on Ray", hint=hint) from error
 
     def stop(self) -> None:

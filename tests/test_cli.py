@@ -13,7 +13,7 @@ import pytest
 
 from gradsum.cli import entry_point as cli
 from gradsum.cli.arguments import parse
-from gradsum.cli.entry_point import _exported
+from gradsum.cli.entry_point import _child_variables
 from gradsum.cli.exit_codes import MEANINGS
 from gradsum.config import load
 from gradsum.errors import (
@@ -198,7 +198,7 @@ def test_data_plane_flags_reach_child_processes(command: str) -> None:
     assert parse([command, *script]).encrypt is None
     assert parse([command, "--encrypt", *script]).encrypt is True
     args = parse([command, "--no-encrypt", "--connections", "3", "--io-threads", "2", *script])
-    child = load({}, _exported(args, load({}, {})))
+    child = load({}, _child_variables(args, load({}, {})))
     assert (child.encrypt, child.connections, child.io_threads) == (False, 3, 2)
 
 

@@ -80,7 +80,7 @@ def test_bad_sizes_are_refused_with_the_variables_name(text: str) -> None:
         load({}, {"GRADSUM_SLICE_BYTES": text})
     assert "GRADSUM_SLICE_BYTES" in str(caught.value)
     assert repr(text) in str(caught.value)
-    assert "number of bytes from 1" in (caught.value.hint or "")
+    assert "byte count of at least 1" in (caught.value.hint or "")
 
 
 def test_credit_zero_is_refused_from_every_source(tmp_path: Path) -> None:
@@ -227,7 +227,9 @@ def test_rank_beyond_world_size_names_both() -> None:
 
 
 def test_times_that_contradict_each_other() -> None:
-    with pytest.raises(ConfigError, match=r"suspect 20.0 \(flag --suspect\) is not below lease"):
+    with pytest.raises(
+        ConfigError, match=r"suspect 20.0 \(flag --suspect\) must be less than lease"
+    ):
         load({"suspect": 20}, {})
 
 

@@ -10,7 +10,7 @@ import pytest
 from gradsum.cli.arguments import _COMMANDS, parse
 from gradsum.config import load
 from gradsum.errors import ConfigError
-from gradsum.settings.configfile import _OF_COMMANDS
+from gradsum.settings.configfile import _COMMAND_OPTIONS
 from gradsum.settings.table import options
 
 
@@ -73,8 +73,8 @@ def test_every_option_of_a_command_is_known_to_be_one(capsys: pytest.CaptureFixt
             parse([command, "--help"])
         flags = re.findall(r"--(\w[\w-]*)", capsys.readouterr().out)
         names = {flag.replace("-", "_") for flag in flags} - settings - {"help"}
-        assert names <= _OF_COMMANDS.keys(), command
-    for option, command in _OF_COMMANDS.items():
+        assert names <= _COMMAND_OPTIONS.keys(), command
+    for option, command in _COMMAND_OPTIONS.items():
         with pytest.raises(SystemExit):
             parse([command.split()[0], "--help"])
         assert "--" + option.replace("_", "-") in capsys.readouterr().out
@@ -91,7 +91,7 @@ def test_a_gradsum_toml_that_is_no_file_is_not_passed_over(tmp_path: Path) -> No
         load({}, {})
     path.rmdir()
     path.symlink_to("settings/old.toml")
-    with pytest.raises(ConfigError, match=r"leads to settings/old\.toml, which is not there"):
+    with pytest.raises(ConfigError, match=r"broken symbolic link to settings/old\.toml"):
         load({}, {})
 
 

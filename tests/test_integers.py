@@ -43,8 +43,15 @@ def test_whatever_is_an_index_becomes_a_plain_int(value: Any) -> None:
     ids=repr,
 )
 def test_anything_else_is_refused_by_name(value: Any) -> None:
-    with pytest.raises(UsageError, match=r"^root_rank=.* is not a whole number from 0 on") as error:
+    with pytest.raises(
+        UsageError, match=r"^root_rank=.* is not an integer (of at least|from) 0"
+    ) as error:
         require_int(value, "root_rank", 0)
     assert "pass root_rank as int" in str(error.value)
     if not isinstance(value, int):
         assert index(value) is None
+
+
+def test_the_error_for_a_large_integer_names_the_upper_bound():
+    with pytest.raises(UsageError, match="seed=10 is not an integer from 0 to 9"):
+        require_int(10, "seed", 0, 9)

@@ -56,7 +56,7 @@ def test_every_process_of_srun_and_mpirun_is_one_launcher(title: str) -> None:
 
 def test_launchers_on_uneven_nodes_number_their_workers_by_the_tasks_that_are_there() -> None:
     _, env = SAMPLES["srun -N2 -n5"]  # three on the first node, two on this one
-    where = Layout(2, launchers=5, launcher=3, host_launchers=2, host_place=0)
+    where = Layout(2, launchers=5, launcher=3, host_launchers=2, host_index=0)
     assert layout(2, None, None, env) == where
 
 
@@ -138,7 +138,7 @@ def test_one_of_several_does_not_train_alone(title: str) -> None:
 def test_a_process_that_may_be_one_of_several_says_so() -> None:
     assert launchers.multiprocess_hint({}) == ""
     assert launchers.multiprocess_hint(SAMPLES["sbatch: the script itself"][1]) == ""
-    assert "room for 5 tasks" in launchers.multiprocess_hint(
+    assert "allocated 5 tasks" in launchers.multiprocess_hint(
         SAMPLES["sbatch -n5: the script itself"][1]
     )
     assert "JOB_COMPLETION_INDEX is 0" in launchers.multiprocess_hint({"JOB_COMPLETION_INDEX": "0"})

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.cli.arguments import parse
-from gradsum.cli.entry_point import _exported
+from gradsum.cli.entry_point import _child_variables
 from gradsum.config import load
 from gradsum.system import paths
 
@@ -56,7 +56,7 @@ def test_children_get_whole_paths_wherever_they_came_from(tmp_path: Path) -> Non
     Path("gradsum.toml").write_text("trace = 't'\nlease = 11\n")
     args = parse(["launch", "--keys", "k", "--slice-bytes", "4K", "--deterministic", "x"])
     work = tmp_path / "work"
-    assert _exported(args, load(vars(args), {"GRADSUM_FLIGHT": "f"})) == {
+    assert _child_variables(args, load(vars(args), {"GRADSUM_FLIGHT": "f"})) == {
         "GRADSUM_KEYS": f"{work}/k",
         "GRADSUM_TRACE": f"{work}/t",
         "GRADSUM_FLIGHT": f"{work}/f",

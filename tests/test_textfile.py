@@ -39,7 +39,7 @@ def test_settings_are_read_however_they_were_saved(data: bytes, tmp_path: Path) 
     ("data", "said"),
     [
         ("lease = 11\n# für München\n".encode("latin-1"), "line 2 is not UTF-8 text"),
-        ("lease = 11\n".encode("utf-16-le"), "without its mark"),
+        ("lease = 11\n".encode("utf-16-le"), "without a BOM"),
         (codecs.BOM_UTF16_LE + b"a\0b", "line 1 is not UTF-16-LE text"),
     ],
 )

@@ -36,8 +36,8 @@ figures:
             over loopback, or of a memory copy if all of gradsum's links are shared memory; a link
             of gradsum carries each byte once in each direction (half of them with --wire fp16 or
             bf16), that of a ring 2 (n - 1) / n times
-  idle CPU  idle share of all processors of rank 0's machine during the rounds
-  own CPU   processor time of one rank per round; faults: its minor page faults; both are medians
+  idle CPU  idle fraction of all CPUs of rank 0's machine during the rounds
+  own CPU   CPU time of one rank per round; faults: its minor page faults; both are medians
             over the rounds, of the rank with the highest value
 
 To measure the latency of a small tensor: --mb 0.004096 --tensors 1
@@ -56,15 +56,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = _EPILOG
     add = parser.add_argument
     add("what", choices=["push-pull"], help="what to measure")
-    add("--workers", type=_int_between(1, MAX_RANKS["fp32"]), default=2, help="workers (default 2)")
-    add("--servers", type=_int_between(1, 1000), default=1, help="servers (default 1)")
+    add(
+        "--workers",
+        type=_int_between(1, MAX_RANKS["fp32"]),
+        default=2,
+        help="number of workers (default 2)",
+    )
+    add("--servers", type=_int_between(1, 1000), default=1, help="number of servers (default 1)")
     add(
         "--mb",
         type=_megabytes,
         default=100.0,
         help="float32 data per worker and round, in 10^6 bytes (default 100)",
     )
-    add("--tensors", type=_int_between(1, 10_000), default=16, help="equal tensors (default 16)")
+    add(
+        "--tensors",
+        type=_int_between(1, 10_000),
+        default=16,
+        help="number of equal tensors (default 16)",
+    )
     add("--rounds", type=_int_between(1, 1_000_000), default=20, help="timed rounds (default 20)")
     add("--warmup", type=_int_between(0, 1_000_000), default=3, help="rounds that are not timed")
     add(
@@ -73,7 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="tensors",
         help="push_pull of plain tensors, or synchronize() of a DistributedOptimizer",
     )
-    add("--wire", choices=list(MAX_RANKS), default="fp32", help="type in which gradsum sends data")
+    add("--wire", choices=list(MAX_RANKS), default="fp32", help="dtype used for transfers")
     add(
         "--transport",
         choices=["auto", "tcp", "shm"],
@@ -90,7 +100,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--timeout",
         type=_int_between(1, 86_400),
         default=600,
-        help="time limit of the run in seconds",
+        help="timeout for the run in seconds",
     )
     add("--json", action="store_true", help="print all figures and rounds as JSON")
 
@@ -102,7 +112,7 @@ def _int_between(low: int, high: int) -> Any:
         except ValueError:
             value = low - 1
         if not low <= value <= high:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from {low} to {high}")
+            raise argparse.ArgumentTypeError(f"{text!r} is not an integer from {low} to {high}")
         return value
 
     return read
@@ -125,7 +135,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(
             f"--workers {args.workers}: sums of {args.wire} can be checked for "
             f"{MAX_RANKS[args.wire]} workers at most",
-            hint="fewer workers, or --wire fp32",
+            hint="use fewer workers, or --wire fp32",
         )
     total_bytes = max(round(args.mb * 1e6) // 4, args.tensors) * 4  # at least one element each
     about = f"measuring {args.rounds} rounds with {args.workers} workers"

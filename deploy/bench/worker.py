@@ -169,7 +169,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--rounds", type=int, required=True, help="number of rounds, including the warm-up")
     add("--warmup", type=int, default=0, help="rounds that are not timed")
     add("--form", choices=list(FORMS), default="tensors", help="plain tensors or gradients")
-    add("--wire", choices=list(WIRES), default="fp32", help="type in which gradsum sends data")
+    add("--wire", choices=list(WIRES), default="fp32", help="dtype used for transfers")
     add("--gloo", action="store_true", help="compare with all-reduce of torch.distributed")
     add("--ddp", action="store_true", help="compare with buckets of 25 MiB over Gloo, as in DDP")
     add("--result", type=Path, metavar="FILE", help="write the measurements to FILE, not a report")

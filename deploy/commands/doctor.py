@@ -211,7 +211,7 @@ def _keys(context: CheckContext) -> Iterator[Finding]:
     folder = Path(context.settings.keys)
     roles = [role for role in ROLES if (folder / f"{role}.secret").exists()]
     if not roles:
-        hint = "gradsum keygen makes a folder; copy what this machine needs"
+        hint = "run gradsum keygen, and copy the keys for this machine's roles here"
         yield Finding("keys", FAIL, f"no secret key in {folder}", hint)
     for role in roles:
         try:

@@ -57,7 +57,9 @@ def gather(folder: Path) -> tuple[list[FlightRecord], dict[Path, str]]:
     try:
         paths = sorted(path for path in folder.iterdir() if path.suffix == ".jsonl")
     except OSError as error:
-        raise ConfigError(f"cannot read the folder {folder}: {error.strerror}", hint=HINT) from None
+        raise ConfigError(
+            f"cannot read the directory {folder}: {error.strerror}", hint=HINT
+        ) from None
     if not paths:
         raise ConfigError(f"there are no flight records in {folder}", hint=HINT)
     found: list[FlightRecord] = []
@@ -87,7 +89,7 @@ def read(path: Path) -> FlightRecord:
     except (TypeError, KeyError, RecursionError) as error:
         raise ValueError(f"a flight record with wrong or missing fields: {error}") from None
     if len(events) != head.events:
-        raise ValueError(f"cut off: {len(events)} events of {head.events}")
+        raise ValueError(f"truncated: {len(events)} events of {head.events}")
     return FlightRecord(path, head, events)
 
 

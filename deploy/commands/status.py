@@ -96,7 +96,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"refused  {status['turned_away']} connections without the right keys: see the log"
     if status.get("tensors"):
         yield (
-            f"plan     epoch {status['epoch']}, {status['tensors']} tensors, "
+            f"plan     version {status['epoch']}, {status['tensors']} tensors, "
             f"{format_bytes(status['bytes'])}, slices of {format_bytes(status['slice_bytes'])}"
         )
     chosen = (members[0].get("info") or {}).get("compression") if members else None
@@ -117,7 +117,7 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
                 "pid",
                 "state",
                 "step",
-                "epoch",
+                "plan",
                 "idle s",
                 "heard s",
                 "links",
@@ -130,13 +130,13 @@ def describe(status: Mapping[str, Any]) -> Iterator[str]:
     if status.get("relays"):
         yield ""
         yield from columns(
-            ("relay", "host", "pid", "state", "for ranks", "epoch", "heard s", "links", "uplink"),
+            ("relay", "host", "pid", "state", "for ranks", "plan", "heard s", "links", "uplink"),
             [_relay(relay) for relay in status["relays"]],
         )
     if servers:
         yield ""
         yield from columns(
-            ("server", "host", "pid", "state", "address", "weight", "epoch", "heard s"),
+            ("server", "host", "pid", "state", "address", "weight", "plan", "heard s"),
             [_server(server) for server in servers],
         )
 
@@ -177,11 +177,11 @@ def _staleness(member: Mapping[str, Any]) -> Iterator[str]:
         return
     total = sum(counts)
     parts = [
-        f"{'up to ' if kind > 2 else ''}{1 << kind >> 1} in {100 * count / total:.0f} %"
+        f"{'up to ' if kind > 2 else ''}{1 << kind >> 1} in {100 * count / total:.0f}%"
         for kind, count in enumerate(counts)
         if count
     ]
-    yield f"worker {member['rank']} lacked steps of the others: {', '.join(parts)}"
+    yield f"worker {member['rank']} staleness in steps: {', '.join(parts)}"
 
 
 def _relay(relay: Mapping[str, Any]) -> Row:

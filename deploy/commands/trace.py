@@ -105,11 +105,13 @@ def merge(folder: Path, out: Path | None, *, as_json: bool) -> int:
 
 def gather(folder: Path) -> tuple[list[TraceFile], dict[Path, str]]:
     """Return the timelines in a directory, and for each file that cannot be used the reason."""
-    hint = "pass the folder that was set with --trace or GRADSUM_TRACE when the job ran"
+    hint = "pass the directory that was set with --trace or GRADSUM_TRACE when the job ran"
     try:
         paths = sorted(path for path in folder.iterdir() if NAME.fullmatch(path.name))
     except OSError as error:
-        raise ConfigError(f"cannot read the folder {folder}: {error.strerror}", hint=hint) from None
+        raise ConfigError(
+            f"cannot read the directory {folder}: {error.strerror}", hint=hint
+        ) from None
     if not paths:
         raise ConfigError(f"there are no timelines in {folder}", hint=hint)
     sources: list[TraceFile] = []
@@ -129,7 +131,7 @@ def read(path: Path) -> TraceFile:
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
-        raise ValueError(f"not JSON, perhaps cut off: {error}") from None
+        raise ValueError(f"not JSON, perhaps truncated: {error}") from None
     about = content.get("otherData") if isinstance(content, dict) else None
     events = content.get("traceEvents") if isinstance(content, dict) else None
     if not isinstance(about, dict) or about.get("format") != FORMAT:

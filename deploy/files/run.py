@@ -1,4 +1,4 @@
-"""``gradsum files``: copies files for systemd, Slurm, Kubernetes or containers, to be edited."""
+"""``gradsum files``: copies deployment templates or the Grafana dashboard for the user to edit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 
-FOLDERS: Final = ("container", "kubernetes", "slurm", "systemd")
+FOLDERS: Final = ("container", "grafana", "kubernetes", "slurm", "systemd")
 
 
 def run(name: str) -> int:
@@ -21,7 +21,7 @@ def run(name: str) -> int:
         shutil.copytree(Path(__file__).parent / name, target)
     except FileExistsError:
         raise ConfigError(
-            f"{target.absolute()} exists", hint="move it, or use another folder"
+            f"{target.absolute()} exists", hint="move it, or run this command in another directory"
         ) from None
     except OSError as error:
         raise ConfigError(f"{target.absolute()}: {error.strerror}") from None

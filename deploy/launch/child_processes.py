@@ -143,7 +143,7 @@ def spawn(
     """Start a process in a session of its own, with its output in pipes. Raises OSError.
 
     Args:
-        has_stdin: it gets the launcher's standard input, if that can be read.
+        has_stdin: whether the child inherits the launcher's standard input, if that can be read.
     """
     has_stdin = has_stdin and _readable()
     process = subprocess.Popen(

@@ -79,7 +79,7 @@ def layout(workers: int, nodes: int | None, node: int | None, env: Mapping[str, 
         raise ConfigError("--nnodes needs --node-rank", hint=f"--node-rank 0 to {nodes - 1}")
     if not 0 <= (node or 0) < nodes:
         raise ConfigError(
-            f"--node-rank {node} is not below --nnodes {nodes}", hint="node ranks start at 0"
+            f"--node-rank {node} must be less than --nnodes {nodes}", hint="node ranks start at 0"
         )
     return Layout(workers, nodes, node or 0)
 
@@ -96,7 +96,9 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
     found = launchers.read_ranks({name: v for name, v in env.items() if name not in inherited})
     for variable, text in found.values():
         if not (text.isascii() and text.isdecimal()):
-            raise ConfigError(f"{variable}={text!r} is not a number", hint="its launcher sets it")
+            raise ConfigError(
+                f"{variable}={text!r} is not a number", hint="check the launcher that sets it"
+            )
     return {name: int(text) for name, (_, text) in found.items()} if "rank" in found else {}
 
 

@@ -106,14 +106,14 @@ def validate_options(args: argparse.Namespace) -> None:
     """Raise ConfigError for options that contradict each other."""
     if args.standalone and args.coordinator:
         raise ConfigError(
-            "--standalone starts a coordinator of its own", hint="leave out --coordinator"
+            "--standalone starts a coordinator of its own", hint="remove --coordinator"
         )
     if args.servers and not args.standalone:
         raise ConfigError("--servers needs --standalone", hint="add --standalone")
     if args.http and not args.standalone:
         raise ConfigError(
-            "--http needs --standalone: the coordinator has the page and the metrics",
-            hint="add it to gradsum coordinator",
+            "--http needs --standalone: the coordinator serves the monitoring page and metrics",
+            hint="pass --http to gradsum coordinator instead",
         )
     if args.join and (args.standalone or args.nnodes):
         raise ConfigError(
@@ -135,7 +135,7 @@ def run(launch: Launch) -> int:
     if launch.relay_shards != 1 and not launch.relayed:
         raise ConfigError(
             f"--relay-shards cannot be combined with --local {launch.local}, which has no relay",
-            hint="leave out one of the two",
+            hint="remove one of the two options",
         )
     shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
     require_ports(launch.port_range, launch.servers + shards)
@@ -149,14 +149,14 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
     """Validate --min-workers and --max-workers before the coordinator does, so that the error names
     the launcher's options."""
     if least > workers:
-        hint = f"from 1 to --nproc-per-node, {workers}"
-        raise ConfigError(f"--min-workers {least} of {workers} workers", hint=hint)
+        hint = f"use a value from 1 to --nproc-per-node, {workers}"
+        raise ConfigError(f"--min-workers {least} exceeds the {workers} workers", hint=hint)
     if most and not least:
         hint = "add --min-workers, which lets workers join and leave"
-        raise ConfigError(f"--max-workers {most} without --min-workers", hint=hint)
+        raise ConfigError(f"--max-workers {most} requires --min-workers", hint=hint)
     if most and most < workers:
-        hint = f"at least --nproc-per-node, {workers}"
-        raise ConfigError(f"--max-workers {most} for {workers} workers", hint=hint)
+        hint = f"use at least --nproc-per-node, {workers}"
+        raise ConfigError(f"--max-workers {most} is less than the {workers} workers", hint=hint)
 
 
 NO_HTTP: Final = ("--http", "off")
@@ -192,7 +192,7 @@ def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
     """Return a server's command line.
 
     Args:
-        address: the coordinator's.
+        address: the coordinator's address.
     """
     options = ("--coordinator", address, "--shards", "1", *NO_HTTP)
     return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
@@ -407,7 +407,7 @@ class _Launcher:
         if signals:
             name = signal.Signals(signals[0]).name
             self._answered = len(signals)  # set before the note, so that no later signal is missed
-            self._console.note(f"{name}: ending the job (repeat the signal to kill it)")
+            self._console.note(f"{name}: terminating the job (repeat the signal to kill it)")
             return 128 + signals[0]
         if not self._failed:
             return 0
@@ -426,7 +426,7 @@ class _Launcher:
             late = time.monotonic() - start - self._launch.grace
             if late > KILL_TIMEOUT:
                 pids = ", ".join(str(process.pid) for process in left)
-                self._console.note(f"could not end these processes: {pids}")
+                self._console.note(f"could not kill these processes: {pids}")
                 break
             if late > 0 or len(monitor.signals) > self._answered:
                 send(left, signal.SIGKILL)

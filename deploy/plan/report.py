@@ -52,7 +52,7 @@ def ahead(shape: Profile, cluster: Cluster) -> tuple[AsyncEstimate, ...]:
 
 def _describe_ahead(found: tuple[AsyncEstimate, ...], servers: int) -> Iterator[str]:
     """Yield the table of asynchronous and local SGD step times."""
-    yield f"without a sum in each step, with {servers} CPU servers:"
+    yield f"asynchronous training and local SGD, with {servers} CPU servers:"
     yield from columns(
         ("setting", "step ms", "with overlap ms"),
         [
@@ -140,7 +140,7 @@ def describe(found: PlanReport) -> Iterator[str]:
     yield f"all-reduce over a perfect ring: {ring}"
     yield ""
     yield from _table(found, several)
-    yield "all-reduce and the two lower bounds count only the links; the step counts processors too"
+    yield "all-reduce and the two lower bounds count only the links; the step includes CPU time"
     yield ""
     yield from _describe_ahead(found.ahead, found.knee)
     yield ""

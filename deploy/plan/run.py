@@ -79,7 +79,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=partial(_number, most=MAX_PER_MACHINE),
         default=1,
         metavar="W",
-        help="workers on each of them, such as one for each GPU (default %(default)s)",
+        help="workers per machine, usually one per GPU (default %(default)s)",
     )
     parser.add_argument(
         "--gbps",
@@ -100,7 +100,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--step-ms",
         type=_positive,
         metavar="MS",
-        help="computation of one step "
+        help="compute time per step "
         "in ms (default: as long as communication takes with one server per "
         "worker)",
     )
@@ -125,7 +125,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--costs",
         type=lambda text: text if text == "none" else typed(text),
         metavar="FILE",
-        help="processor costs measured on your machines, or none to charge only --frame-us "
+        help="CPU costs measured on your machines, or none to charge only --frame-us "
         "(default: built-in measurements)",
     )
     parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
@@ -355,7 +355,9 @@ def _plot(figure: Any, found: PlanReport, path: Path) -> None:
     try:
         figure.savefig(path)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"cannot write {path}: {error}", hint="such as plan.png") from None
+        raise ConfigError(
+            f"cannot write {path}: {error}", hint="use a writable image path, such as plan.png"
+        ) from None
 
 
 def _number(text: str, most: int = MAX_MACHINES) -> int:

@@ -103,7 +103,7 @@ def _parse(option: Option, origin: str, raw: Any) -> Any:
         shown = "(secret)" if option.kind is SECRET else repr(raw)
         raise ConfigError(
             f"invalid value {shown} for {option.name} (from {origin})",
-            hint=f"{option.name} is {option.kind.allowed}",
+            hint=f"{option.name} must be {option.kind.allowed}",
         ) from None
 
 
@@ -118,9 +118,13 @@ def _check_consistency(settings: Settings) -> None:
 
     for low, high in _ASCENDING:
         if getattr(settings, low) >= getattr(settings, high):
-            raise ConfigError(f"{name(low)} is not below {name(high)}", hint=f"raise {high}")
+            raise ConfigError(
+                f"{name(low)} must be less than {name(high)}", hint=f"increase {high}"
+            )
     for rank, total in (("rank", "world_size"), ("local_rank", "local_size")):
         value, limit = getattr(settings, rank), getattr(settings, total)
         given = settings.origin(rank) != "default" and settings.origin(total) != "default"
         if given and value >= limit:
-            raise ConfigError(f"{name(rank)} is not below {name(total)}", hint="ranks start at 0")
+            raise ConfigError(
+                f"{name(rank)} must be less than {name(total)}", hint="ranks start at 0"
+            )

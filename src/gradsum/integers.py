@@ -30,7 +30,9 @@ def require_int(value: Any, what: str, least: int = -LARGEST, most: int = LARGES
     range."""
     found = index(value)
     if found is None or not least <= found <= most:
-        some = "a whole number" if least == -LARGEST else f"a whole number from {least} on"
+        some = "an integer" if least == -LARGEST else f"an integer of at least {least}"
+        if found is not None and (found > most or least == -LARGEST):
+            some = f"an integer from {least} to {most}"
         raise UsageError(
             f"{what}={value!r} is not {some}", hint=f"pass {what} as int, such as {max(least, 1)}"
         )

@@ -26,7 +26,7 @@ def test_a_folder_is_copied_once(
     assert main(["files", "nomad"]) == 2
     said = capsys.readouterr().err
     assert "no files for 'nomad'" in said
-    assert "container, kubernetes, slurm, systemd" in said
+    assert "container, grafana, kubernetes, slurm, systemd" in said
 
 
 def test_the_wheel_has_every_file() -> None:

@@ -138,4 +138,4 @@ def test_a_launcher_without_a_coordinator_has_no_monitoring(
     words = ("launch", "--coordinator", unused_address, "--http", "127.0.0.1:0", "--", "true")
     code, _, err = processes.end(processes.gradsum(*words))
     assert code == 2
-    assert "add it to gradsum coordinator" in err
+    assert "pass --http to gradsum coordinator instead" in err

@@ -41,7 +41,7 @@ def test_a_running_job_is_described_in_lines_and_tables() -> None:
     text = "\n".join(status.describe(PICTURE))
     assert "job      digits" in text
     assert "2 of 2 workers, 1 of 1 servers" in text
-    assert "epoch 1, 14 tensors, 1.5 MiB, slices of 1 MiB" in text
+    assert "version 1, 14 tensors, 1.5 MiB, slices of 1 MiB" in text
     assert "barrier waits for ranks 1" in text
     rows = [line.split() for line in text.splitlines()]
     assert ["0", "a", "7", "here", "30", "1", "0.0", "0.2", "-", "-"] in rows
@@ -53,7 +53,7 @@ def test_a_running_job_is_described_in_lines_and_tables() -> None:
 def test_steps_that_a_rank_lacks_are_shown_as_shares() -> None:
     alone = {**PICTURE["members"][1], "info": {"missing_steps": [10, 20, 0, 10, 0]}}
     lines = list(status.describe(PICTURE | {"members": [alone]}))
-    assert "worker 1 lacked steps of the others: 0 in 25 %, 1 in 50 %, up to 4 in 25 %" in lines
+    assert "worker 1 staleness in steps: 0 in 25%, 1 in 50%, up to 4 in 25%" in lines
     odd = {**alone, "info": {"missing_steps": "many"}}
     assert not any("lacked" in line for line in status.describe(PICTURE | {"members": [odd]}))
 

@@ -209,7 +209,7 @@ def test_a_folder_that_cannot_be_written_ends_the_job_with_its_name(
     (processes.folder / "file").write_text("")
     code, out, err = launched(processes, MEMBER, "sum:a:3", GRADSUM_TRACE="file/below")
     assert (code, out) == (2, "")
-    said = f"cannot write to the folder {processes.folder / 'file/below'}"
+    said = f"cannot write to the directory {processes.folder / 'file/below'}"
     assert err.count(said) == 1
     assert "Traceback" not in err
     server = processes.gradsum("server", "--coordinator", unused_address, "--trace", "file/below")

@@ -149,7 +149,7 @@ def test_a_file_that_was_cut_off_is_named_and_left_out(
     second.write_text(second.read_text()[:-40])
     assert cli.main(["trace", "merge", str(tmp_path), "--json"]) == 1
     found = capsys.readouterr()
-    assert f"skipped {second}: not JSON, perhaps cut off" in found.err
+    assert f"skipped {second}: not JSON, perhaps truncated" in found.err
     said = json.loads(found.out)
     assert list(said["skipped"]) == [str(second)]
     assert [p["name"] for p in said["processes"]] == ["worker 0", "server 0"]

@@ -32,7 +32,7 @@ def test_the_digits_example_trains(way: str, result: str, tmp_path: Path) -> Non
         assert "daemons 3\n" in out
         assert "a server is replaced\n" in out
         assert "daemons 0\n" in out
-        assert "Ray has had no room for 4 processes with {'CPU': 1} (STRICT_SPREAD)" in out
+        assert "Ray could not schedule 4 processes with {'CPU': 1} (STRICT_SPREAD)" in out
         assert "gradsum coordinator has not started on Ray" in out
     finally:
         processes.close()

@@ -271,7 +271,7 @@ def test_bad_arguments() -> None:
         with pytest.raises(UsageError, match="root_rank=3, but the job's ranks are 0"):
             broadcast.parameters(client, {}, root=3)
         for odd in (0.0, "0", None):
-            with pytest.raises(UsageError, match=f"root_rank={odd!r} is not a whole number"):
+            with pytest.raises(UsageError, match=f"root_rank={odd!r} is not an integer"):
                 broadcast.value(client, 1, root=odd)  # type: ignore[arg-type]
 
     NaiveCluster(1).run(work)

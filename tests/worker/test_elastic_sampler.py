@@ -152,7 +152,7 @@ def test_numbers_may_be_numpys_and_the_state_holds_plain_ones() -> None:
     held = sampler.state_dict()
     assert held == {"samples": 8, "seed": 1, "epoch": 1, "cursor": 12}
     assert {type(value) for value in held.values()} == {int}
-    with pytest.raises(UsageError, match="epoch=0.5 is not a whole number"):
+    with pytest.raises(UsageError, match="epoch=0.5 is not an integer"):
         sampler.set_epoch(0.5)  # type: ignore[arg-type]
 
 

@@ -190,7 +190,7 @@ def test_arguments_that_cannot_be_used() -> None:
         optimizer, part = adam(model), torch.optim.SGD(model[0].parameters(), lr=0.7)
         outer = outer_sgd(model)
         wrong: list[tuple[str, dict[str, Any]]] = [
-            ("sync_every=0 is not a whole number from 1 on", {"sync_every": 0}),
+            ("sync_every=0 is not an integer of at least 1", {"sync_every": 0}),
             ("overlap=-1", {"sync_every": 5, "overlap": -1}),
             ("fragments=3, but sync_every=2", {"sync_every": 2, "fragments": 3}),
             ("is missing 2 parameters, such as '2.weight'", {"sync_every": 5, "outer": part}),

@@ -339,7 +339,7 @@ def test_a_priority_and_a_domain_may_be_whole_numbers_of_any_kind() -> None:
         for priority in (np.int64(3), torch.tensor(3), 3):
             assert start(client, torch.ones(1), priority=priority).wait().item() == 1
         for odd in (1.5, "3", 1 << 70):
-            with pytest.raises(UsageError, match=r"priority=.* is not a whole number"):
+            with pytest.raises(UsageError, match=r"priority=.* is not an integer"):
                 start(client, torch.ones(1), priority=odd)
         odd_ranks: Any = (0, 1.0)
         with pytest.raises(UsageError, match="a rank in the policy of tensor 'y'=1.0"):

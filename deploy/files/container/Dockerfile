@@ -1,4 +1,4 @@
-# Images of gradsum, built in its source folder:
+# Images of gradsum, built from the source directory:
 #   docker build -f deploy/files/container/Dockerfile -t registry.example/gradsum-server .
 # That is the small one, for the coordinator and the servers: they do not need torch. With
 # `--target worker` it also has a torch for CPUs, to try jobs with.

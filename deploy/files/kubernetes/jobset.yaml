@@ -1,4 +1,4 @@
-# One job with a coordinator and servers of its own; all end with the workers. Needs JobSet, and the
+# One job with a coordinator and servers of its own; all exit with the workers. Needs JobSet, and the
 # Secret gradsum-keys (see service.yaml). Edit the images, the command and the numbers: 4 workers is
 # in four places, 2 servers in three. The coordinator's address begins with the name of the JobSet.
 apiVersion: jobset.x-k8s.io/v1alpha2

@@ -1,4 +1,4 @@
-# A service that stays: one job after another uses it. First:
+# A long-running service that runs one job at a time. First:
 #   gradsum keygen keys
 #   kubectl create secret generic gradsum-keys --from-file keys --from-file keys/allowed
 # Edit the image, and the numbers of workers and servers. A job joins with

@@ -3,7 +3,7 @@
 #
 # The first group of nodes runs the coordinator and one server each, the second one the workers.
 # Without free CPU nodes, remove the lines of the first group and "hetjob": each node then runs both.
-# Activate the environment in which gradsum is installed before sbatch. This folder must be shared
+# Activate the environment in which gradsum is installed before sbatch. This directory must be shared
 # by the nodes.
 
 #SBATCH --job-name=gradsum
@@ -32,7 +32,7 @@ address_of() { scontrol --oneliner show node "$1" | sed -E 's/.* NodeAddr=([^ ]+
 export -f address_of
 
 folder=$(mktemp -d "$PWD/gradsum-$SLURM_JOB_ID-XXXX")
-finish() {   # SIGTERM ends the daemons; srun itself would kill them
+finish() {   # SIGTERM stops the daemons; srun itself would kill them
     scancel --signal=TERM "$SLURM_JOB_ID" || kill $(jobs -p) || true
     wait
     rm -rf "$folder"

@@ -76,7 +76,9 @@ WORKER = (
 
 def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
     """Add a flag for each named setting. A flag that is omitted parses as None."""
-    group = parser.add_argument_group("settings", "also as GRADSUM_<NAME> or in gradsum.toml")
+    group = parser.add_argument_group(
+        "settings", "can also be set as GRADSUM_<NAME> or in gradsum.toml"
+    )
     group.add_argument("--config", metavar="FILE", help="TOML file with settings")
     for option in options():
         if option.name not in names:
@@ -117,7 +119,7 @@ def add_elastic(parser: argparse.ArgumentParser) -> None:
         type=checked(count(1)),
         default=0,
         metavar="N",
-        help="most workers of an elastic job (default: as many as at the start)",
+        help="maximum number of workers in an elastic job (default: the initial number)",
     )
 
 
@@ -131,8 +133,8 @@ def add_share(parser: argparse.ArgumentParser) -> None:
         type=_share,
         action="append",
         metavar="JOB=WEIGHT",
-        help="weight of a job on links that servers share (default 1); * in a name fits any text; "
-        "repeatable, the first that fits counts",
+        help="a job's relative share of server bandwidth (default 1); * is a wildcard; "
+        "repeatable, the first match wins",
     )
 
 
@@ -259,7 +261,8 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         type=checked(automatic(count(1))),
         default=1,
         metavar="S",
-        help="number of server or relay processes, or auto: by the usable cores (default 1)",
+        help="number of server or relay processes, or auto to choose from the core count (default "
+        "1)",
     )
     parser.add_argument(
         "--shard",
@@ -309,7 +312,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         type=checked(automatic(count(1))),
         default=1,
         metavar="S",
-        help="processes of this machine's relay, or auto: by the usable cores (default 1)",
+        help="number of relay processes, or auto to choose from the core count (default 1)",
     )
     add_elastic(parser)
     add(
@@ -346,7 +349,7 @@ SHORTEST_INTERVAL: Final = 0.1
 
 def add_status(parser: argparse.ArgumentParser) -> None:
     add_json(parser)
-    _add_timeout(parser, "the answer")
+    _add_timeout(parser, "the coordinator's reply")
     add_settings(parser, ("coordinator", "keys"))
 
 
@@ -356,7 +359,7 @@ def _add_timeout(parser: argparse.ArgumentParser, limited: str) -> None:
         type=checked(seconds()),
         default=5.0,
         metavar="SECONDS",
-        help=f"time limit for {limited} (default 5)",
+        help=f"timeout for {limited} (default 5)",
     )
 
 
@@ -376,9 +379,9 @@ def add_top(parser: argparse.ArgumentParser) -> None:
         type=_interval,
         default=1.0,
         metavar="SECONDS",
-        help=f"time between two pictures (default 1, at least {SHORTEST_INTERVAL:g})",
+        help=f"refresh interval (default 1, at least {SHORTEST_INTERVAL:g})",
     )
-    parser.add_argument("--once", action="store_true", help="print one picture and exit")
+    parser.add_argument("--once", action="store_true", help="print one snapshot and exit")
     add_job_status(parser)
 
 
@@ -407,8 +410,8 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         const="",
         metavar="DIR",
-        help="analyse the flight records in DIR and report which ranks were missing (default: the "
-        "folder that the setting flight names)",
+        help="analyze the flight records in DIR and report which ranks were missing (default: the "
+        "flight setting)",
     )
     names = ("coordinator", "bind", "keys", "insecure", *TUNING, *WORKER)
     add_settings(parser, [name for name in names if name != "flight"])
@@ -429,14 +432,14 @@ def _plan_options(parser: argparse.ArgumentParser) -> None:
 def _trace_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("action", choices=["merge"], help="merge: combine all files into one timeline for Perfetto")
-    add("folder", type=typed, metavar="DIR", help="folder that GRADSUM_TRACE named")
+    add("folder", type=typed, metavar="DIR", help="directory that GRADSUM_TRACE was set to")
     add("--out", type=typed, metavar="FILE", help="file to write (default DIR/timeline.json)")
     add_json(parser)
 
 
 def _keygen_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "folder", type=typed, metavar="DIR", help="folder for the keys; created for this user only"
+        "folder", type=typed, metavar="DIR", help="output directory; created with owner-only access"
     )
     parser.add_argument(
         "--role",
@@ -448,7 +451,7 @@ def _keygen_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _completion_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("shell", choices=("bash", "zsh", "fish"), help="the shell to write it for")
+    parser.add_argument("shell", choices=("bash", "zsh", "fish"), help="target shell")
 
 
 def _man_options(parser: argparse.ArgumentParser) -> None:
@@ -457,7 +460,7 @@ def _man_options(parser: argparse.ArgumentParser) -> None:
 
 def _files_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "name", metavar="NAME", help="container, kubernetes, slurm or systemd: the folder to copy"
+        "name", metavar="NAME", help="container, grafana, kubernetes, slurm or systemd"
     )
 
 
@@ -467,16 +470,16 @@ _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "launch": ("Run a training script on several workers.", _launch_options),
     "status": ("Show the state of a running service.", add_job_status),
     "jobs": ("List the jobs of a service.", add_status),
-    "stop": ("End a job of a service.", add_stop),
-    "top": ("Show a running job, with its rates and who waits for whom.", add_top),
+    "stop": ("Stop a running job.", add_stop),
+    "top": ("Monitor a job's step times, throughput and stragglers.", add_top),
     "tune": ("Show the settings that tuning has tried, and the best one.", add_tune),
     "doctor": ("Check this machine, the settings and the network.", add_doctor),
     "bench": ("Measure the speed of the service, with every sum checked.", _bench_options),
     "plan": ("Recommend a number of CPU machines for a job.", _plan_options),
     "trace": ("Merge timelines that GRADSUM_TRACE has written.", _trace_options),
     "keygen": ("Create the keys of a service.", _keygen_options),
-    "completion": ("Print a script that completes commands in a shell.", _completion_options),
+    "completion": ("Print a shell completion script.", _completion_options),
     "man": ("Print the manual page gradsum(1).", _man_options),
-    "files": ("Copy the files for systemd, Slurm, Kubernetes or containers.", _files_options),
+    "files": ("Copy deployment templates or the Grafana dashboard.", _files_options),
     "version": ("Show gradsum's version.", add_json),
 }

@@ -40,7 +40,7 @@ complete -F _gradsum gradsum
 
 ZSH = r"""#compdef gradsum
 # Completion of gradsum for zsh: source <(gradsum completion zsh), after compinit; or store it as
-# _gradsum in a folder of $fpath.
+# _gradsum in a directory of $fpath.
 _gradsum() {
     local -a known
     known=(

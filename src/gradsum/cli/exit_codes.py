@@ -20,8 +20,8 @@ MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
         3: "the coordinator cannot be reached",
         4: "a member of the job was lost",
         INTERRUPTED: "interrupted by SIGINT",
-        BROKEN_PIPE: "the reader of the output has closed it",
-        128 + signal.SIGTERM: "ended by SIGTERM",
+        BROKEN_PIPE: "the output pipe was closed",
+        128 + signal.SIGTERM: "terminated by SIGTERM",
     }
 )
 

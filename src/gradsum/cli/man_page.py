@@ -20,12 +20,12 @@ EXAMPLES: Final = (
         "Train on two workers of this machine",
         "gradsum launch --standalone --nproc-per-node 2 -- python train.py",
     ),
-    ("Look at the job from another terminal", "gradsum top"),
+    ("Monitor the job from another terminal", "gradsum top"),
 )
 
 LAUNCH: Final = """\
 gradsum launch exits with the code of the process that failed first and was not merely a victim of \
-another failure. A process that was ended by signal N counts as 128 + N."""
+another failure. A process that was killed by signal N counts as 128 + N."""
 
 
 def page(commands: Sequence[Command], version: str, codes: Mapping[int, str]) -> str:

@@ -52,14 +52,14 @@ def read(path: Path, known: Collection[str]) -> dict[str, Any]:
         document = tomllib.loads(textfile.read(path))
     except OSError as error:
         gone = path.is_symlink() and not path.exists()
-        text = f"it leads to {os.readlink(path)}, which is not there" if gone else error.strerror
+        text = f"broken symbolic link to {os.readlink(path)}" if gone else error.strerror
         raise ConfigError(
             f"cannot read {path}: {text}", hint=f"see --config and {CONFIG_VARIABLE}"
         ) from None
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(
             f"{path} is not TOML: {error}",
-            hint='such as: lease = 10.0, and with quotes: coordinator = "host:7700"',
+            hint='write numbers as lease = 10.0, and quote strings: coordinator = "host:7700"',
         ) from None
     except ValueError as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
@@ -77,9 +77,13 @@ def _settings(document: dict[str, Any], path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} has no table [tool.gradsum]", hint="put the settings there")
     own = document.pop("gradsum", {})
     if not isinstance(own, dict):
-        raise ConfigError(f"{path}: gradsum is {own!r}", hint="put settings into a table [gradsum]")
+        raise ConfigError(
+            f"{path}: gradsum is {own!r}, not a table", hint="put settings into a table [gradsum]"
+        )
     if twice := own.keys() & document.keys():
-        raise ConfigError(f"{path} sets {min(twice)} twice", hint="at the top and in [gradsum]")
+        raise ConfigError(
+            f"{path} sets {min(twice)} twice", hint="set it at the top level or in [gradsum]"
+        )
     return document | own
 
 
@@ -93,7 +97,7 @@ def require_known(names: Iterable[str], known: Collection[str], where: str = "")
         close = difflib.get_close_matches(plain, known, n=1)
         if plain in _COMMAND_OPTIONS:
             command, flag = _COMMAND_OPTIONS[plain], "--" + plain.replace("_", "-")
-            hint = f"it is an option of a command: gradsum {command} {flag}"
+            hint = f"it is only a command-line option: gradsum {command} {flag}"
         elif close:
             hint = f"did you mean {close[0]}?"
         else:

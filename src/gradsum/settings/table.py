@@ -78,21 +78,21 @@ class Settings:
     launcher: str | None = _option(None, TEXT, "id of the gradsum launch that started this worker")
     bind: str = _option("127.0.0.1", TEXT, "address to listen on")
     advertise: str | None = _option(
-        None, TEXT, "address that other hosts connect to; default: the one to listen on"
+        None, TEXT, "address that other hosts connect to; default: the bind address"
     )
     port_range: str | None = _option(
         None, PORTS, "ports that servers and relays listen on, two for each process; default: any"
     )
     keys: str | None = _option(
-        None, DIRECTORY, "folder of keys from gradsum keygen, which authenticate all connections"
+        None, DIRECTORY, "directory of keys from gradsum keygen, which authenticate all connections"
     )
     insecure: bool = _option(
-        False, FLAG, "permission to listen beyond loopback without authentication"
+        False, FLAG, "allow listening on non-loopback addresses without authentication"
     )
     encrypt: bool = _option(
         True,
         FLAG,
-        "with keys, encryption of payloads; off only if both worker and server turn it off",
+        "encrypt payloads when keys are set; off only if both worker and server disable it",
     )
     transport: str = _option(
         "auto",
@@ -109,7 +109,7 @@ class Settings:
     checksum: bool = _option(
         False,
         FLAG,
-        "checksum of every data message; a wrong one resets the connection (set on workers)",
+        "checksum every data message; a mismatch resets the connection (set on workers)",
     )
     connections: int | None = _option(
         None,
@@ -129,11 +129,10 @@ class Settings:
     compression: str = _option(
         "none",
         TEXT,
-        "how gradients are compressed, unless the program says so: fp16, bf16, int8, topk:0.01+ef "
-        "and others",
+        "default gradient compression: fp16, bf16, int8, topk:0.01+ef and others",
     )
     share_gradients: bool = _option(
-        False, FLAG, "gradients of DistributedOptimizer in shared memory, which saves a copy"
+        False, FLAG, "keep DistributedOptimizer's gradients in shared memory to save a copy"
     )
     slice_bytes: int | None = _option(
         None,
@@ -149,7 +148,7 @@ class Settings:
     skew_bytes: int | None = _option(
         None,
         automatic(size(1)),
-        "lead in bytes that a worker may have over the slowest one that is pushing; auto: 4 slices",
+        "bytes that a worker may push ahead of the slowest active worker; auto: 4 slices",
     )
     pack_bytes: int = _option(
         MIB, size(0), "size in bytes of a buffer that small tensors share; 0: no packing"
@@ -164,52 +163,60 @@ class Settings:
         256 * MIB, size(0), "buffer in bytes for messages that arrive before they can be processed"
     )
     deterministic: bool = _option(
-        False, FLAG, "addition in rank order, which gives the same bits on every run"
+        False, FLAG, "sum in rank order, for bitwise reproducible results"
     )
-    nan_guard: bool = _option(False, FLAG, "error when a gradient is not finite, with its name")
+    nan_guard: bool = _option(False, FLAG, "raise an error naming any NaN or Inf gradient")
     heartbeat: float = _option(0.5, seconds(), "heartbeat interval in seconds")
-    suspect: float = _option(2.0, seconds(), "silence in seconds until a member is suspected")
-    lease: float = _option(10.0, seconds(), "silence in seconds until a member is evicted")
+    suspect: float = _option(
+        2.0, seconds(), "seconds without a heartbeat before a member is suspected"
+    )
+    lease: float = _option(
+        10.0, seconds(), "seconds without a heartbeat before a member is evicted"
+    )
     connect_timeout: float = _option(
         30.0,
         seconds(),
-        "time limit in seconds to reach the coordinator, and for a job to replace its last server",
+        "timeout in seconds to reach the coordinator, and for a job to replace its last server",
     )
     start_timeout: float = _option(
-        300.0, seconds(), "time limit in seconds for all members to join the job"
+        300.0, seconds(), "timeout in seconds for all members to join the job"
     )
     stall_warning: float = _option(
-        5.0, seconds(), "waiting time in seconds until a warning names the missing ranks"
+        5.0, seconds(), "seconds to wait for other ranks before a warning names them"
     )
-    stall_timeout: float = _option(1800.0, seconds(), "waiting time in seconds until an error")
+    stall_timeout: float = _option(
+        1800.0, seconds(), "seconds to wait for other ranks before raising an error"
+    )
     request_timeout: float = _option(
-        60.0, seconds(), "time limit in seconds for an answer of the coordinator"
+        60.0, seconds(), "timeout in seconds for a reply from the coordinator"
     )
-    shutdown_timeout: float = _option(10.0, seconds(), "time limit in seconds for a clean shutdown")
-    max_tensors: int = _option(1_000_000, count(1), "number of tensors that a job may register")
+    shutdown_timeout: float = _option(10.0, seconds(), "timeout in seconds for a clean shutdown")
+    max_tensors: int = _option(1_000_000, count(1), "maximum number of tensors in a job")
     max_job_bytes: int = _option(
         0,
         size(0),
-        "total size in bytes of a job's tensors; 0: three quarters of its servers' memory",
+        "maximum total bytes of a job's tensors; 0: three quarters of its servers' memory",
     )
     log_level: str = _option(
         "INFO", choice("DEBUG", "INFO", "WARNING", "ERROR"), "lowest severity that is logged"
     )
     log_format: str = _option("text", choice("text", "json"), "format of log lines")
     trace: str | None = _option(
-        None, DIRECTORY, "folder for the timelines of workers and servers; see gradsum trace merge"
+        None,
+        DIRECTORY,
+        "directory for the timelines of workers and servers; see gradsum trace merge",
     )
     flight: str | None = _option(
         None,
         DIRECTORY,
-        "folder for flight records of processes that wait or fail; default: "
-        "gradsum-flight-UID in the system's temporary folder; see gradsum doctor --flight",
+        "directory for flight records of processes that stall or fail; default: "
+        "gradsum-flight-UID in the temporary directory; see gradsum doctor --flight",
     )
     http: str | None = _option(
         None, LISTENING, "address of the monitoring page and metrics, or off; port 0: any free one"
     )
     http_token: str | None = _option(
-        None, SECRET, "token that every request for the monitoring needs; the page: /?token=TOKEN"
+        None, SECRET, "access token for monitoring requests; open the page as /?token=TOKEN"
     )
     origins: tuple[tuple[str, str], ...] = field(default=(), repr=False, compare=False)
     unknown: tuple[str, ...] = field(default=(), repr=False, compare=False)

@@ -55,7 +55,7 @@ def _between(low: int, read: Callable[[Any], int]) -> Callable[[Any], int]:
 
 def size(low: int) -> Kind:
     """Return the setting type for a size of at least ``low`` bytes."""
-    allowed = f"a number of bytes from {low} on, such as 4000000, 4e6, 512K, 4MiB or 1G"
+    allowed = f"a byte count of at least {low}, such as 4000000, 4e6, 512K, 4MiB or 1G"
     return Kind("SIZE", allowed + " (units are powers of 1024)", _between(low, _integer))
 
 
@@ -79,7 +79,7 @@ def count(low: int, high: int | None = None) -> Kind:
         return int(raw)
 
     expected = (
-        f"a whole number from {low} on" if high is None else f"an integer from {low} to {high}"
+        f"an integer of at least {low}" if high is None else f"an integer from {low} to {high}"
     )
     return Kind("N", expected, _between(low, plain))
 
@@ -170,13 +170,13 @@ def _ports(raw: Any) -> str:
 
 PORTS = Kind("FIRST-LAST", "a range of two or more TCP ports, such as 7710-7725", _ports)
 FLAG = Kind("BOOL", "1 or 0, true or false, yes or no, on or off", _flag)
-TEXT = Kind("TEXT", "printable text", _text)
+TEXT = Kind("TEXT", "a non-empty printable string", _text)
 # config.load makes paths absolute, since it knows the directory that they refer to
-DIRECTORY = Kind("DIR", "the path of a folder", _path)
+DIRECTORY = Kind("DIR", "a directory path", _path)
 FILE = Kind("FILE", "the path of a file", _path)
 PATHS = (DIRECTORY, FILE)
 ADDRESSES = Kind(
-    "HOST:PORT", "HOST:PORT, or several with commas, with an IPv6 host in brackets", _addresses
+    "HOST:PORT", "HOST:PORT, or a comma-separated list, with an IPv6 host in brackets", _addresses
 )
 LISTENING = Kind("HOST:PORT", "off, or HOST:PORT with an IPv6 host in brackets", _listening)
 SECRET = Kind("TOKEN", "at least 8 ASCII characters without spaces", _secret)

@@ -31,7 +31,7 @@ def decode(data: bytes) -> str:
         line = data[len(mark) :][: error.start].decode(encoding, errors="replace").count("\n") + 1
         raise ValueError(f"line {line} is not {encoding.upper()} text: save it as UTF-8") from None
     if "\0" in text:
-        raise ValueError("it holds zero bytes, as UTF-16 without its mark: save it as UTF-8")
+        raise ValueError("it contains NUL bytes (UTF-16 without a BOM?): save it as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

@@ -132,7 +132,7 @@ class FlightRecorder:
             self._writer.start()
             self._writer.join(WRITE_TIMEOUT)
         except Exception as error:  # also from ``about``: the caller may be failing already
-            log.warning("no flight record: %r", error)
+            log.warning("could not create the flight record: %r", error)
 
     def _save(self, file: str, lines: list[str]) -> None:
         try:
@@ -195,7 +195,7 @@ def _private_directory(folder: Path) -> Path:
         folder.mkdir(mode=0o700)
     found = folder.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
-        raise PermissionError(f"{folder} is not a folder of this user alone; set GRADSUM_FLIGHT")
+        raise PermissionError(f"{folder} is not a private directory; set GRADSUM_FLIGHT")
     return folder
 
 

@@ -186,9 +186,8 @@ def require_writable(folder: Path, setting: str = "trace") -> None:
             pass
     except OSError as error:
         raise ConfigError(
-            f"{setting}: cannot write to the folder {folder}: {error.strerror}",
-            hint=f"set GRADSUM_{setting.upper()} or --{setting} to a folder that this process may "
-            "write",
+            f"{setting}: cannot write to the directory {folder}: {error.strerror}",
+            hint=f"set GRADSUM_{setting.upper()} or --{setting} to a writable directory",
         ) from None
 
 

@@ -39,7 +39,7 @@ def whole_numbers_of_any_kind_are_taken_and_others_refused(stage: Stage) -> None
             lambda: hvd.broadcast(held, odd),  # noqa: B023
         )
         for call in calls:
-            raises(UsageError, call, f"={odd!r} is not a whole number")
+            raises(UsageError, call, f"={odd!r} is not an integer")
     gradsum.barrier()  # the job has come to no harm
 
 
