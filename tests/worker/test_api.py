@@ -169,7 +169,7 @@ def test_init_again() -> None:
     client = default.client
     gradsum.init()
     assert default.client is client
-    with pytest.raises(UsageError, match=r"(?s)other settings.*shutdown\(\)"):
+    with pytest.raises(UsageError, match=r"(?s)different settings.*shutdown\(\)"):
         gradsum.init(nan_guard=True)
     gradsum.shutdown()
     gradsum.init(nan_guard=True)
