@@ -170,7 +170,7 @@ class JobPhases:
         """All servers have a plan. The first plan starts the job."""
         if plan is None:
             return
-        self._outbox.log("info", f"job {plan.job!r}: epoch {plan.epoch} begins")
+        self._outbox.log("info", f"job {plan.job!r}: plan version {plan.epoch} is active")
         if self.job is not None:
             self.job.plans.adopt(plan)
             return

@@ -1,1 +1,1 @@
-"""What people and Prometheus see of a job: pure functions of its status."""
+"""Prometheus metrics and the live page, computed from a job's status without I/O."""

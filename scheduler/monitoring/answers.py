@@ -1,4 +1,4 @@
-"""The answers of the monitoring port, made from a picture of the job or of one server."""
+"""HTTP responses of the monitoring endpoint, built from the status of a job or a server."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from gradsum.scheduler.monitoring.metrics import families
 
 
 def alive() -> Answer:
-    """``/healthz``: whoever reads it knows that the process lives."""
+    """Return the response to the liveness probe, ``/healthz``."""
     return say(HTTPStatus.OK, "ok")
 
 
 def ready(lack: str) -> Answer:
-    """``/readyz``; lack: what is missing, "" for nothing."""
+    """Return the response to ``/readyz``: 200 if ``reason`` is empty, else 503 with the reason."""
     return say(HTTPStatus.SERVICE_UNAVAILABLE if lack else HTTPStatus.OK, lack or "ready")
 
 
 def metrics(pictures: Sequence[Mapping[str, Any]]) -> Answer:
-    """``/metrics`` of one or several jobs. What has no label of a job is added up."""
+    """Return the response to ``/metrics``. Samples without a job label are summed over all jobs."""
     if len(pictures) == 1:
         return Answer(HTTPStatus.OK, render(families(pictures[0])), CONTENT_TYPE)
     whole: dict[str, tuple[Family, dict[Any, Sample]]] = {}
@@ -40,13 +40,13 @@ def metrics(pictures: Sequence[Mapping[str, Any]]) -> Answer:
 
 
 def as_json(value: Any) -> Answer:
-    """A value as strict JSON. Parts of it come from other processes."""
+    """Return a response with ``value`` as strict JSON, whatever other processes put in it."""
     text = json.dumps(_strict(value), indent=2, default=repr, allow_nan=False)
     return Answer(HTTPStatus.OK, f"{text}\n".encode("utf-8", "replace"), JSON)
 
 
 def _strict(value: Any) -> Any:
-    """Numbers that JSON does not have become null."""
+    """Recursively replace NaN and infinity with None, and convert keys to strings."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
@@ -55,7 +55,7 @@ def _strict(value: Any) -> Any:
 
 
 def lack_of(picture: Mapping[str, Any]) -> str:
-    """What a coordinator's job lacks to run; "" if it runs."""
+    """Return why the job is not running, or an empty string if it is."""
     if picture["state"] == "running":
         return ""
     if picture["failure"]:

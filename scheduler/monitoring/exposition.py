@@ -1,4 +1,4 @@
-"""The text format of Prometheus, version 0.0.4."""
+"""Writer for the Prometheus text exposition format, version 0.0.4."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DOC_ESCAPES: Final = str.maketrans({"\\": r"\\", "\n": r"\n"})
 
 
 class Sample(NamedTuple):
-    """A value with its labels. suffix: of the name, for the parts of a histogram."""
+    """A metric value with its labels. ``suffix`` is appended to the name, as in ``_bucket``."""
 
     labels: Mapping[str, str]
     value: float
@@ -21,7 +21,7 @@ class Sample(NamedTuple):
 
 
 class Family(NamedTuple):
-    """All samples of one metric; kind: gauge, counter or histogram."""
+    """All samples of one metric. ``kind`` is "gauge", "counter" or "histogram"."""
 
     name: str
     kind: str
@@ -30,7 +30,7 @@ class Family(NamedTuple):
 
 
 def render(families: Iterable[Family]) -> bytes:
-    """The answer to a scrape. Families without samples are left out."""
+    """Serialize metrics for a Prometheus scrape, omitting families without samples."""
     lines: list[str] = []
     for name, kind, doc, samples in families:
         if samples:

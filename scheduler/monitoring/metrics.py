@@ -1,10 +1,10 @@
-"""The metrics of a job, read from the picture that ``gradsum status`` shows.
+"""Prometheus metrics of a job, derived from the dictionary that ``gradsum status`` shows.
 
-- Members are labelled by role and number, never by host or process: a member that is replaced goes
-  on with the series of the lost one, and its counters start at 0, which Prometheus expects.
-- The figures of a member come from its heartbeats. Before the first one it has none: a counter at 0
-  would look like a new start, after which all that was counted before counts again.
-- Other processes send these figures, so whatever is no usable number is left out.
+- Members are labeled by role and number, never by host or process. A replacement with the same
+  number continues the series, and Prometheus sees an ordinary counter reset.
+- A member's counters come from its heartbeats and are omitted until the first one. Reporting 0
+  would look like a reset, and Prometheus would count everything twice.
+- Values come from other processes, so anything that is not a valid number is omitted.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ SERVERS: Final = ("server", "relay")
 
 
 class Metric(NamedTuple):
-    """What one metric is; ``read`` takes the picture of the job or of a member."""
+    """The definition of a metric. ``read`` extracts its value from a job's or member's status."""
 
     name: str
     kind: str
     doc: str
     read: Callable[[Picture], Any]
-    roles: tuple[str, ...] = ()  # of the members that have it; (): the job
+    roles: tuple[str, ...] = ()  # roles that report it; empty for a job-level metric
 
 
 def _info(*names: str) -> Callable[[Picture], Any]:
-    """The sum of those counters of a member that it has."""
+    """Return a function that sums the named counters of a member, skipping missing ones."""
 
     def read(member: Picture) -> Any:
         info = member.get("info") or {}
@@ -49,7 +49,7 @@ def _info(*names: str) -> Callable[[Picture], Any]:
 
 
 def _told(name: str) -> Callable[[Picture], Any]:
-    """A field of a member that has sent a heartbeat."""
+    """Return a function that reads a member's field, or gives None before its first heartbeat."""
     return lambda member: member.get(name) if member.get("info") else None
 
 
@@ -62,120 +62,120 @@ METRICS: Final = (
     Metric(
         "gradsum_workers",
         "gauge",
-        "Workers that take part in the job.",
+        "Workers currently in the job.",
         lambda job: sum(map(_present, job["members"])),
     ),
     Metric(
         "gradsum_workers_expected",
         "gauge",
-        "Workers that the job starts with.",
+        "Workers required to start the job.",
         lambda job: job.get("workers"),
     ),
     Metric(
         "gradsum_servers",
         "gauge",
-        "Servers that are there.",
+        "Connected servers.",
         lambda job: sum(map(_present, job["servers"])),
     ),
     Metric(
         "gradsum_servers_expected",
         "gauge",
-        "Servers that the job waits for at its start.",
+        "Servers required to start the job.",
         lambda job: job.get("servers_expected"),
     ),
-    Metric("gradsum_tensors", "gauge", "Tensors of the job.", lambda job: job.get("tensors")),
+    Metric("gradsum_tensors", "gauge", "Registered tensors.", lambda job: job.get("tensors")),
     Metric(
         "gradsum_tensor_bytes",
         "gauge",
-        "Size of all tensors of the job.",
+        "Total size of the registered tensors.",
         lambda job: job.get("bytes"),
     ),
     Metric(
         "gradsum_slice_bytes",
         "gauge",
-        "Size of the slices into which tensors are cut.",
+        "Size of the slices that tensors are split into.",
         lambda job: job.get("slice_bytes"),
     ),
     Metric(
         "gradsum_fence_awaited_workers",
         "gauge",
-        "Workers that an open fence waits for; 0 without a fence.",
+        "Workers that a pending plan change is waiting for; 0 if none is pending.",
         lambda job: len((job.get("fence") or {}).get("awaited") or ()),
     ),
     Metric(
         "gradsum_member_up",
         "gauge",
-        "1 while the member takes part, 0 once it is gone.",
+        "1 while the member is in the job; 0 or absent otherwise.",
         _present,
         EVERYONE,
     ),
     Metric(
         "gradsum_member_silent_seconds",
         "gauge",
-        "Time since its last heartbeat.",
+        "Time since the member's last heartbeat.",
         lambda member: member.get("age"),
         EVERYONE,
     ),
     Metric(
         "gradsum_member_epoch",
         "gauge",
-        "Epoch of the plan that the member follows.",
+        "Plan version that the member is using.",
         _told("epoch"),
         EVERYONE,
     ),
     Metric(
         "gradsum_sent_bytes_total",
         "counter",
-        "Bytes of gradients or sums that the member has sent.",
+        "Bytes of gradients or sums sent.",
         _info("pushed", "bytes_out"),
         EVERYONE,
     ),
     Metric(
         "gradsum_received_bytes_total",
         "counter",
-        "Bytes of gradients or sums that the member has received.",
+        "Bytes of gradients or sums received.",
         _info("pulled", "bytes_in"),
         EVERYONE,
     ),
     Metric(
         "gradsum_credit_bytes",
         "gauge",
-        "Bytes that the member may still send at once.",
+        "Bytes that flow control currently allows the member to send.",
         _info("credit"),
         EVERYONE,
     ),
     Metric(
         "gradsum_in_flight_bytes",
         "gauge",
-        "Bytes sent that have not been reported as arrived.",
+        "Bytes sent but not yet acknowledged.",
         _info("in_flight"),
         EVERYONE,
     ),
     Metric(
         "gradsum_uplink_bytes_per_second",
         "gauge",
-        "Measured rate of the member's link.",
+        "Measured outgoing bandwidth.",
         _info("uplink"),
         EVERYONE,
     ),
     Metric(
         "gradsum_resident_memory_bytes",
         "gauge",
-        "Memory that the process uses.",
+        "Resident memory of the process.",
         _info("memory"),
         EVERYONE,
     ),
     Metric(
         "gradsum_machine_load_ratio",
         "gauge",
-        "Part of its machine's processor time that is in use.",
+        "CPU utilization of the member's machine, from 0 to 1.",
         _info("load"),
         EVERYONE,
     ),
     Metric(
         "gradsum_retransmissions_total",
         "counter",
-        "Pushes repeated for recovery: after a reconnect, in a new epoch, or on request.",
+        "Pushes retransmitted after a reconnect, after a plan change, or on request.",
         _info("resends"),
         ("worker", "relay"),
     ),
@@ -183,14 +183,14 @@ METRICS: Final = (
     Metric(
         "gradsum_step_seconds",
         "gauge",
-        "Duration of the last steps, on average.",
+        "Mean duration of recent steps.",
         lambda member: member.get("step_time") or None,
         WORKER,
     ),
     Metric(
         "gradsum_wait_seconds_total",
         "counter",
-        "Time for which training threads have waited for sums.",
+        "Time that training threads have spent waiting for sums.",
         _info("waited"),
         WORKER,
     ),
@@ -208,11 +208,11 @@ METRICS: Final = (
         _info("pushes"),
         ("server",),
     ),
-    Metric("gradsum_sums_total", "counter", "Sums that were completed.", _info("sums"), SERVERS),
+    Metric("gradsum_sums_total", "counter", "Completed sums.", _info("sums"), SERVERS),
     Metric(
         "gradsum_duplicates_total",
         "counter",
-        "Pushes that had been counted already.",
+        "Duplicate pushes that were ignored.",
         _info("duplicates"),
         SERVERS,
     ),
@@ -224,35 +224,46 @@ METRICS: Final = (
         SERVERS,
     ),
     Metric(
-        "gradsum_waiting_rounds", "gauge", "Sums that still lack a push.", _info("rounds"), SERVERS
+        "gradsum_waiting_rounds",
+        "gauge",
+        "Open sums that are waiting for a push.",
+        _info("rounds"),
+        SERVERS,
     ),
 )
 
-STATE: Final = Metric("gradsum_state", "gauge", "1 for the state of the job.", lambda job: None)
-EPOCH: Final = Metric("gradsum_epoch", "gauge", "Epoch of the job's plan.", lambda j: j["epoch"])
+STATE: Final = Metric(
+    "gradsum_state",
+    "gauge",
+    "1 for the job's current state, 0 for the other states.",
+    lambda job: None,
+)
+EPOCH: Final = Metric(
+    "gradsum_epoch", "gauge", "Current plan version of the job.", lambda j: j["epoch"]
+)
 EVICTIONS: Final = Metric(
     "gradsum_evictions_total",
     "counter",
-    "Members that running jobs have lost, by role.",
+    "Members lost from running jobs, by role.",
     lambda job: job.get("evicted"),
 )
 REFUSED: Final = Metric(
     "gradsum_refused_connections_total",
     "counter",
-    "Connections that were refused for lack of a valid key.",
+    "Connections refused because they had no valid key.",
     lambda job: job.get("turned_away"),
 )
 AWAITED: Final = Metric(
     "gradsum_awaited_rounds",
     "gauge",
-    "Sums that lack this member's push, of 100 open ones on each server.",
+    "Open sums waiting for this member (up to 100 sampled per server).",
     lambda job: None,
     ("worker", "relay"),
 )
 MISSING: Final = Metric(
     "gradsum_missing_steps",
     "histogram",
-    "Steps of each other rank that this one lacked, at each of its steps (local SGD, slack).",
+    "Staleness of other ranks' updates in steps, sampled every step (local SGD, slack).",
     lambda member: (member.get("info") or {}).get("missing_steps"),
     WORKER,
 )
@@ -261,7 +272,7 @@ ALL: Final = (STATE, EPOCH, EVICTIONS, REFUSED, *METRICS, AWAITED, MISSING)
 
 
 def families(picture: Picture) -> Iterator[Family]:
-    """The metrics of a job. A server has a picture with itself only, and none of the job."""
+    """Yield the metric families for a status. A server's own status has no job-level metrics."""
     job = {JOB: picture.get("job") or ""}
     members = [
         (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)
@@ -299,14 +310,14 @@ def _family(metric: Metric, found: Iterable[tuple[Mapping[str, str], Any]]) -> F
 
 
 def _number(raw: Any) -> float | None:
-    """The value if it is a number that a metric can have."""
+    """Return ``raw`` if it is a finite, non-negative number, else None."""
     if isinstance(raw, bool) or not isinstance(raw, int | float) or not math.isfinite(raw):
         return None
     return raw if raw >= 0 else None
 
 
 def _awaited(job: Mapping[str, str], picture: Picture) -> Iterator[tuple[Mapping[str, str], int]]:
-    """For how many sums all servers together wait for each worker or relay."""
+    """Yield the number of sums waiting for each worker or relay, totaled over all servers."""
     known = [("worker", m["rank"]) for m in picture.get("members", ())]
     known += [("relay", m["index"]) for m in picture.get("relays", ())]
     waits = dict.fromkeys(known, 0)
@@ -322,7 +333,10 @@ def _awaited(job: Mapping[str, str], picture: Picture) -> Iterator[tuple[Mapping
 
 
 def _histogram(labels: Mapping[str, str], counts: Any) -> Iterator[Sample]:
-    """counts: of steps that lacked none, 1, up to 2, up to 4 and so on; the last has no limit."""
+    """Yield the samples of a staleness histogram.
+
+    ``counts`` has buckets with upper bounds 0, 1, 2, 4 and so on; the last is unbounded.
+    """
     if not isinstance(counts, list | tuple) or not 2 <= len(counts) <= 64:
         return
     if not any(counts) or any(not isinstance(n, int) or n < 0 for n in counts):

@@ -14,7 +14,10 @@ from gradsum.proto.http.request import Answer
 
 @cache
 def answer() -> Answer:
-    """The page with its Content-Security-Policy, which names script and style by their hash."""
+    """Return the live page.
+
+    Its Content-Security-Policy allows only the page's own script and style, by hash.
+    """
     text = Path(__file__).with_name("page.html").read_text(encoding="utf-8")
     policy = (
         f"default-src 'none'; script-src {_hash(text, 'script')}; "

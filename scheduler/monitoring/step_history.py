@@ -1,4 +1,4 @@
-"""StepHistory: how long steps took lately, and how much of that was waiting. No I/O."""
+"""Recent step times and waiting times, for the chart on the live page."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ from collections.abc import Iterable
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-EVERY: Final = 1.0  # s between two points
+EVERY: Final = 1.0  # seconds between points
 KEPT: Final = 300  # points
 
 
 class Pace(NamedTuple):
-    """What one worker has told: the duration of its last steps, and its time of waiting until it
-    was last heard."""
+    """A worker's recent step time and cumulative waiting time, as received at time ``heard``."""
 
     rank: int
     step: int
@@ -23,8 +22,11 @@ class Pace(NamedTuple):
 
 
 class Point(NamedTuple):
-    """One moment. time: in seconds since 1970; usual, slowest: step times of the workers; waiting:
-    the part of their time, None while that is unknown."""
+    """One point of the step time chart.
+
+    ``time`` is Unix time, ``usual`` and ``slowest`` are the median and maximum step time of the
+    workers, and ``waiting`` is the fraction of time spent waiting for sums (None if unknown).
+    """
 
     time: float
     step: int
@@ -34,7 +36,7 @@ class Point(NamedTuple):
 
 
 class StepHistory:
-    """The latest points, the newest last."""
+    """A bounded time series of a job's step times, oldest first."""
 
     __slots__ = ("_before", "points")
 
@@ -43,7 +45,7 @@ class StepHistory:
         self._before: dict[int, Pace] = {}
 
     def take(self, workers: Iterable[Pace], time: float) -> None:
-        """Add a point, if any worker has made steps."""
+        """Append a point to the series, unless no worker has reported a step time."""
         paces = [pace for pace in workers if pace.step_time > 0]
         before, self._before = self._before, {pace.rank: pace for pace in paces}
         if not paces:
@@ -60,5 +62,5 @@ class StepHistory:
         self.points.append(Point(time, step, median(times), max(times), waiting))
 
     def picture(self) -> list[tuple[Any, ...]]:
-        """The points as JSON shows them."""
+        """Return the points as JSON-serializable tuples."""
         return [tuple(point) for point in self.points]

@@ -93,7 +93,7 @@ def test_a_job_can_be_watched_from_its_start_to_its_end(
     live = json.loads(get(f"{root}/live.json")[1])
     (job_,) = live["jobs"]
     assert [(t["name"], t["bytes"]) for t in job_["tensors"]] == [("weights", 200_000)]
-    assert any("epoch 1 begins" in text for _, _, text in live["events"])
+    assert any("plan version 1 is active" in text for _, _, text in live["events"])
     own = text_string_to_metric_families(get(f"{theirs}/metrics", "a-long-secret")[1])
     assert next(f for f in own if f.name == "gradsum_sums").samples[0].value > 0
     stop.touch()

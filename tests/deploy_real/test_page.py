@@ -41,7 +41,7 @@ def test_the_page_shows_the_job_as_it_runs(browser: Browser) -> None:
     first = browser.js(STEP)
     until(lambda: browser.js(STEP) > first, "further steps")
     text = browser.js("return document.body.innerText")
-    for part in ("worker 0", "worker 1", "server 0", "weights", "195 KiB", "epoch 1 begins"):
+    for part in ("worker 0", "worker 1", "server 0", "weights", "195 KiB", "plan version 1 is active"):
         assert part in text
     until(lambda: "MiB/s" in browser.js("return document.body.innerText"), "rates")
     assert browser.complaints() == []
@@ -66,7 +66,7 @@ def test_nothing_is_wider_than_the_window(browser: Browser, tmp_path: Path) -> N
 def test_a_restart_of_the_coordinator_is_survived(browser: Browser, job: WatchedJob) -> None:
     before = browser.js(STEP)
     job.stop_coordinator()
-    until(lambda: "trying again" in browser.js(CONTACT), "the page's notice")
+    until(lambda: "retrying" in browser.js(CONTACT), "the page's notice")
     job.start_coordinator()
     until(lambda: browser.js(CONTACT).startswith("live"), "an answer of the new one")
     until(lambda: browser.js(STEP) > before, "further steps")

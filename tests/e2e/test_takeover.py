@@ -35,7 +35,7 @@ def train(daemons: Daemons, victims: int) -> list[dict[str, Any]]:
     ]
     coordinator = daemons.coordinator
     assert coordinator is not None
-    until(lambda: "epoch 2 begins" in coordinator.err, 2 * START, "gradients are packed")
+    until(lambda: "plan version 2 is active" in coordinator.err, 2 * START, "gradients are packed")
     for victim in [daemons.servers.pop(0) for _ in range(victims)]:
         assert all(rank.running for rank in ranks)
         os.kill(victim.pid, signal.SIGKILL)

@@ -90,7 +90,7 @@ def test_decisions_are_kept_and_neither_tokens_nor_chatter(tmp_path: Path) -> No
     ]
     texts = [(event["kind"], event["text"]) for event in events]
     assert ("heard", "worker 0: Gather req 7, tag barrier, turn 1") in texts
-    assert ("log", "job 'job': epoch 1 begins") in texts
+    assert ("log", "job 'job': plan version 1 is active") in texts
     assert [kind for kind, said in texts if said.startswith("PlanMessage")] == ["say", "say"]
     assert "token0" not in text
     assert "secret" not in text
