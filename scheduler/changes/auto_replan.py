@@ -1,13 +1,11 @@
-"""Automatic re-planning: asks for fences when measured links call for other slices or shares.
+"""Adapts the slice size and the servers' shares to measured bandwidth and CPU load.
 
-- Every change is a planned epoch. They come one at a time, and nothing is requested while another
-  one is pending.
-- Slices follow the links once all ranks pass fence points and have measured their own link, and are
-  larger where processors are busy. Shares of servers follow the links once that of every machine is
-  measured.
-- Once the tuner has begun, only the tuner changes the slice size.
-- Shares move only if the slowest link would gain GAIN, and would have for LASTING seconds: anything
-  less is noise.
+- Every change is a planned epoch. None is requested while another is pending.
+- The slice size adapts once all ranks pass fence points and have measured their bandwidth. It is
+  larger in CPU-bound jobs. Shares adapt once every machine's bandwidth is known.
+- Once the tuner has started, only the tuner changes the slice size.
+- To ignore noise, shares change only if the slowest link would have been faster by a factor of GAIN
+  for LASTING seconds.
 """
 
 from __future__ import annotations
@@ -28,13 +26,13 @@ from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.slice_size import slices_for
 from gradsum.scheduler.tuning.tune_record import fingerprint
 
-GAIN: Final = 1.2  # speed-up of the slowest link that is worth a fence
-LASTING: Final = 5.0  # s for which the gain must have been there
+GAIN: Final = 1.2  # minimum speedup of the slowest link that justifies a fence
+LASTING: Final = 5.0  # seconds for which the speedup must persist
 REST: Final = 10.0  # s between two changes of shares, so that older measurements fade
 
 
 class AutoReplan:
-    """Compares the plan of one job with the members' measurements."""
+    """Requests plan changes when measured bandwidth or CPU load favors different settings."""
 
     __slots__ = (
         "_config",
@@ -68,7 +66,7 @@ class AutoReplan:
         self._since: float | None = None  # since when other shares would be faster
 
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
-        """Request the changes that are worth a fence now; workers: those at work."""
+        """Request any worthwhile plan change. ``workers`` are those that are still training."""
         speakers = self._members.relays.speakers(plan, workers)
         if all(worker.step for worker in workers) and self._measured(speakers):
             if self.tuning is None or not self.tuning.begun:
@@ -79,17 +77,17 @@ class AutoReplan:
             self._tune(self.tuning, plan, workers, speakers, now)
 
     def adopted(self, plan: PlanMessage) -> None:
-        """A new plan is in force."""
+        """Notify the tuner that a new plan is active."""
         if self.tuning is not None:
             self.tuning.adopted(plan)
 
     def given_up(self) -> None:
-        """The open fence was abandoned."""
+        """Notify the tuner that the pending plan change was abandoned."""
         if self.tuning is not None and self._fences.given_up is not None:
             self.tuning.given_up(self._fences.given_up.step)
 
     def _measured(self, speakers: list[Member]) -> bool:
-        """Whether there are links, and all who push to the servers have measured theirs."""
+        """Return whether the job spans machines and all senders have measured their bandwidth."""
         return not self._members.one_machine and all(speaker.uplink for speaker in speakers)
 
     def _reslice(self, plan: PlanMessage, speakers: list[Member], now: float) -> None:
@@ -118,13 +116,14 @@ class AutoReplan:
             self._load.restart(grown=size > plan.slice_bytes)
             self._outbox.log(
                 "info",
-                f"slices of {size} bytes fit links of {min(rates):.3g} B/s and "
-                f"{'busy ' if self._load.busy else ''}processors at {work * 1e6:.0f} us per frame",
+                f"switching to slices of {size} bytes for links of {min(rates):.3g} B/s "
+                f"and {'busy ' if self._load.busy else ''}CPUs at {work * 1e6:.0f} us per "
+                "frame",
             )
             self._fences.request(Change(slice_bytes=size))
 
     def _move(self, plan: PlanMessage, speakers: list[Member], now: float) -> None:
-        """Request shares that fit the capacity of the links."""
+        """Request that the servers' shares be rebalanced to match their measured bandwidth."""
         if self._fences.busy or len(self._members.servers) < len(plan.servers):
             return  # shares are set for all servers of the plan, and some are missing
         servers = [self._members.servers[server.number] for server in plan.servers]
@@ -149,8 +148,8 @@ class AutoReplan:
             shown = ", ".join(f"{host} {rate:.3g}" for host, rate in each[:8])
             self._outbox.log(
                 "info",
-                f"shares follow the links, B/s: {shown}; the slowest link "
-                f"needs {after / before:.0%} of the time",
+                f"rebalancing servers by bandwidth, B/s: {shown}; the slowest link will "
+                f"need {after / before:.0%} of its current time",
             )
             self._moved, self._since = now, None
             self._fences.request(Change(weights=wanted))

@@ -5,10 +5,10 @@
   refuses, and a new fence with a higher number replaces the old one.
 - A rank at F reports the versions that it has submitted, and holds back further pushes.
 - When all ranks are at F, the lowest version that all have submitted is the last that can complete.
-  Ranks consume the sums up to it, and the clocks of the new plan start there (V3). Rounds that only
-  some ranks have begun (in another optimizer or thread) are pushed again under the new plan.
+  Ranks consume the sums up to it, and the new plan's version counters start there (V3). Rounds that
+  only some ranks have begun (in another optimizer or thread) are pushed again under the new plan.
 - The plan is committed once it is sent to the servers, even if a rank leaves afterwards.
-- Until then a fence is abandoned if ranks stand at it for too long: the others may be waiting, in
+- Until then a fence is abandoned if ranks wait at it for too long: the others may be waiting, in
   another thread, for what these ranks would push.
 """
 
@@ -29,7 +29,7 @@ doubles with each refusal, since steps may be faster than messages."""
 
 
 class Change(NamedTuple):
-    """What a planned epoch changes; None keeps the value. The packing is always computed again."""
+    """The settings to change at a fence. None keeps a value; packing is always recomputed."""
 
     slice_bytes: int | None = None
     pack_bytes: int | None = None
@@ -46,7 +46,7 @@ class _Open:
     committed: bool = False  # the servers have the new plan
     acked: set[int] = field(default_factory=set)
     versions: dict[int, dict[int, int]] = field(default_factory=dict)
-    target: dict[int, int] | None = None  # where all clocks will start, once all are at F
+    target: dict[int, int] | None = None  # the new plan's starting versions, once all are at F
     consumed: set[int] = field(default_factory=set)
 
 
@@ -64,7 +64,7 @@ class Fences:
 
     @property
     def current(self) -> Fence | None:
-        """The open fence."""
+        """The fence currently in progress, or None."""
         return self._open.fence if self._open else None
 
     @property
@@ -74,7 +74,7 @@ class Fences:
 
     @property
     def change(self) -> Change:
-        """What the open fence is for."""
+        """The plan change that the open fence will apply."""
         return self._open.change if self._open else Change()
 
     @property
@@ -88,17 +88,17 @@ class Fences:
         return len(self._queue)
 
     def seen(self, step: int) -> None:
-        """A rank has reported this step. Invalid numbers are ignored."""
+        """Update the highest step that any rank has reported, ignoring invalid values."""
         if 0 <= step < MAX_INT // 2:
             self.top = max(self.top, step)
 
     def request(self, change: Change) -> None:
-        """Request a planned epoch. A request equal to a queued one is ignored."""
+        """Queue a plan change, unless an identical one is already queued."""
         if change not in self._queue:
             self._queue.append(change)
 
     def open(self, epoch: int) -> Fence | None:
-        """Open the next fence; None if one is open or none is requested."""
+        """Open and return a fence for the next queued change, if one can be opened."""
         if self._open or not self._queue:
             return None
         self.given_up = None
@@ -110,7 +110,7 @@ class Fences:
         return Fence(self.last, epoch, self.top + ahead)
 
     def ack(self, rank: int, message: FenceAck) -> Fence | None:
-        """Take an acknowledgement; returns the new fence if this one was refused."""
+        """Record a rank's reply to a fence. If it refused, return a new fence at a later step."""
         self.seen(message.step)
         state = self._open
         if state is None or state.committed or message.number != state.fence.number:
@@ -128,7 +128,10 @@ class Fences:
         return state.fence
 
     def arrive(self, rank: int, message: AtFence) -> Consume | None:
-        """A rank is at F. Returns Consume if all ranks have been there before."""
+        """Record that a rank has reached the fence.
+
+        If the target versions are already known, return the Consume message to resend.
+        """
         state = self._open
         if state is None or state.committed or message.number != state.fence.number:
             return None
@@ -141,10 +144,11 @@ class Fences:
     def aim(
         self, active: Set[int], table: Table, before: tuple[tuple[int, int], ...]
     ) -> Consume | None:
-        """What all ranks have to consume, once the last of them is at F.
+        """Compute the tensor versions that all ranks must consume before the plan changes.
 
-        before: key and version at which the clocks of the current plan started. A tensor that a
-        rank has not used is still there, or at its first version - 1.
+        Returns None until all ranks are at the fence, and after the first result. ``before`` holds
+        each key's version at the start of the current plan. A tensor that a rank has not used is
+        still at that version, or at its first version minus 1.
         """
         state = self._open
         if state is None or state.target is not None or not active:
@@ -162,13 +166,13 @@ class Fences:
         return Consume(state.fence.number, target)
 
     def consumed(self, rank: int, message: Consumed) -> None:
-        """A rank has the sums up to the target."""
+        """Record that a rank has received all sums up to the fence's target versions."""
         state = self._open
         if state is not None and message.number == state.fence.number and state.target is not None:
             state.consumed.add(rank)
 
     def complete(self, active: Set[int]) -> bool:
-        """Whether every active rank has consumed the versions that can complete."""
+        """Return whether every active rank has consumed the fence's target versions."""
         state = self._open
         if state is None or state.committed or state.target is None or not active:
             return False
@@ -176,20 +180,20 @@ class Fences:
 
     @property
     def target(self) -> dict[int, int]:
-        """By key: the version at which the new plan's clocks start (V3)."""
+        """The version of each tensor, by key, at which the new plan starts (V3)."""
         return (self._open.target if self._open else None) or {}
 
     def commit(self) -> None:
-        """The new plan is sent to the servers: the fence can no longer be abandoned."""
+        """Mark the fence as irrevocable, because its plan is being sent to the servers."""
         if self._open:
             self._open.committed = True
 
     def close(self) -> None:
-        """The workers were told to continue (Go)."""
+        """Discard the completed fence so that the next one can open."""
         self._open = None
 
     def abort(self) -> int:
-        """Abandon the open fence and the queue; returns the number for Go, 0 if none was open."""
+        """Drop queued changes and abandon an uncommitted fence. Return its number, or 0."""
         self._queue.clear()
         if self._open is None or self._open.committed:
             return 0
@@ -198,14 +202,17 @@ class Fences:
         return self.given_up.number
 
     def unheard(self, rank: int, step: int) -> Fence | None:
-        """The open fence, if this rank, at ``step``, has not heard of it or its answer was lost."""
+        """Return the open fence if it must be resent to ``rank``, which is at ``step``."""
         state = self._open
         if state is None or state.committed or rank in state.versions:
             return None
         return state.fence if rank not in state.acked or step >= state.fence.step else None
 
     def overdue(self, now: float, limit: float) -> bool:
-        """Whether a rank has waited at the fence for ``limit`` seconds; called at every event."""
+        """Return whether a rank has waited at the fence for ``limit`` seconds.
+
+        Call this on every event: it also starts the timer.
+        """
         state = self._open
         if state is None or state.committed or not state.versions:
             return False
@@ -214,7 +221,7 @@ class Fences:
         return now - state.since >= limit
 
     def awaited(self, active: Set[int]) -> list[int]:
-        """Active ranks that are not at F yet, or have not consumed what can complete."""
+        """Return the active ranks that have yet to reach the fence or consume its versions."""
         state = self._open
         if state is None:
             return []

@@ -1,4 +1,6 @@
-"""Hook reports: how often gradient hooks fired in the first window (V4), and in which order (E8).
+"""Merges the ranks' reports on gradient hooks in the first accumulation window.
+
+A report says how often each hook fired (V4), and in which order (E8).
 
 - 0 firings on one rank and n on another are legal: some parameters are used on some ranks only. Two
   different non-zero counts are an error on all ranks.
@@ -17,7 +19,7 @@ from gradsum.scheduler.plan.table import Table
 
 
 class HookReports:
-    """The reports of one job, and what they were merged to."""
+    """Collects each rank's gradient hook counts and order, and merges them per group."""
 
     __slots__ = ("_done", "_orders", "_reports", "_table")
 
@@ -28,7 +30,7 @@ class HookReports:
         self._orders: dict[str, tuple[int, ...]] = {}
 
     def add(self, rank: int, report: WindowReport) -> Firings | None:
-        """Take a report; returns the merged firings if the other ranks have them already."""
+        """Store a rank's hook report. If its group is already merged, return the merged counts."""
         done = self._done.get(report.group)
         if done is None:
             self._reports.setdefault(report.group, {}).setdefault(rank, report)
@@ -36,20 +38,20 @@ class HookReports:
 
     @property
     def taught(self) -> dict[str, tuple[dict[int, int], tuple[int, ...]]]:
-        """Firings and order of every group whose reports are merged."""
+        """The hook counts and gradient order of each group whose reports have been merged."""
         return {group: (done.counts, self._orders[group]) for group, done in self._done.items()}
 
     def restore(self, group: str, counts: dict[int, int], order: tuple[int, ...]) -> None:
-        """Restore a merged group from before the coordinator was restarted."""
+        """Restore a group's merged hook counts and order from the journal."""
         self._done[group], self._orders[group] = Firings(group, counts), order
 
     def knows(self, report: WindowReport) -> bool:
-        """Whether all keys of a report are in the table."""
+        """Return whether all keys of a report are in the table."""
         size = len(self._table)
         return all(0 <= key < size for key in (*report.counts, *report.order))
 
     def settle(self, needed: Set[int]) -> list[Firings | MismatchError]:
-        """Merge complete groups; ``needed`` are the ranks that have neither left nor joined."""
+        """Merge each group that all ``needed`` ranks have reported; return counts or errors."""
         found: list[Firings | MismatchError] = []
         for group in [g for g, sent in self._reports.items() if sent and needed <= sent.keys()]:
             reports = self._reports.pop(group)
@@ -90,7 +92,7 @@ class HookReports:
 
     @property
     def order(self) -> tuple[int, ...]:
-        """Keys that may be packed, group after group, in order of completion (E8)."""
+        """The keys of packable tensors by group, in the order their gradients become ready (E8)."""
         merged: dict[int, None] = {}
         for order in self._orders.values():
             merged.update(dict.fromkeys(order))
@@ -98,7 +100,7 @@ class HookReports:
 
 
 def worth_packing(table: Table, order: Sequence[int], pack_bytes: int) -> bool:
-    """Whether at least two tensors can share a buffer: same policy and dtype, both small."""
+    """Return whether at least two tensors can share a buffer: same policy and dtype, both small."""
     small = Counter(
         (table[key].policy, table[key].wire)
         for key in order

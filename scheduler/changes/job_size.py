@@ -8,8 +8,8 @@ from typing import Final
 from gradsum.proto.control import Hello
 
 SERVERS_FULL: Final = (
-    "that is three quarters of the servers' memory: start the coordinator with more --servers, on "
-    "other machines, or give their containers more memory"
+    "the limit is three quarters of the servers' memory: start the coordinator with more "
+    "--servers, on other machines, or give their containers more memory"
 )
 RELAY_FULL: Final = (
     "the relay of each machine keeps two copies in three quarters of its memory: start the workers "
@@ -18,8 +18,10 @@ RELAY_FULL: Final = (
 
 
 def room(servers: Iterable[Hello]) -> int:
-    """Bytes of tensors that these servers have room for: three quarters of their memory limits, or
-    0 if one has not reported its limit. Servers in one place share their memory."""
+    """Return the servers' total capacity for tensors in bytes, or 0 if it is unknown.
+
+    This is 75% of their memory limits. Colocated servers share memory and count once.
+    """
     known: dict[tuple[str, str, str], int] = {}
     for hello in servers:
         if hello.memory <= 0:
@@ -30,16 +32,20 @@ def room(servers: Iterable[Hello]) -> int:
 
 
 def relay_room(relays: Iterable[Hello]) -> int:
-    """Bytes of tensors that every relay has room for, with the machine's sum and that of all: three
-    quarters of the smallest memory limit, or 0 if none has reported its limit."""
+    """Return the tensor bytes that every relay can hold, or 0 if unknown.
+
+    A relay keeps two copies, the local and the global sum, in 75% of its memory limit.
+    """
     return min((hello.memory for hello in relays if hello.memory > 0), default=0) * 3 // 8
 
 
 def limits(
     configured: int, room: Callable[[], int], relay_room: Callable[[], int]
 ) -> Iterator[tuple[int, str]]:
-    """Limits in bytes, 0 for none, each with what helps if a job exceeds it. configured: the
-    setting ``max_job_bytes``, which replaces the others."""
+    """Yield each limit on the job's size in bytes (0 for none) with a hint for exceeding it.
+
+    A nonzero ``configured`` (``max_job_bytes``) overrides the memory-based limits.
+    """
     if configured:
         yield configured, "raise max_job_bytes on the coordinator"
         return

@@ -1,4 +1,4 @@
-"""LostRelays: machines whose workers wait for their next relay, for a limited time (L4)."""
+"""Timeouts for replacing lost relays (L4)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import TAKING_PART, Member
 from gradsum.scheduler.members.membership import Membership
 
-SUCCEEDED: Final = "another relay has come to its machine"
-"""Why a relay counts as lost: nobody has to wait for its successor."""
+SUCCEEDED: Final = "a new relay replaced it"
+"""The eviction cause for a relay whose replacement has already connected."""
 
 HINT: Final = (
     "start the job again; if relays are started by hand, start another one within connect_timeout: "
@@ -21,7 +21,7 @@ HINT: Final = (
 
 
 class LostRelays:
-    """limit: seconds after which workers without a relay are lost, too."""
+    """Tracks machines without a relay. Their workers count as lost after ``limit`` seconds."""
 
     __slots__ = ("_limit", "_members", "_since")
 
@@ -31,8 +31,7 @@ class LostRelays:
         self._since: dict[int, float] = {}  # by the machine's number
 
     def look(self, plan: PlanMessage, now: float) -> bool:
-        """Find the machines that lack the relay of a plan. False if there are no more of them than
-        before."""
+        """Start a timeout for each machine whose relay is gone. Return whether any is new."""
         relays, before = self._members.relays.members, len(self._since)
         here = self._members.ranks(*TAKING_PART)
         for machine in plan.machines:
@@ -43,16 +42,16 @@ class LostRelays:
         return len(self._since) > before
 
     def replaced(self, machine: int) -> None:
-        """A machine has its next relay."""
+        """Cancel the relay replacement timeout of a machine."""
         self._since.pop(machine, None)
 
     def waiting(self, lost: str) -> Waiting:
-        """For all workers. lost: which relay, and why."""
+        """Return the notice that the job is waiting for the relay described by ``lost``."""
         text = f"{lost}; its workers wait {self._limit:g} s for another one there"
         return Waiting(f"{text} (gradsum server --relay)")
 
     def cut_off(self, plan: PlanMessage, now: float) -> tuple[list[Member], PeerLost | None]:
-        """The workers whose relay was not replaced in time, and the error for it."""
+        """Return the workers whose relay was not replaced in time, and the error to report."""
         late = {number for number, since in self._since.items() if now - since >= self._limit}
         if not late:
             return [], None
@@ -63,5 +62,7 @@ class LostRelays:
         workers = [self._members.workers[rank] for rank in sorted(ranks)]
         hosts = ", ".join(sorted({worker.hello.host for worker in workers}))
         listed = format_ranges(ranks)
-        text = f"no relay has come to {hosts} for {self._limit:g} s, where rank {listed}"
-        return workers, PeerLost(f"{text} cannot go on without", hint=HINT) if workers else None
+        text = f"the relay on {hosts} was not replaced within {self._limit:g} s; rank {listed}"
+        return workers, PeerLost(
+            f"{text} cannot continue without it", hint=HINT
+        ) if workers else None

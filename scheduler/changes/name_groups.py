@@ -1,7 +1,7 @@
 """Name groups: sets of tensor names that all ranks must share, such as an optimizer's parameters.
 
-- Groups are compared turn by turn: the n-th registration of a group on one rank with the n-th on
-  the others, so that parameters added later are compared too.
+- A turn is one registration of a group. The n-th turn of each rank is compared with the n-th of the
+  others, so that parameters added later are compared too.
 - A turn ends with the request that is marked last.
 - A rank that joins a running job first repeats turns that were compared before; these are skipped.
 """
@@ -17,7 +17,7 @@ SHOWN: Final = 5  # missing names listed per rank in an error
 
 
 class NameGroups:
-    """All groups of a job, and the turns that each rank has ended."""
+    """Checks that all ranks register the same tensor names in each group."""
 
     __slots__ = ("_ahead", "_equal", "_parts", "_turns")
 
@@ -29,15 +29,15 @@ class NameGroups:
 
     @property
     def equal(self) -> Mapping[str, int]:
-        """By group: the number of turns in which all ranks registered the same names."""
+        """The number of registrations, by group, that have matched on all ranks."""
         return self._equal
 
     def came_late(self, rank: int) -> bool:
-        """Whether a rank joined the running job."""
+        """Return whether a rank joined the running job."""
         return rank in self._ahead
 
     def admit(self, rank: int) -> None:
-        """A rank joins the running job, possibly in the place of a lost one."""
+        """Reset a late-joining rank's state so that it skips registrations already compared."""
         self._ahead[rank] = dict(self._equal)
         for turns in self._turns.values():
             turns.pop(rank, None)
@@ -45,8 +45,10 @@ class NameGroups:
             del self._parts[part]
 
     def restore(self, equal: Mapping[str, int], late: Iterable[int]) -> None:
-        """Restore the state after a restart, when all names were added again: the equal turns, and
-        the ranks that joined the running job."""
+        """Restore the comparison progress after replaying the journal's registrations.
+
+        ``equal`` counts matched registrations by group, and ``late`` lists the late-joining ranks.
+        """
         self._equal = dict(equal)
         self._ahead = {rank: {} for rank in late}
         for group, done in equal.items():
@@ -57,7 +59,7 @@ class NameGroups:
                 del names[:done]
 
     def add(self, rank: int, group: str, names: Iterable[str], *, last: bool) -> None:
-        """A rank has registered names; with ``last`` its turn ends."""
+        """Add tensor names to a rank's registration of ``group``. ``last`` completes it."""
         part = self._parts.setdefault((rank, group), set())
         part.update(names)
         if not last:
@@ -71,14 +73,11 @@ class NameGroups:
             turns.append(frozenset(part))
 
     def give_up(self, rank: int, group: str) -> None:
-        """A request was rejected, and with it its turn."""
+        """Discard a rank's incomplete registration of ``group``."""
         self._parts.pop((rank, group), None)
 
     def compare(self, active: Set[int]) -> MismatchError | None:
-        """The first difference between the name sets of ended turns, or None.
-
-        ``active`` are the ranks that must agree; other ranks are ignored.
-        """
+        """Return an error if the ``active`` ranks registered different names, else None."""
         for group, turns in self._turns.items():
             if not active or not active <= turns.keys():
                 continue
@@ -98,7 +97,7 @@ def _difference(group: str, sets: dict[int, frozenset[str]]) -> MismatchError:
     lacks = {rank: sorted(every - names) for rank, names in sets.items()}
     first = min(name for names in lacks.values() for name in names)
     parts = [
-        f"rank {rank} lacks {', '.join(map(repr, names[:SHOWN]))}"
+        f"rank {rank} is missing {', '.join(map(repr, names[:SHOWN]))}"
         + (f" and {len(names) - SHOWN} more" if len(names) > SHOWN else "")
         for rank, names in lacks.items()
         if names

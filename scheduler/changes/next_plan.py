@@ -1,11 +1,11 @@
-"""The next plan, computed from the current one: without a rank, without a server, after a fence.
+"""Derives the next plan from the current one, after a lost member or at a fence.
 
-- A server's number is its place in the plan. No place is reused while a job runs, so a lost server
-  stays in the plan as an empty entry.
-- Forced epochs keep slices, versions and counted contributions (E2). Only slices of a lost server
+- A server's number is its index in the plan. Indices are not reused while a job runs, so a lost
+  server remains as an empty entry.
+- Forced epochs keep slices, versions and counted contributions (E2). Only a lost server's slices
   move, as ``lost`` describes (E8).
-- After a fence all rounds are finished, so every slice may move. A running value is never finished:
-  a job that has one keeps its slices, and comes to no further fence (R4).
+- At a fence all rounds are finished, so any slice may move. A running value never finishes, so a
+  job that has one keeps its slices and opens no more fences (R4).
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ from gradsum.scheduler.plan.placement import weights
 from gradsum.scheduler.plan.table import Table
 
 MAX_FENCED: Final = 30_000
-"""Table entries up to which a plan with all versions and a packing fits a control message."""
+"""Maximum tensors for which a plan with versions and packing fits in a control message."""
 
 MAX_SLICES: Final = 1 << 20
-"""Slices of a job. Each has its state in every process: setting up more would exceed a lease."""
+"""Maximum slices per job. Setting up state for more would take longer than a lease."""
 
 MAX_WAITING: Final = 8  # queued changes, each of which gets a fence of its own
 
 
 def information(server: Member, weight: float = 0.0) -> ServerInfo:
-    """The entry of a server in a plan."""
+    """Return the plan entry that describes a server."""
     hello = server.hello
     return ServerInfo(server.rank, server.incarnation, hello.data, hello.control, weight)
 
 
 def without_rank(plan: PlanMessage, rank: int) -> PlanMessage:
-    """The same rounds without a rank (E3)."""
+    """Return a copy of the plan with ``rank`` removed from its members (E3)."""
     return plan._replace(members=tuple(member for member in plan.members if member[0] != rank))
 
 
 def orphaned(plan: PlanMessage, servers: Set[int]) -> list[int]:
-    """Places of lost servers whose slices have no new owner yet."""
+    """Return the indices of lost servers whose slices have not been reassigned."""
     known = {place for place, *_ in plan.lost}
     return [
         place
@@ -54,15 +54,18 @@ def orphaned(plan: PlanMessage, servers: Set[int]) -> list[int]:
 def without_servers(
     plan: PlanMessage, gone: Iterable[int], tensors: int, heirs: Sequence[ServerInfo]
 ) -> PlanMessage:
-    """Deal the slices of lost servers among the others (E4). heirs: servers that the plan does not
-    name yet, needed if no other is left; tensors: the length of the table."""
+    """Return a plan that reassigns the slices of the servers in ``gone`` (E4).
+
+    ``heirs`` are new servers to add if no other is left, and ``tensors`` is the length of the
+    tensor table.
+    """
     servers = _extended(plan.servers, heirs)
     lost = tuple((place, tensors, len(servers)) for place in gone)
     return plan._replace(servers=servers, lost=(*plan.lost, *lost))
 
 
 def newcomers(plan: PlanMessage, members: Membership) -> list[ServerInfo]:
-    """Present servers that the plan does not name yet."""
+    """Return plan entries for the connected servers that are not in the plan yet."""
     places = sorted(place for place in members.servers if place >= len(plan.servers))
     return [information(members.servers[place]) for place in places]
 
@@ -70,11 +73,10 @@ def newcomers(plan: PlanMessage, members: Membership) -> list[ServerInfo]:
 def dealt_anew(
     plan: PlanMessage, members: Membership, shares: tuple[float, ...] | None, *, changed: bool
 ) -> tuple[ServerInfo, ...]:
-    """The servers of a plan after a fence: all that are present, new ones included.
+    """Return the server entries and weights for the plan after a fence.
 
-    shares: measured shares of the servers in the plan; changed: workers run on other machines than
-    when shares were last computed. If workers' machines or servers have changed, shares are the
-    optimum for equal links.
+    If the servers or the workers' machines (``changed``) differ from before, the weights are the
+    optimum for equal bandwidth. Otherwise they are the measured ``shares``, if given.
     """
     servers = _extended(plan.servers, newcomers(plan, members))
     named = {info.number for info in plan.servers if info.incarnation}
@@ -91,7 +93,7 @@ def dealt_anew(
 
 
 def machines(members: Membership) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The machines of workers and of servers, on which the shares depend."""
+    """Return the machines of workers and of servers, on which the shares depend."""
     workers = [m for _, m in sorted(members.workers.items()) if m.state in TAKING_PART]
     servers = [m for _, m in sorted(members.servers.items())]
     return tuple(m.machine for m in workers), tuple(m.machine for m in servers)
@@ -105,7 +107,7 @@ def _optimum(members: Membership, places: Sequence[int]) -> tuple[float, ...]:
 def _extended(
     servers: tuple[ServerInfo, ...], newcomers: Sequence[ServerInfo]
 ) -> tuple[ServerInfo, ...]:
-    """Add new servers at their places. A place whose server is gone already stays empty."""
+    """Append new servers at their indices, filling gaps with empty entries."""
     found = {server.number: server for server in newcomers}
     places = range(len(servers), max(found, default=-1) + 1)
     return (*servers, *(found.get(place) or _empty(place) for place in places))
@@ -116,26 +118,30 @@ def _empty(place: int) -> ServerInfo:
 
 
 def fixed(table: Table) -> str:
-    """Why the slices of these tensors stay as they are; "" if a fence may change them."""
+    """Return why the job's tensors cannot be resliced, or "" if they can."""
     if table.running:
-        return f"the running value {table.running!r} keeps its slices"
+        return f"the running value {table.running!r} cannot be resliced"
     if len(table) > MAX_FENCED:
-        return f"{len(table)} tensors, too many for a planned epoch"
+        return f"{len(table)} tensors are too many for a plan change"
     return ""
 
 
 def unfit(message: Replan, table: Table, waiting: int) -> UsageError | None:
-    """Why a requested change is invalid, or None; waiting: changes that are queued already."""
+    """Return the error for an invalid replan request, or None. ``waiting`` is the queue length."""
     size, pack = message.slice_bytes, message.pack_bytes
     nbytes = sum(spec.nbytes for spec in table.since(0))
     if not (0 <= size <= MAX_SLICE and 0 <= pack <= MAX_INT):
-        text = f"slice_bytes={size}, pack_bytes={pack}"
-        return UsageError(text, hint=f"slice_bytes: 1 to {MAX_SLICE}, 0 keeps; pack_bytes: 0 keeps")
+        text = f"out of range: slice_bytes={size}, pack_bytes={pack}"
+        return UsageError(
+            text,
+            hint=f"slice_bytes must be 1 to {MAX_SLICE}; pass 0 for either to keep its current "
+            "value",
+        )
     if size and nbytes // size > MAX_SLICES:
-        text = f"slice_bytes={size} for {nbytes} bytes of tensors"
+        text = f"slice_bytes={size} is too small for {nbytes} bytes of tensors"
         return UsageError(text, hint=f"a job has at most {MAX_SLICES} slices")
     if why := fixed(table):
-        hint = f"a fence carries up to {MAX_FENCED} tensors, and no running value"
+        hint = f"plan changes require at most {MAX_FENCED} tensors and no running value"
         return UsageError(why, hint=hint)
     if waiting >= MAX_WAITING:
         text = f"{MAX_WAITING} changes are queued already"

@@ -1,7 +1,7 @@
-"""Detects that a job is limited by processors, so that it should use fewer and larger slices.
+"""Detects that a job is CPU-bound and should use fewer, larger slices.
 
-Larger slices lower the load, which is no reason to return to smaller ones at once. That is tried
-only after a long time of low load, and twice as long before each further try.
+Larger slices lower the load, so switching back at once would oscillate. Smaller slices are retried
+only after a long period of low load, with exponential backoff.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ RETRY_AFTER: Final = 60.0  # s of low load before the first such try
 EVERY: Final = 0.5  # s between two samples
 SAMPLES: Final = 9  # latest samples that are kept
 MIN_SAMPLES: Final = 3
-GAIN: Final = 1.1  # of the rate by larger slices, below which the links are the limit
+GAIN: Final = 1.1  # if larger slices raise throughput by less, the network is the bottleneck
 
 
 class ProcessorLoad:
-    """Watches the busiest machine of a job. ``busy``: whether its processors limit the job."""
+    """Tracks the CPU load of a job's busiest machine. ``busy`` means the job is CPU-bound."""
 
     def __init__(self) -> None:
         self.busy = False
@@ -41,7 +41,7 @@ class ProcessorLoad:
 
     @property
     def saturated(self) -> bool:
-        """Whether the processors have had no idle time since the last ``restart``."""
+        """Whether most samples since the last ``restart`` show fully loaded CPUs."""
         samples = sorted(self._samples)
         return len(samples) >= MIN_SAMPLES and samples[len(samples) // 4] >= BUSY
 
@@ -52,7 +52,7 @@ class ProcessorLoad:
         return 2 * slice_bytes if self.saturated and pays else slice_bytes
 
     def restart(self, *, grown: bool) -> None:
-        """Discard the samples, as the slice size changes."""
+        """Discard the load samples after a change of slice size."""
         self._rate_before = median(self._rates or [0.0]) if grown else 0.0
         self._samples.clear()
         self._rates.clear()

@@ -1,10 +1,10 @@
 """Reconfiguration: the current plan of a running job, and the plan that will replace it.
 
-- Servers get a plan before it is in force. Until then it is in ``proposal``.
+- Servers get a plan before it is active. Until then it is in ``proposal``.
 - At a planned epoch (E1) workers join and leave, and all slices may move.
 - A forced epoch (E2), after the loss of a member, abandons the open fence; its Go releases the
   ranks that wait there.
-- A job that loses its last server waits for a new one for a limited time.
+- A job that loses its last server waits for a new one until a timeout.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from gradsum.scheduler.plan.table import Table
 
 
 class Reconfiguration:
-    """The sequence of a job's plans, beginning with ``plan``."""
+    """Manages a running job's active plan and the transition to the next one."""
 
     __slots__ = (
         "_again",
@@ -77,7 +77,7 @@ class Reconfiguration:
         self.fences = Fences(last_fence)
         self.auto_replan = AutoReplan(config, plan, members, self.fences, table, outbox)
         self._given_up = 0  # number of the fence that a forced epoch has abandoned
-        self._uneven = False  # members were lost since shares and samples were last dealt
+        self._uneven = False  # members were lost since the last rebalancing
         self._again = 0.0  # when a new fence may be requested after one that a rank did not reach
         self._bereft: tuple[float, PeerLost] | None = None  # since when no server is left, and why
         self._machines = machines(members)[0]  # of the workers, when shares were computed
@@ -89,7 +89,7 @@ class Reconfiguration:
         self._hook_reports = hook_reports
 
     def resume(self, fence: Fence | None) -> None:
-        """Continue after a restart: a fence that was open is abandoned."""
+        """Restore state after a coordinator restart, abandoning any fence that was open."""
         if fence is not None and fence.number > self.current.fence:
             self.fences.given_up, self._given_up = fence, fence.number
         self._uneven = self._config.elastic  # members may have been lost meanwhile
@@ -102,13 +102,13 @@ class Reconfiguration:
         return self._bereft is not None
 
     def overdue(self, now: float) -> PeerLost | None:
-        """The error that ends the job if no new server has come in time."""
+        """Return the fatal error if the last server was not replaced in time, else None."""
         if self._bereft is None or now - self._bereft[0] < self._config.replacement:
             return None
         return self._bereft[1]
 
     def advance(self, now: float) -> set[int]:
-        """Open, complete or abandon a fence if that is due; returns the ranks that leave there."""
+        """Open, complete or abandon a fence as needed. Return the ranks that leave the job."""
         if self.proposal or self._bereft:
             return set()
         if self._table.running and self.fences.busy:
@@ -134,32 +134,31 @@ class Reconfiguration:
         return set()
 
     def _is_due(self, workers: list[Member], now: float) -> bool:
-        """Whether a fence is due because a worker was asked to leave, or because members were lost
-        and the fence that followed was abandoned."""
+        """Return whether a fence is needed to release a worker or to rebalance after a loss."""
         if any(worker.info.get(LEAVES) for worker in workers):
             return True
         loops = all(worker.info.get(LOOPS) for worker in workers)
         return self._uneven and loops and now >= self._again
 
     def _renew(self) -> None:
-        """Request a fence to deal and pack everything again, where workers may join and leave."""
+        """Request a fence at which to rebalance, repack, and let workers join or leave."""
         if not fixed(self._table):
             self.fences.request(Change())
 
     def _keep_slices(self) -> None:
-        """A running value was registered: the fence is abandoned, and who waits for it is told."""
+        """Abandon the fence and reject joining workers, since a running value freezes the plan."""
         self.give_up(fixed(self._table), "info")
         for member in self._members.workers.values():
             if member.ready:
                 self.enter(member, Enter(member.rank))
 
     def pack(self) -> None:
-        """The completion order is known: request a fence if packing by it is worth one."""
+        """Request a plan change if any small tensors can be packed into a shared buffer."""
         if self._packing(self.current.pack_bytes):
             self._renew()
 
     def adopt(self, plan: PlanMessage) -> None:
-        """All servers have acknowledged the proposal: it is the current plan now."""
+        """Make an acknowledged plan the current one and tell the workers to continue with it."""
         forced, again = plan.fence == self.current.fence, plan.epoch == self.current.epoch
         self.current = plan
         self.proposal = None
@@ -173,16 +172,19 @@ class Reconfiguration:
             for group, (counts, _) in self._hook_reports.taught.items():
                 self._outbox.worker(rank, Firings(group, counts))
         if forced and not again:
-            self._renew()  # to deal shares and samples among the remaining members
+            self._renew()  # rebalance shares and samples over the remaining members
 
     def evict(self, rank: int) -> None:
-        """Start a forced epoch without a rank (E2)."""
+        """Propose a plan without ``rank`` immediately, without waiting for a fence (E2)."""
         self._force()
         self.proposal = without_rank(self.proposal or self.current, rank)
 
     def mend(self, now: float, error: PeerLost) -> bool:
-        """Start a forced epoch if servers were lost: the others get their slices (E2, E4). False if
-        none is left: the next server takes over, or the job ends with ``error``."""
+        """Propose a plan that reassigns the slices of lost servers (E2, E4).
+
+        Return False if no server is left. The job then fails with ``error`` unless a new one
+        arrives in time.
+        """
         plan, servers = self.proposal or self.current, self._members.servers
         gone = orphaned(plan, servers.keys())
         if not gone:
@@ -198,14 +200,14 @@ class Reconfiguration:
         return True
 
     def take_server(self, now: float) -> None:
-        """A new server takes over if none is left, else it gets its share at the next fence."""
+        """Put a new server to use: immediately if no other is left, else at the next fence."""
         if self._bereft is not None:
             self.mend(now, self._bereft[1])
         else:
             self._renew()
 
     def take_relay(self, relay: Member) -> None:
-        """A relay has come: in the place of a lost one, or for the next fence (L4)."""
+        """Put a new relay to use: immediately if it replaces one, else at the next fence (L4)."""
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
         if all(machine.number != relay.rank for machine in plan.machines):
@@ -215,14 +217,14 @@ class Reconfiguration:
         self.proposal = replace_relay(plan, relay.rank, information(relay), len(self._table))
 
     def _force(self) -> None:
-        """Abandon the open fence unless it is committed; a committed plan is sent with changes."""
+        """Prepare an immediate plan change by abandoning the open fence, unless it is committed."""
         self._uneven = True
         self._given_up = max(self._given_up, self.fences.abort())
         if self._given_up:
             self.auto_replan.given_up()
 
     def remind(self, rank: int, step: int) -> None:
-        """Resend the fence, or its end, that a rank at ``step`` may have missed."""
+        """Resend the fence announcement or cancellation that a rank at ``step`` may have missed."""
         fence, over = self.fences.unheard(rank, step), self.fences.given_up
         if fence is not None and rank in self._members.at_work:
             self._outbox.worker(rank, fence)
@@ -250,8 +252,10 @@ class Reconfiguration:
         self.fences.consumed(member.rank, message)
 
     def enter(self, member: Member, message: Enter) -> None:
-        """A worker that joins is ready. It is admitted at the next fence, if the training loops of
-        the others can hand over their state."""
+        """Schedule a joining worker's admission for the next fence, or send it an error.
+
+        The other workers' training loops must be able to hand over their state.
+        """
         if member.state is not State.COMING:
             return
         workers = [self._members.workers[rank] for rank in sorted(self._members.at_work)]
@@ -280,8 +284,10 @@ class Reconfiguration:
             self._outbox.workers(Go(number, self.current))
 
     def _propose(self) -> set[int]:
-        """Propose the plan that follows a completed fence. Its clocks start at what all ranks have
-        consumed. Returns the ranks that leave."""
+        """Propose the plan that follows a completed fence, and return the ranks that leave.
+
+        Its tensor versions start at those that all ranks have consumed.
+        """
         fence = self.fences.current
         if fence is None:
             return set()

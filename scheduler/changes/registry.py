@@ -31,21 +31,21 @@ PAGE_SPECS: Final = 2000  # entries of one table message
 
 
 class Accepted(NamedTuple):
-    """Keys in the order of the request; table entries from ``start`` on are new."""
+    """A successful registration: keys in request order, and the index of the first new entry."""
 
     keys: tuple[int, ...]
     start: int
 
 
 class Rejected(NamedTuple):
-    """The reason; ``others`` are further ranks whose operations on the tensor fail."""
+    """A failed registration: the error, and the other ranks that must also receive it."""
 
     error: GradsumError
     others: tuple[int, ...] = ()
 
 
 def pages(table: Table, start: int) -> Iterator[TableMessage]:
-    """The table from ``start`` on, split into control messages."""
+    """Yield the tensor table from index ``start`` on, split to fit in control messages."""
     first, size = start, 0
     specs: list[TensorSpec] = []
     for key, spec in enumerate(table.since(start), start):
@@ -60,7 +60,7 @@ def pages(table: Table, start: int) -> Iterator[TableMessage]:
 
 
 class Registry:
-    """The tensor table of one job of ``size`` workers, with each rank's specs; 0 means no limit."""
+    """Assigns keys to a job's tensors and checks that all ranks agree on their specs."""
 
     __slots__ = (
         "_claims",
@@ -86,8 +86,11 @@ class Registry:
         relay_room: Callable[[], int] = lambda: 0,
         plan: Callable[[], PlanMessage | None] = lambda: None,
     ) -> None:
-        """room, relay_room: bytes that all servers and each relay can hold, 0 for no limit. Used if
-        ``max_bytes`` is 0. plan: the newest one."""
+        """Create an empty registry for ``size`` workers (0 for any number).
+
+        If ``max_bytes`` is 0, ``room`` and ``relay_room`` give the capacity in bytes of all servers
+        and of each relay (0 for no limit). ``plan`` returns the latest plan.
+        """
         self.table = Table()
         self.groups = NameGroups()
         self.nbytes = 0
@@ -109,7 +112,7 @@ class Registry:
         last: bool = True,
         pool: tuple[str, int] = ("", 0),
     ) -> Accepted | Rejected:
-        """Register a rank's names: new ones are appended, known ones compared."""
+        """Register a rank's tensors, appending new ones and validating known ones."""
         specs = self._checked(rank, raw, pool)
         if isinstance(specs, Rejected):
             self.groups.give_up(rank, group)
@@ -142,7 +145,7 @@ class Registry:
             self.groups.add(rank, group, (spec.name for spec in specs), last=last)
 
     def foresee(self, member: Member, message: Register) -> Named | None:
-        """What ``register`` will do with a request, for the journal; None if it will reject it."""
+        """Return the journal record that ``register`` would produce, or None if it would fail."""
         specs = self._checked(member.rank, message.specs, message.pool)
         if isinstance(specs, Rejected):
             return None
@@ -164,8 +167,11 @@ class Registry:
     def restore(
         self, named: Iterable[Named], equal: Mapping[str, int], late: Mapping[int, int]
     ) -> None:
-        """Restore the registrations from before the coordinator was restarted. equal: turns of
-        groups; late: incarnations of the ranks that joined the running job."""
+        """Replay tensor registrations from the journal.
+
+        ``equal`` counts matched registrations by group, and ``late`` maps late-joining ranks to
+        their incarnations.
+        """
         holders: dict[int, int] = {}
         for each in named:
             if holders.setdefault(each.rank, each.incarnation) != each.incarnation:
@@ -180,7 +186,7 @@ class Registry:
     def _checked(
         self, rank: int, raw: Sequence[Any], pool: tuple[str, int]
     ) -> list[TensorSpec] | Rejected:
-        """The specs of a request, or why it is rejected."""
+        """Parse and validate a request's tensor specs. Return them, or the rejection."""
         try:
             specs = [self._aligned(rank, parse_spec(item)) for item in raw]
             for spec in specs:
@@ -193,7 +199,7 @@ class Registry:
         return next((clash for clash in clashes if clash is not None), None) or specs
 
     def _aligned(self, rank: int, spec: TensorSpec) -> TensorSpec:
-        """A rank that joined later cannot know a tensor's first version: it takes the table's."""
+        """Return ``spec``, with the first version taken from the table if the rank joined late."""
         key = self.table.key(spec.name) if self.groups.came_late(rank) else None
         return spec if key is None else spec._replace(first=self.table[key].first)
 
@@ -218,7 +224,7 @@ class Registry:
         return list(fresh.values())
 
     def _require_domain(self, rank: int, spec: TensorSpec) -> None:
-        """UsageError for a domain with ranks that do not exist, or without ``rank``."""
+        """Raise UsageError if the tensor's rank subset is out of range or excludes ``rank``."""
         ranks = spec.policy.ranks
         if ranks and self._size and ranks[-1] >= self._size:
             raise UsageError(
@@ -245,21 +251,24 @@ class Registry:
         count = len(self.table) + len(fresh)
         if count > self._max_tensors:
             raise ProtocolError(
-                f"too many tensors: needs {count}, have {self._max_tensors}",
+                f"too many tensors: needs {count}, the limit is {self._max_tensors}",
                 hint="raise max_tensors on the coordinator",
             )
         total = self.nbytes + added
         for limit, hint in limits(self._max_bytes, self._room, self._relay_room):
             if limit and total > limit:
                 raise ProtocolError(
-                    f"too many bytes in this job: needs {total}, have {limit}",
+                    f"too many bytes in this job: needs {total}, the limit is {limit}",
                     tensor=max(fresh or specs, key=lambda spec: spec.held).name,
                     hint=hint,
                 )
 
     def _clash(self, rank: int, spec: TensorSpec) -> Rejected | None:
-        """The error for all ranks that registered the tensor with different specs. If ``rank``
-        joined the running job, only this rank gets it, so that it cannot harm the others."""
+        """Return a rejection if ranks disagree about this tensor's spec, else None.
+
+        It applies to all ranks that registered the tensor, except that a late-joining rank fails
+        alone.
+        """
         key = self.table.key(spec.name)
         if key is None or (self.table[key] == spec and spec.name not in self._disputed):
             return None
@@ -277,7 +286,9 @@ class Registry:
             f"rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}: {side}"
             for side, ranks in sides.items()
         )
-        hint = "every rank must name a tensor with the same shape, dtype, compression and policy; "
+        hint = (
+            "every rank must register a tensor with the same shape, dtype, compression and policy; "
+        )
         others: tuple[int, ...] = ()
         if self.groups.came_late(rank):
             hint += "run the same program as the running job"
@@ -294,13 +305,13 @@ class Registry:
         return Rejected(error, others)
 
     def missing(self, name: str, ranks: Set[int]) -> list[int]:
-        """The ranks of its domain that have not registered this tensor."""
+        """Return the ranks of its domain that have not registered this tensor."""
         key = self.table.key(name)
         lacking = ranks - self._claims.get(name, {}).keys()
         return sorted(lacking if key is None else self.table[key].policy.domain(lacking))
 
     def unnamed(self, ranks: Set[int], limit: int) -> dict[str, list[int]]:
-        """Up to ``limit`` tensors with the ranks that have not registered them."""
+        """Return up to ``limit`` tensors with the ranks that have not registered them."""
         found: dict[str, list[int]] = {}
         for name in self._claims:
             lacking = self.missing(name, ranks)
@@ -312,7 +323,7 @@ class Registry:
 
 
 def _side(spec: TensorSpec, other: TensorSpec) -> str:
-    """The description of one side of a mismatch, with every field in which it differs."""
+    """Return the description of one side of a mismatch, with every field in which it differs."""
     text = spec.describe()
     if text != other.describe():
         return text

@@ -20,15 +20,18 @@ from gradsum.scheduler.transfer.slice_size import LOCAL, START
 
 
 def _first_slices(config: Config, members: Membership) -> int:
-    """Bytes of a slice until links are measured. With one size for any number of servers, a tensor
-    of this size would wait for the link of a single one."""
+    """Return the slice size to use until bandwidth is measured.
+
+    It shrinks with the number of servers, so that a mid-sized tensor is not limited by one server's
+    link.
+    """
     if not config.auto_slices:
         return config.slice_bytes
     return LOCAL if members.together else START // min(max(len(members.servers), 1), 4)
 
 
 def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMessage:
-    """The first plan of a job, without tensors and packing. ``Rollout.start`` sets its epoch."""
+    """Return a job's initial plan, without tensors. ``Rollout.start`` sets its epoch."""
     workers = [member for _, member in sorted(members.workers.items())]
     servers = [member for _, member in sorted(members.servers.items())]
     shares = weights(*machines(members))
@@ -52,7 +55,7 @@ def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMes
 
 
 class Rollout:
-    """The plan that the servers have not all acknowledged, if any."""
+    """Sends a new plan to the servers and tracks their acknowledgments."""
 
     __slots__ = (
         "_acked",
@@ -89,7 +92,7 @@ class Rollout:
         return self._epoch
 
     def resume(self, plan: PlanMessage | None, epoch: int, now: float) -> None:
-        """Continue after a restart: some servers may not have the last plan."""
+        """Mark the journaled plan as pending after a restart, since servers may have missed it."""
         self.pending, self._epoch, self._since = plan, epoch, now
 
     def send(self, now: float) -> None:
@@ -106,7 +109,10 @@ class Rollout:
             self.send(now)
 
     def deaf(self, now: float, limit: float) -> list[Member]:
-        """Servers that have not acknowledged the plan for ``limit`` seconds, and were not busy."""
+        """Return the servers that left the plan unacknowledged for ``limit`` seconds.
+
+        Time during which a server was busy does not count.
+        """
         if self.pending is None or now - self._since < limit:
             return []
         late = self._named(self.pending).keys() - self._acked
@@ -114,7 +120,7 @@ class Rollout:
         return [server for server in servers if not server.busy and now - server.back >= limit]
 
     def for_server(self, plan: PlanMessage, server: Member) -> PlanMessage:
-        """The plan with the tokens of those who will connect to a server or relay (I2)."""
+        """Return the plan with the tokens of the clients that may connect to ``server`` (I2)."""
         relays, workers = self._members.relays.members, self._members.workers
         if server.is_relay:
             here = {rank for m in plan.machines if m.number == server.rank for rank in m.ranks}
@@ -126,15 +132,17 @@ class Rollout:
         return plan._replace(tokens=tuple(sorted(found.items())))
 
     def ack(self, server: int, epoch: int) -> PlanMessage | None:
-        """Take the acknowledgement of a server's incarnation; returns the plan if no other is
-        missing."""
+        """Record the acknowledgment of a server's incarnation.
+
+        Return the plan if it was the last.
+        """
         if self.pending is None or epoch != self.pending.epoch:
             return None
         self._acked.add(server)
         return self.complete()
 
     def complete(self) -> PlanMessage | None:
-        """The plan, once all present servers have acknowledged it."""
+        """Finish the rollout and return the plan if all servers acknowledged it, else None."""
         plan = self.pending
         if plan is None or not self._acked >= self._named(plan).keys():
             return None
@@ -142,8 +150,7 @@ class Rollout:
         return plan
 
     def _named(self, plan: PlanMessage) -> dict[int, Member]:
-        """The present servers and relays of a plan, by incarnation; newer ones are in the next
-        plan."""
+        """Return the plan's servers and relays that are still present, by incarnation."""
         relays = (machine.relays[-1].incarnation for machine in plan.machines)
         named = {*(server.incarnation for server in plan.servers), *relays}
         return {
@@ -153,5 +160,5 @@ class Rollout:
         }
 
     def drop(self) -> None:
-        """Withdraw the plan: one of its members is gone."""
+        """Cancel the rollout of the pending plan."""
         self.pending = None

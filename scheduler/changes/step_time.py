@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from gradsum.scheduler.tuning.tuner import StepsMeasured
 
 Passed = tuple[int, float]
-"""Number of a fence point, and when it was passed."""
+"""A step number and the time at which the worker reached it."""
 
 
 class StepTimes:
-    """The fence point at which each rank's next sample starts."""
+    """Measures the job's step time from the step numbers and timestamps in heartbeats."""
 
     __slots__ = ("_after", "_since")
 
@@ -31,7 +31,10 @@ class StepTimes:
         self._since.clear()
 
     def take(self, passed: Mapping[int, Passed | None]) -> StepsMeasured | None:
-        """The steps since the last sample, once all ranks have made one; None until then."""
+        """Return the slowest rank's mean step time since the last sample.
+
+        Returns None until every rank has completed another step.
+        """
         self._since = {rank: since for rank, since in self._since.items() if rank in passed}
         for rank, now in passed.items():
             if now is not None and now[0] >= self._after:

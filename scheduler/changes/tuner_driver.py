@@ -3,7 +3,7 @@
 - The search begins when all links are measured, if slices depend on them, or after PATIENCE
   samples. The result of an earlier job of the same kind is tried first.
 - Nothing is requested while a fence is requested or open. Until the tuner's own fence is reached,
-  steps count for the setting in force.
+  steps count for the active setting.
 - A plan that was changed for another reason is one more setting to measure.
 """
 
@@ -31,7 +31,7 @@ PATIENCE: Final = 10  # samples after which the search begins although a link is
 
 
 class TunerDriver:
-    """The tuner of a job, created when the search begins, and its input."""
+    """Feeds a job's step times to the autotuner and turns its proposals into plan changes."""
 
     __slots__ = ("_current", "_learnt", "_now", "_step_times", "_told", "_tuner", "_waited")
 
@@ -50,14 +50,20 @@ class TunerDriver:
         return self._tuner is not None
 
     def sample(self, passed: Mapping[int, Passed | None], *, busy: bool) -> StepsMeasured | None:
-        """The steps that all ranks have made since the last sample, if they count."""
+        """Return the next step time sample, or None if none is ready or usable.
+
+        Samples are discarded while a plan change that the tuner did not request is pending.
+        """
         took = self._step_times.take(passed)
         return None if busy and not (self._tuner is not None and self._tuner.asked) else took
 
     def look(
         self, took: StepsMeasured, now: float, fingerprint: str, *, ready: bool
     ) -> Change | None:
-        """Take a sample; returns the change to request, if any. ready: all links are measured."""
+        """Pass a step time to the tuner and return the plan change it proposes, if any.
+
+        ``ready`` says whether all links have been measured.
+        """
         self._now = now
         if self._tuner is None:
             self._waited += 1
@@ -69,20 +75,20 @@ class TunerDriver:
         return None
 
     def adopted(self, plan: PlanMessage) -> None:
-        """A plan is in force; the step at its fence does not count for it."""
+        """Start measuring a newly active plan, excluding the step at which it changed."""
         self._current = _setting(plan)
         self._step_times.reset(plan.step + 1)
         if self._tuner is not None:
             self._tuner.step(Applied(self._current), self._now)
 
     def given_up(self, step: int) -> None:
-        """The fence at ``step`` was abandoned, and ranks have waited there."""
+        """Tell the tuner that the fence at ``step`` was abandoned, and discard that step's time."""
         self._step_times.reset(step + 1)
         if self._tuner is not None:
             self._tuner.step(ProposalAbandoned(), self._now)
 
     def news(self, fingerprint: str) -> TuneRecord | None:
-        """The result to store, once after each search."""
+        """Return the tuning result to save, once per finished search, else None."""
         tuner = self._tuner
         if tuner is None or tuner.state is SearchState.SEARCHING:
             self._told = False
@@ -96,7 +102,7 @@ class TunerDriver:
         )
 
     def picture(self) -> dict[str, Any]:
-        """For the status: every tried setting with its measured and predicted step time."""
+        """Return the tuner's state and each tried setting's measured and predicted step time."""
         tuner = self._tuner
         if tuner is None:
             return {

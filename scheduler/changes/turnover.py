@@ -16,7 +16,7 @@ from gradsum.scheduler.plan.table import Table
 
 
 def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
-    """Why the running job of these workers admits no new ones, or None."""
+    """Return an error if the running job cannot admit new workers, else None."""
     if table.running:
         text = f"the job has a running value, {table.running!r}, and admits no new workers"
         hint = "start the job with all its workers; those that are lost cannot come back"
@@ -26,7 +26,7 @@ def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
         return None
     ranks = format_ranges([worker.rank for worker in without])
     text = f"the training loop of rank {ranks} cannot admit new workers"
-    return UsageError(text, hint="drive it by gradsum.State: for step in state.steps(...)")
+    return UsageError(text, hint="write the loop with gradsum.State: for step in state.steps(...)")
 
 
 def let_out(config: Config, members: Membership, outbox: Outbox) -> set[int]:

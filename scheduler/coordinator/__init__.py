@@ -1,1 +1,1 @@
-"""The coordinator process and its core: one job from start to end."""
+"""The coordinator process and the state machine that manages a job's lifecycle."""

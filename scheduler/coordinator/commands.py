@@ -39,6 +39,6 @@ class Commands:
             return
         if phases.phase is not Phase.FAILED:
             text = f"job {message.job!r} was stopped by the command gradsum stop"
-            hint = "whoever administers the service has ended it; start it again if that was wrong"
+            hint = "an administrator stopped the job; restart it if that was a mistake"
             phases.fail(failed(0, GradsumError(text, hint=hint)), now)
         self._outbox.peer(peer, Stopped(message.req, message.job))

@@ -1,10 +1,10 @@
-"""The coordinator without its sockets: ``step(event, now) -> actions``.
+"""The coordinator's state machine, without I/O: ``step(event, now) -> actions``.
 
-- A member is known by its routing id, or after a reconnect by the token in its heartbeat. Any other
-  process has to send Hello first.
-- Plans, fences and failures are repeated at heartbeats and ticks until members have them. Answers
-  are repeated only when a member asks again.
-- What the journal lacks after an event is written before any message of that event is sent.
+- A member is identified by its routing ID or, after a reconnect, by the token in its heartbeat. Any
+  other process must send Hello first.
+- Plans, fences and failures are resent on heartbeats and ticks until members have them. Replies are
+  resent only when a member retries the request.
+- An event's state changes are journaled before any of its messages is sent.
 """
 
 from __future__ import annotations
@@ -59,8 +59,10 @@ from gradsum.scheduler.members.rendezvous import Rendezvous
 
 
 class CoordinatorCore:
-    """The state machine of one coordinator, which takes one job after another. ``coordinator`` is
-    this process's id (E9), ``make_token`` gives 16 unguessable bytes."""
+    """The state machine of a coordinator that runs one job at a time.
+
+    ``coordinator`` is its ID (E9), and ``make_token`` returns 16 unguessable bytes.
+    """
 
     __slots__ = (
         "_commands",
@@ -113,7 +115,7 @@ class CoordinatorCore:
         }
 
     def resume(self, durable: DurableState, now: float) -> None:
-        """Continue from the state in a journal, and report what the journal lacks from then on."""
+        """Restore the state from a journal, and emit journal records for all later changes."""
         self._now, self._journal_diff = now, JournalDiff(durable)
         self._phases.resume(durable, now)
         if durable.seats:
@@ -136,30 +138,33 @@ class CoordinatorCore:
 
     @property
     def later(self) -> list[tuple[bytes, Hello]]:
-        """Processes whose Hello cannot be decided yet."""
+        """The routing IDs and Hello messages of processes whose admission is deferred."""
         return self._rendezvous.later
 
     def who(self, peer: bytes) -> str:
-        """Name of the member with this routing id, "" for an unknown process."""
+        """Return the name of the member with this routing ID, or "" if there is none."""
         member = self.members.by_peer(peer)
         return "" if member is None else member.name
 
     def next_deadline(self) -> float | None:
-        """When a Tick is due."""
+        """Return when the next Tick is due, or None if none is scheduled."""
         return self._next_tick
 
     @property
     def job(self) -> Job | None:
-        """The current job, from its first plan on."""
+        """The current job, or None until its first plan is active."""
         return self._phases.job
 
     def status(self, detailed: int = DETAILED) -> dict[str, Any]:
-        """The answer to ``gradsum status``; detailed: see ``describe``."""
+        """Return the data for ``gradsum status``.
+
+        With more than ``detailed`` members, only their main counters are included.
+        """
         head = {"coordinator": self._id, "unkept": self._unkept, "turned_away": self._turned_away}
         return head | describe(self._config, self.members, self._phases, self._now, detailed)
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take one event; returns the actions that follow, in order."""
+        """Process one event and return the resulting actions in order."""
         self._now, before = now, self._phases.phase
         outdated = self.job is None and self.members.outdated  # a heartbeat removes these
         match event:
@@ -177,7 +182,7 @@ class CoordinatorCore:
                 self._unkept = cause
             case TurnedAway(connections):
                 self._turned_away = connections
-        # heartbeats are frequent, and change no member that the journal keeps
+        # heartbeats are frequent and do not change journaled member state
         beat = isinstance(event, Received) and isinstance(event.message, Heartbeat | Pulse)
         if not beat or len(self.members.workers) <= FEW:
             self._phases.advance(now)
@@ -194,8 +199,11 @@ class CoordinatorCore:
         return [*map(Keep, self._journal_diff.compare(self._phases, members, over=over)), *actions]
 
     def foresee(self, event: Event) -> Named | None:
-        """What a registration will add to the tensor table. It must be in the journal before the
-        event is taken; if it cannot be written, the event must not be taken (I1)."""
+        """Return the journal record for a tensor registration without applying it.
+
+        Returns None for other events. New tensors must be journaled before the event is processed,
+        and must not be registered if that write fails (I1).
+        """
         if not isinstance(event, Received) or not isinstance(event.message, Register):
             return None
         member = self.members.by_peer(event.peer)
@@ -234,8 +242,10 @@ class CoordinatorCore:
             self._outbox.junk(member.peer, f"{type(message).__name__} from {member.title}")
 
     def _stranger(self, peer: bytes, gone: Member | None, message: Any) -> None:
-        """Handle a message whose sender is no present member: it reconnected unnoticed, left, or
-        was never one."""
+        """Handle a message from a connection that belongs to no current member.
+
+        The sender has reconnected, has left, or never registered.
+        """
         if self._resync.dismiss(peer, gone, message):
             return
         if not isinstance(message, Heartbeat):
@@ -272,7 +282,7 @@ class CoordinatorCore:
         self._offer_again()
 
     def _stop(self, reason: str) -> None:
-        """End the job at once: tell all workers and wait for none."""
+        """Abort the job immediately: notify all workers without waiting for them to exit."""
         hint = "start the coordinator and the job again"
         error = Unreachable(f"the coordinator was stopped by {reason}", hint=hint)
         self._outbox.workers(failed(0, error))
@@ -287,14 +297,14 @@ class CoordinatorCore:
         self._offer_again()
 
     def _offer_again(self) -> None:
-        """Retry the Hellos that could not be decided: a place may be free now."""
+        """Retry deferred admissions, since a rank may have become free."""
         if self._config.one_job and self.phase is Phase.IDLE:
-            return  # they are for another core
+            return  # the service passes them to the next job's core
         for peer, hello in self.later:
             self._hello(peer, hello)
 
     def _hello(self, peer: bytes, hello: Hello) -> None:
-        """Begin a job, tell a member who is missing, or resend what it has missed."""
+        """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
         self._departures.make_way(hello, self._now)
         member = self._rendezvous.receive(peer, hello, self._now)
         if member is None:

@@ -59,10 +59,13 @@ from gradsum.tracing.recorder import FlightRecorder
 BATCH: Final = 256  # messages handled between two checks of clock and signals
 
 PATIENCE: Final = 100
-"""Full batches in a row until deadlines count again. After a pause of this process (stopped,
-swapped out) the queued heartbeats must be read before any member is judged silent."""
+"""Maximum consecutive full batches before deadlines are checked anyway.
 
-LINGER_MS: Final = 1000  # ms for the last messages to go out at exit
+After this process was paused (stopped or swapped out), queued heartbeats must be read before any
+member is declared unresponsive.
+"""
+
+LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
@@ -82,8 +85,8 @@ class CoreIO:
         journal: JournalFile | None,
         service: ServiceCore | None = None,
     ) -> None:
-        """service: takes several jobs, in the place of a core for one."""
-        http = open_for(settings)  # before any socket of the context, which could not end then
+        """Bind the sockets. If given, the multi-job ``service`` replaces the single-job core."""
+        http = open_for(settings)  # first: if this fails, an open socket would block term()
         keys = keys_of(settings, "coordinator")
         self._authenticator = None if keys is None else Authenticator(context, keys)
         self._router, self._address = bind_router(
@@ -115,7 +118,7 @@ class CoreIO:
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
         self._turned_away = 0
-        self._full = 0  # batches in a row that did not empty the socket
+        self._full = 0  # consecutive batches that did not drain the socket
         self._events: list[Event] = []
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
@@ -127,7 +130,7 @@ class CoreIO:
         return CoordinatorCore(config, name, lambda: secrets.token_bytes(16))
 
     def _announce(self, port_file: Path | None) -> None:
-        """Report that the port is open: one line on stdout, and the port file."""
+        """Publish the listening address on stdout and in the port file."""
         if port_file is not None:
             textfile.announce(port_file, str(self._address))
         expected = f"{self._config.workers} workers, {self._config.servers} servers expected"
@@ -139,7 +142,7 @@ class CoreIO:
         notify("READY=1", self._status_line.text())
 
     async def serve(self, port_file: Path | None) -> int:
-        """Run until a signal, or with ``once`` until the job ends; returns the exit code."""
+        """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
         loop = asyncio.get_running_loop()
         self._over = loop.create_future()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -161,7 +164,7 @@ class CoreIO:
                 self._timer.cancel()
 
     def close(self) -> None:
-        """Close the socket; the last messages have ``LINGER_MS`` to go out."""
+        """Close the socket, allowing ``LINGER_MS`` to flush pending messages."""
         self._disconnects.close()
         self._router.close(LINGER_MS)
         if self._authenticator is not None:
@@ -185,7 +188,7 @@ class CoreIO:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Wake up at once while messages wait, else at the next deadline."""
+        """Schedule the next wake-up: now if messages are queued, else at the next deadline."""
         if self._over is None or self._over.done():
             return
         loop = asyncio.get_running_loop()
@@ -200,7 +203,7 @@ class CoreIO:
             self._timer = loop.call_later(max(0.0, deadline - time.monotonic()), self._wake)
 
     def _receive(self) -> bool:
-        """Turn one message into an event; False if none waits."""
+        """Receive and process one message. Return False if none is queued."""
         try:
             frames = self._router.recv_multipart(zmq.NOBLOCK, copy=False)
         except zmq.Again:
@@ -208,7 +211,7 @@ class CoreIO:
         peer = frames[0].bytes
         limits = self._limits
         if limits and not limits.admits(peer, len(frames[-1]), time.monotonic()):
-            self._log_junk(peer, "it sends more than one connection may")
+            self._log_junk(peer, "the connection exceeded its rate limit")
             return True
         try:
             self._disconnects.note(frames[-1], peer)
@@ -225,7 +228,7 @@ class CoreIO:
         return True
 
     def _handle(self) -> None:
-        """Take all queued events, including those that sending adds."""
+        """Process all queued events, including disconnects that are detected while sending."""
         while self._events:
             event = self._events.pop(0)
             actions = self._take(event)
@@ -249,8 +252,10 @@ class CoreIO:
                         self._end(int(failed))
 
     def _take(self, event: Event) -> list[Action]:
-        """Step the core. An event that triggers a bug is logged and skipped, so that it cannot end
-        the jobs of other processes."""
+        """Pass an event to the core and return its actions.
+
+        An event that raises is logged and skipped, so that a bug cannot terminate running jobs.
+        """
         try:
             return self._step(event, time.monotonic())
         except Exception as error:
@@ -296,8 +301,11 @@ class CoreIO:
         self._recorder.write(reason, None, lambda: recorder.picture(self._core), lambda key: "")
 
     def _stop(self, number: int) -> None:
-        """Handle SIGTERM and SIGINT. With a journal, SIGTERM only pauses the coordinator: the job
-        continues until it is started again. Any other case ends the job."""
+        """Handle SIGTERM and SIGINT.
+
+        On SIGTERM with a journal, the job keeps running and a restarted coordinator resumes it.
+        Otherwise the job is aborted.
+        """
         idle = self._core.phase is Phase.IDLE
         if self._journal is not None and number == signal.SIGTERM and not idle:
             _LOG.info(

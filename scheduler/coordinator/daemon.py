@@ -51,19 +51,39 @@ def run(
     jobs: int = 0,
     shares: Sequence[tuple[str, float]] = (),
 ) -> int:
-    """Serve until a signal, or with ``once`` until the first job has ended.
+    """Run the coordinator until it receives a signal.
 
-    elastic: least and most workers of an elastic job. A least of 0 means fixed membership, a most
-    of 0 the number of workers at the start. With a journal the coordinator resumes the job in that
-    file. jobs: take so many jobs at once, each with up to ``workers`` workers, 0 for any number;
-    shares: their weights on links, by patterns of names.
-    Returns the exit code: 0, 1 for a failed or interrupted job, 130 for SIGINT. Raises
-    ConfigError if the address cannot be bound or the numbers are invalid.
+    Args:
+        settings: The coordinator's settings.
+        host: Address to listen on.
+        port: Port to listen on.
+        workers: Workers required to start a job. With ``jobs``, the maximum per job, or 0 for no
+            limit.
+        servers: Servers required to start a job.
+        once: Exit after the first job.
+        port_file: File to write the bound address to.
+        elastic: Minimum and maximum workers. A minimum of 0 means fixed membership, and a maximum
+            of 0 means the initial number.
+        journal: File in which to persist state, and from which to resume.
+        jobs: Maximum concurrent jobs, or 0 for a single-job coordinator.
+        shares: Bandwidth weights by job name pattern.
+
+    Returns:
+        The exit code: 0, 1 for a failed or interrupted job, or 130 for SIGINT.
+
+    Raises:
+        ConfigError: If the address cannot be bound or the arguments are invalid.
     """
     if jobs and once:
-        raise ConfigError("--jobs with --once", hint="leave out --once: a service has no last job")
+        raise ConfigError(
+            "--jobs cannot be combined with --once",
+            hint="remove --once: a multi-job service runs until it is stopped",
+        )
     if shares and not jobs:
-        raise ConfigError("--share without --jobs", hint="a single job has the link for itself")
+        raise ConfigError(
+            "--share requires --jobs",
+            hint="add --jobs, or remove --share: a single job gets all the bandwidth",
+        )
     kept = TuneFile(Path(settings.tune_file)) if settings.tune and settings.tune_file else None
     learnt = kept.records if kept else {}
     least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
@@ -98,7 +118,7 @@ def _service(
     file: JournalFile | None,
     shares: Sequence[tuple[str, float]],
 ) -> ServiceCore:
-    """The core of a service, with the jobs that its journals hold."""
+    """Create the core of a multi-job service and resume the jobs in its journals."""
 
     def configure(workers: int) -> Config:
         least, most = elastic

@@ -1,11 +1,11 @@
-"""Departures: members that leave or are lost, and what that means for the job.
+"""Handles members that leave or fail, and decides whether the job can continue.
 
-- If a running job loses a server, a forced epoch gives its slices to the others. If it loses a
-  worker, an elastic job continues without that worker and any other job fails.
-- A job with fixed members that a worker has left does not outlive a server, unless it has a running
-  value, which needs no rank to stay.
-- The workers of a machine that has lost its relay wait for the next one, for a limited time (L4).
-- Before the job runs, a lost member only frees its place.
+- If a running job loses a server, a forced epoch reassigns its slices. If it loses a worker, an
+  elastic job continues and any other job fails.
+- Once a worker has left a non-elastic job, losing a server is fatal, unless the job has a running
+  value, which does not need all ranks.
+- If a relay is lost, its workers wait for a replacement until a timeout (L4).
+- Before the job starts, losing a member only frees its rank or index.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 
 DEAF: Final = 2
-"""Leases after which a live server that has not acknowledged a plan is dropped. Within one lease it
-may only have paused."""
+"""Lease periods after which a live server that has not acknowledged a plan is evicted.
+
+Within one lease, it may just have been paused.
+"""
 
 
 class Departures:
-    """Takes members out of the job whose phases are ``phases``."""
+    """Removes members from the current job, and then recovers or fails the job."""
 
     __slots__ = ("_config", "_members", "_outbox", "_phases")
 
@@ -42,7 +44,7 @@ class Departures:
         self._phases = phases
 
     def look(self, now: float) -> None:
-        """Drop servers that do not acknowledge a plan, and workers that have no relay."""
+        """Evict servers whose plan acknowledgment is overdue, and workers left without a relay."""
         phases = self._phases
         for server in phases.rollout.deaf(now, DEAF * self._config.lease):
             self.lose(server, "it is alive but did not acknowledge the plan", now)
@@ -53,18 +55,18 @@ class Departures:
             self._cut_off(job, now)
 
     def make_way(self, hello: Hello, now: float) -> None:
-        """A relay that says hello may be the successor of one whose loss is not certain yet."""
+        """Evict a disconnected relay immediately if ``hello`` comes from its replacement."""
         lost = self._members.relays.replaced(hello)
         if lost is not None:
             self.lose(lost, SUCCEEDED, now)
 
     def abort(self, member: Member, message: Abort, now: float) -> None:
-        """A member ends because of an error."""
+        """Acknowledge a member's fatal error and remove the member as failed."""
         self._outbox.peer(member.peer, Left(member.rank))
         self.lose(member, message.message[:2000] or "it raised an error", now)
 
     def leave(self, member: Member, message: Leave, now: float) -> None:
-        """A member leaves on its own. If a server does so while a job runs, it counts as lost."""
+        """Remove a member at its own request. A server that leaves a running job counts as lost."""
         phases, reason = self._phases, message.reason[:200]
         self._outbox.peer(member.peer, Left(member.rank))
         if not member.is_worker and phases.phase is Phase.RUNNING:
@@ -83,7 +85,7 @@ class Departures:
             job.departed(member.rank)
 
     def lose(self, member: Member, cause: str, now: float) -> None:
-        """A member has failed. Before the job runs this only frees its place."""
+        """Remove a failed member, and then recover or fail the job if it is running."""
         phases = self._phases
         text = f"{member.title} ended: {cause}"
         self._outbox.log("info" if phases.phase is Phase.FAILED else "warning", text)
@@ -96,12 +98,14 @@ class Departures:
         if member.is_relay:
             self._lose_relay(job, text, now, awaited=cause != SUCCEEDED)
             return
-        hint = "its own output says why; start the job again"
+        hint = "see its output for the cause; start the job again"
         if member.is_worker and self._config.elastic:
             here, least = len(self._members.ranks(*TAKING_PART)), self._config.min_workers
             text += f"; workers left: {here}, needed: {least} (--min-workers)"
             if here:
-                hint = "its own output says why; with a lower --min-workers the others continue"
+                hint = (
+                    "see its output for the cause; with a lower --min-workers the others continue"
+                )
         error = PeerLost(text, peer=member.name, hint=hint)
         if member.is_worker and job.survives:
             self._evict(job, member, now)
@@ -111,14 +115,14 @@ class Departures:
             phases.fail(failed(0, error), now)
 
     def _lose_relay(self, job: Job, text: str, now: float, *, awaited: bool) -> None:
-        """The workers of its machine wait for another one, and the others for them."""
+        """Start the replacement timeout for a lost relay, and notify the workers if ``awaited``."""
         lost = job.plans.lost_relays
         if lost.look(job.plans.proposal or job.plans.current, now) and awaited:
             self._outbox.workers(lost.waiting(text))
         self._phases.put_in_force(self._phases.rollout.complete())
 
     def _cut_off(self, job: Job, now: float) -> None:
-        """An elastic job goes on without workers whose relay was not replaced in time."""
+        """Evict workers whose relay was not replaced in time, or fail the job if it needs them."""
         workers, error = job.plans.lost_relays.cut_off(job.plans.current, now)
         left = len(self._members.ranks(*TAKING_PART)) - len(workers)
         if error is not None and not (self._config.elastic and left >= self._config.min_workers):
@@ -128,15 +132,14 @@ class Departures:
                 self.lose(worker, error.message, now)
 
     def _done_without(self, lost: Member) -> bool:
-        """True if the other workers of an elastic job finished normally after this one had
-        disconnected: the job succeeded."""
+        """Return whether the rest of an elastic job finished after ``lost`` disconnected."""
         if not self._config.elastic or lost.closed is None or self._members.ranks(*TAKING_PART):
             return False
         workers = self._members.workers.values()
         return any(m.state is State.LEFT and m.heard > lost.closed for m in workers)
 
     def _mend(self, job: Job, server: Member, error: PeerLost, now: float) -> None:
-        """Continue without a server: others take over its slices, or the next one to join."""
+        """Reassign a lost server's slices, or wait for a new server if none is left."""
         if job.plans.mend(now, error):
             left = len(self._members.servers)
             self._outbox.log("info", f"the job continues without {server.name}, with {left} left")
@@ -148,7 +151,7 @@ class Departures:
         self._phases.propose(job, now)
 
     def _evict(self, job: Job, member: Member, now: float) -> None:
-        """Continue without a worker. A plan that servers are still acknowledging is replaced."""
+        """Propose a plan without this worker, superseding any unacknowledged plan."""
         left = len(self._members.active)
         self._outbox.log("info", f"the job continues without {member.name}, with {left} left")
         job.evict(member.rank)

@@ -1,10 +1,11 @@
 """Failure detector: finds members that are silent, disconnected, or cannot reach each other.
 
-- A closed connection has one heartbeat interval to come back; a silent member has the lease.
-- A silent member is probed through its pulse connection, which answers without Python. If the pulse
-  answers, the process is busy, not lost, and has until ``stall_timeout``.
-- After a pause of the coordinator itself (stopped process, suspended machine) no member is judged:
-  the messages sent in the meantime are still to be read.
+- A disconnected member must reconnect within one heartbeat interval, and a silent member must send
+  a heartbeat before its lease expires.
+- A silent member is probed through its pulse connection, which responds without taking the GIL. If
+  the pulse answers, the process is busy, not lost, and has until ``stall_timeout``.
+- After a pause of the coordinator itself (stopped process, suspended machine) no member is evicted:
+  the messages sent in the meantime have not been read yet.
 """
 
 from __future__ import annotations
@@ -63,12 +64,12 @@ class FailureDetector:
         self._phases = phases
         self._departures = departures
         self._make_nonce = make_nonce
-        self._asked: dict[bytes, tuple[Member, bytes]] = {}  # by pulse id, with the open nonce
+        self._asked: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
 
     # -- heartbeats and probes -----------------------------------------------------------------
 
     def heard(self, member: Member, now: float) -> None:
-        """A message of the member itself has arrived."""
+        """Record a message from ``member``, renewing its lease and canceling any liveness probe."""
         silent = now - member.heard
         if member.told == "busy":
             self._outbox.log("info", f"{member.title} is back after {silent:.1f} s")
@@ -79,7 +80,7 @@ class FailureDetector:
             self._asked[member.hello.pulse] = (member, b"")
 
     def answered(self, peer: bytes, message: Pulse, now: float) -> None:
-        """A pulse has returned a nonce. Only the answer to the open probe counts."""
+        """Mark a process as alive if its reply matches the nonce of the pending liveness probe."""
         if peer not in self._asked:
             self._outbox.junk(peer, "unrequested Pulse")
             return
@@ -89,8 +90,11 @@ class FailureDetector:
             self._asked[peer] = (member, b"")
 
     def _ask(self, member: Member) -> None:
-        """Probe the pulse, with the same nonce until it answers: what queues up in a stopped
-        process counts once."""
+        """Send a liveness probe.
+
+        The nonce is reused until it is answered, so probes that queue up in a stopped process count
+        only once.
+        """
         pulse = member.hello.pulse
         if pulse:
             _, nonce = self._asked.get(pulse, (member, b""))
@@ -100,7 +104,10 @@ class FailureDetector:
     # -- eviction ------------------------------------------------------------------------------
 
     def look_for_silence(self, due: float | None, now: float) -> None:
-        """Check every member. due: when this check was scheduled."""
+        """Check the liveness of all members, unless the coordinator itself was paused.
+
+        ``due`` is the time at which this check was scheduled.
+        """
         away = 0.0 if due is None else now - due
         self._asked = {pulse: asked for pulse, asked in self._asked.items() if asked[0].present}
         for member, _ in self._asked.values():
@@ -124,13 +131,13 @@ class FailureDetector:
             self._departures.lose(member, "its connection closed" if member.peer else away, now)
         elif member.closed is None and now - max(member.heard, member.alive) > config.lease:
             text = f"no heartbeat for {silent:.1f} s, lease {config.lease:g} s: "
-            self._departures.lose(member, text + "it was stopped, hangs, or is cut off", now)
+            self._departures.lose(member, text + "it is suspended, hung or unreachable", now)
         elif member.closed is not None or silent > self._silence:
             self._ask(member)
             self._tell(member, silent)
 
     def _tell(self, member: Member, silent: float) -> None:
-        """Log a silent member once, after its pulse has had the time to answer."""
+        """Warn once about a silent member, after its liveness probe has had time to return."""
         config = self._config
         found = "busy" if member.busy else "silent"
         patience = self._silence + (config.beat if member.hello.pulse else 0.0)
@@ -152,7 +159,7 @@ class FailureDetector:
         for server, off, server_goes in cuts(connected, members.servers, self._config.lease, now):
             info = members.servers[server]
             if info.closed is not None:
-                continue  # no worker hears it: its own deadline decides
+                continue  # the server is down for everyone: its reconnect timeout applies
             cut = [
                 w
                 for w in workers
@@ -161,12 +168,12 @@ class FailureDetector:
             ranks = format_ranges(worker.rank for worker in cut)
             if server_goes:
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)
-                return  # other servers may be silent for the same reason: the next plan shows
+                return  # other servers may share the cause; check again under the next plan
             text = f"server {server} at {info.hello.data} cannot be reached from worker "
             for worker in cut if self._config.elastic else ():
                 self._departures.lose(worker, f"{text}{worker.rank}", now)
             if not self._config.elastic:
-                hint = "can its --advertise address be reached from there?"
+                hint = "check that the server's --advertise address is reachable from there"
                 error = Unreachable(text + ranks, peer=f"server {server}", hint=hint)
                 self._phases.fail(failed(0, error), now)
                 return

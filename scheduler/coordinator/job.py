@@ -1,8 +1,8 @@
-"""One running job: the requests of its workers, from the first plan to the end.
+"""Handles the requests of a running job's workers.
 
-- A handler gives a repeated request the answer that it gave the first time.
-- An error that ends the job is left in ``failure``, on which the core acts.
-- When a rank joins or leaves, every operation that waited for it is checked again.
+- Handlers are idempotent: a retried request gets the original reply.
+- A fatal error is stored in ``failure``, on which the core acts.
+- When a rank exhausts its data or leaves, all operations waiting for it are checked again.
 """
 
 from __future__ import annotations
@@ -92,8 +92,10 @@ class Job:
         }
 
     def resume(self, durable: DurableState) -> None:
-        """Continue a job of an earlier coordinator process. A fence that was open is abandoned;
-        requests that were answered get the same answer again."""
+        """Restore the job after a coordinator restart.
+
+        An open fence is abandoned, and retried requests get their original replies.
+        """
         late = {seat.rank: seat.incarnation for seat in durable.seats.values() if seat.late}
         self.registry.restore(durable.named, durable.equal, late)
         for named in durable.named:
@@ -117,12 +119,12 @@ class Job:
 
     @property
     def survives(self) -> bool:
-        """Whether enough members are left, joined ones included, for an elastic job to continue."""
+        """Whether the job is elastic and has at least ``min_workers``, exhausted ones included."""
         here = self._members.ranks(*TAKING_PART)
         return self._config.elastic and len(here) >= self._config.min_workers
 
     def handle(self, member: Member, message: Any) -> bool:
-        """Take a worker's message; False if it is not one that a job handles."""
+        """Dispatch a worker's message. Return False if there is no handler for it."""
         handler = self._handlers.get(type(message))
         if handler is None or not member.is_worker:
             return False
@@ -130,13 +132,16 @@ class Job:
         return True
 
     def fail(self, error: GradsumError) -> None:
-        """End the job for all workers; the first cause counts. The tensor is named in the text
-        only: a tensor in ``Failed`` with req 0 would mean that the other tensors continue."""
+        """Record a fatal error for the job, unless one is recorded already.
+
+        The ``tensor`` field is cleared, because ``Failed`` with a tensor and req 0 would fail only
+        that tensor.
+        """
         if self.failure is None:
             self.failure = failed(0, error)._replace(tensor="")
 
     def advance(self, now: float) -> None:
-        """Do what is due: stall warnings, the next plan, the end of a job that has no server."""
+        """Issue due stall warnings, advance plan changes, and fail if no server arrived in time."""
         active, limit = self._members.active, self._config.stall_warning
         for ranks, text in self.gathers.stalled(active, now, limit):
             self._outbox.log("warning", text)
@@ -149,17 +154,17 @@ class Job:
             self._settle()
 
     def departed(self, rank: int) -> None:
-        """A rank left a job with fixed members: operations that wait for it fail."""
+        """Fail the operations that are waiting for ``rank``, which has left a non-elastic job."""
         self.plans.give_up(f"rank {rank} has left", "info")
         self._settle()
 
     def evict(self, rank: int) -> None:
-        """A rank is gone and the job continues without it."""
+        """Remove ``rank`` from the plan and complete the operations that only it was blocking."""
         self.plans.evict(rank)
         self._settle()
 
     def replan(self, asker: bytes, message: Replan) -> Registered | Failed:
-        """Answer a request for another slice size or packing."""
+        """Queue a change of slice size or packing, and return the reply to the request."""
         known: Registered | Failed | None = self._replies.get(asker, message.req)
         if known is None:
             error = self.plans.replan(message)
@@ -168,13 +173,13 @@ class Job:
         return known
 
     def foresee(self, member: Member, message: Register) -> Named | None:
-        """What a registration will add to the table, for the journal; None if nothing."""
+        """Return the journal record for a registration, or None for a duplicate or rejected one."""
         if self._replies.get(member.token, message.req) is not None or self._closed(member):
             return None
         return self.registry.foresee(member, message)
 
     def _closed(self, member: Member) -> UsageError | None:
-        """Why a worker that has come to this running job cannot join it."""
+        """Return the error for a late worker that this job cannot admit, or None."""
         return closed(self.registry.table, ()) if member.state is State.COMING else None
 
     def _register(self, member: Member, message: Register) -> None:

@@ -1,9 +1,8 @@
-"""The phases of the coordinator's one job, from its first worker to the end.
+"""The lifecycle of the coordinator's current job.
 
-A job goes idle -> waiting (first worker) -> planning (all members are connected, some servers have
-not acknowledged the plan) -> running -> failed, or over.
-
-- The workers of a failed job are told why and have a few seconds to exit.
+The phases are idle -> waiting (the first worker has registered) -> planning (all members are
+connected, servers are acknowledging the plan) -> running -> failed or finished. The workers of a
+failed job receive the error and have a few seconds to exit.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from gradsum.scheduler.members.rendezvous import Rendezvous
 
 
 class Phase(enum.Enum):
-    """The phase of the coordinator's one job."""
+    """The lifecycle phase of the current job."""
 
     IDLE = "idle"
     WAITING = "waiting"
@@ -78,8 +77,11 @@ class JobPhases:
         self._rendezvous = rendezvous
 
     def resume(self, durable: DurableState, now: float) -> None:
-        """Continue from the state in a journal. Members have the lease to reconnect with their
-        tokens; the plan is sent to all servers again, since some may have missed it."""
+        """Restore the job from a journal.
+
+        Members have one lease period to reconnect with their tokens. The plan is resent to all
+        servers, since some may have missed it.
+        """
         plan, self._fence = durable.plan, durable.highest.fence
         self.ended = durable.ended or self.ended
         self._members.resume(durable.highest.incarnation, len(plan.servers) if plan else 0)
@@ -93,7 +95,8 @@ class JobPhases:
             error = PeerLost("no server of the job is left", hint="start another one")
             self.job.plans.mend(now, error)
             self._members.relays.resume(plan, self._members.workers)
-            self.job.plans.lost_relays.look(plan, now)  # it may have ended without a coordinator
+            # a relay may have exited during the downtime
+            self.job.plans.lost_relays.look(plan, now)
             self._members.sealed, self.phase = True, Phase.RUNNING
         elif self._members.workers:
             self._wait(now)
@@ -110,16 +113,16 @@ class JobPhases:
 
     @property
     def deserted(self) -> bool:
-        """Whether no worker is left of a job that was running."""
+        """Whether all workers of a running or failed job are gone."""
         ongoing = self.phase in (Phase.RUNNING, Phase.FAILED)
         return ongoing and not self._members.ranks(*TAKING_PART)
 
     def overdue(self, now: float) -> bool:
-        """Whether the time for a failed job's workers to exit is over."""
+        """Return whether the grace period for a failed job's workers to exit has expired."""
         return self.phase is Phase.FAILED and now >= self._end_by
 
     def begin(self, now: float) -> None:
-        """The first worker of the next job has registered."""
+        """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
         self._members.departed.clear()
         again = any(member.hello.restart for member in self._members.workers.values())
         if again and self.ended == JobEnd(self.name, failed=True):
@@ -162,12 +165,12 @@ class JobPhases:
             self.rollout.start(job.plans.proposal, now)
 
     def acknowledge(self, member: Member, message: PlanAck) -> None:
-        """A server has acknowledged a plan."""
+        """Record a server's acknowledgment of a plan, and activate the plan if it was the last."""
         if not member.is_worker:
             self.put_in_force(self.rollout.ack(member.incarnation, message.epoch))
 
     def put_in_force(self, plan: PlanMessage | None) -> None:
-        """All servers have a plan. The first plan starts the job."""
+        """Activate a plan that all servers have acknowledged. The first plan starts the job."""
         if plan is None:
             return
         self._outbox.log("info", f"job {plan.job!r}: plan version {plan.epoch} is active")
@@ -180,8 +183,10 @@ class JobPhases:
         self._outbox.workers(plan)
 
     def admit(self, member: Member, now: float) -> bool:
-        """Admit a process that says hello to the running job for the first time; False if it is
-        a member of that job already."""
+        """Add a newly registered process to the running job.
+
+        Return False if no job is running or the process is already in its plan.
+        """
         job = self.job
         if job is None:
             return False
@@ -200,7 +205,7 @@ class JobPhases:
         return True
 
     def depart(self, member: Member, state: State, now: float) -> None:
-        """A member is gone. Before the job runs this only frees its place."""
+        """Remove a member, and return to the rendezvous if the job has not started yet."""
         self._members.depart(member, state)
         if self.phase is Phase.PLANNING:
             self.rollout.drop()
@@ -209,7 +214,7 @@ class JobPhases:
             self.phase = Phase.IDLE
 
     def fail(self, failure: Failed, now: float) -> None:
-        """Fail the job: its workers are told why and have a few seconds to exit."""
+        """Fail the job: send the error to its workers and start their grace period to exit."""
         self.phase = Phase.FAILED
         self.failure = failure
         self.rollout.drop()

@@ -9,24 +9,24 @@ from gradsum.scheduler.coordinator.status import DETAILED, headline
 
 
 class JobView:
-    """Has the methods of ServiceView."""
+    """Status reporting for a single-job coordinator, with the interface of ServiceView."""
 
     def __init__(self, core: CoordinatorCore) -> None:
         self._core = core
 
     @property
     def cores(self) -> list[CoordinatorCore]:
-        """The core of each job."""
+        """The state machines of the active jobs."""
         return [self._core]
 
     def status(self, detailed: int = DETAILED) -> dict[str, Any]:
-        """The answer to ``gradsum status``."""
+        """Return the data for ``gradsum status``."""
         return self._core.status(detailed)
 
     def pictures(self, detailed: int) -> list[dict[str, Any]]:
-        """The status of each job, for metrics."""
+        """Return the status of each job, for metrics."""
         return [self._core.status(detailed)]
 
     def headline(self) -> str:
-        """The job and who is missing, in one line."""
+        """Return a one-line summary of the job and of any members it is waiting for."""
         return headline(self._core.phase.value, self._core.members)

@@ -1,9 +1,9 @@
-"""Finds the state changes that the journal lacks, after every event.
+"""Finds the state changes that are not yet in the journal, after every event.
 
 - The code that changes the state does not deal with the journal. Every difference found here is
   written before any message of the same event is sent.
-- Requests that clients repeat until they are answered are not kept: open gathers, window reports
-  and fences in progress.
+- Requests that clients retry until they are answered are not journaled: open gathers, window
+  reports and fences in progress.
 - Registrations are written by ``Registry.foresee``, because their order is the order of the keys.
 """
 
@@ -23,7 +23,7 @@ from gradsum.scheduler.plan.table import parse_spec
 
 
 class JournalDiff:
-    """Compares the state with ``durable``, the state that the journal describes."""
+    """Computes journal records by comparing the live state with the journaled state."""
 
     __slots__ = ("_durable", "_found")
 
@@ -32,8 +32,11 @@ class JournalDiff:
         self._found: list[Any] = []
 
     def compare(self, phases: JobPhases, members: Membership | None, *, over: bool) -> list[Any]:
-        """The records to write, which are then part of ``durable``. members: None if they cannot
-        have changed; over: a job has just ended."""
+        """Return the records that bring the journal up to date, and apply them to ``durable``.
+
+        Pass ``members=None`` if membership cannot have changed, and ``over=True`` if a job has just
+        ended.
+        """
         if phases.phase is Phase.FAILED:  # a restarted coordinator must not resume it
             self._over(JobEnd(phases.name, True))
             return self._take()
@@ -61,7 +64,7 @@ class JournalDiff:
             self._enter(end)
 
     def _members(self, members: Membership) -> None:
-        """Members that are new, changed their state, or are gone from a job that has not begun."""
+        """Emit journal records for members that were added, changed or removed."""
         here = {
             (member.hello.role, rank): member
             for group in (members.workers, members.servers, members.relays.members)
@@ -82,7 +85,7 @@ class JournalDiff:
                 self._enter(_seat(member, late=late))
 
     def _plan(self, plan: PlanMessage | None, job: Job | None) -> None:
-        """The plan that servers are sent, the fence that workers are sent."""
+        """Emit journal records for the plan and the open fence if they have changed."""
         kept, fence = self._durable.plan, None if job is None else job.plans.fences.current
         if plan is not None and (kept is None or kept.epoch != plan.epoch):
             self._enter(plan)
@@ -90,7 +93,7 @@ class JournalDiff:
             self._enter(fence)
 
     def _answers(self, job: Job) -> None:
-        """Results that some ranks may have and others may still request."""
+        """Emit journal records for results of collectives that ranks may still request."""
         for (tag, turn), values in job.gathers.answers.items():
             kept = self._durable.answers.get(tag)
             if kept is None or kept.turn < turn:
@@ -104,11 +107,12 @@ class JournalDiff:
 
 
 def unkept(named: Named, cause: str) -> GradsumError:
-    """The error for new tensor names while the journal cannot be written."""
+    """Return the error for registering new tensors while the journal cannot be written."""
     name = parse_spec(named.specs[0]).name
     more = f" and {len(named.specs) - 1} more" if len(named.specs) > 1 else ""
     return GradsumError(
-        f"tensor {name!r}{more} cannot be registered: the coordinator's journal fails ({cause})",
+        f"tensor {name!r}{more} cannot be registered: the coordinator's journal cannot be "
+        f"written ({cause})",
         tensor=name,
         hint="free or repair the coordinator's disk, then retry; tensors that are "
         "registered already keep working",

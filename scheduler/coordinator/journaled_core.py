@@ -1,6 +1,6 @@
-"""The coordinator's core with a write-ahead journal: no message leaves before its step is on disk.
+"""Write-ahead journaling: a step's state changes are on disk before its messages are sent.
 
-- New tensor names are written before the core takes them, since a key never changes (I1).
+- New tensor names are written before the core registers them, since a key never changes (I1).
 - All other durable changes are written between the step and its messages.
 - If the journal fails, the coordinator and the job continue: the core refuses new names and reports
   the failure in its status.
@@ -17,7 +17,7 @@ from gradsum.scheduler.members.job_settings import Config
 
 
 def require_same(durable: DurableState, config: Config) -> None:
-    """ConfigError if the job in a journal was started with other numbers of members."""
+    """Raise ConfigError if the journal's job has a different number of workers or servers."""
     service = durable.service
     if service is None or (service.workers, service.servers) == (config.workers, config.servers):
         return
@@ -27,19 +27,19 @@ def require_same(durable: DurableState, config: Config) -> None:
             f"the journal holds job {durable.plan.job!r} of a coordinator with {was}",
             hint=f"start it with {was}; or, to abandon that job, with another --journal",
         )
-    durable.seats.clear()  # waiting members of a job of another size say hello again
+    durable.seats.clear()  # members waiting for a job of another size must register again
 
 
 def id_of(file: JournalFile | None) -> str:
-    """The id of the coordinator that a journal belongs to; "" for a new journal, or none."""
+    """Return the coordinator ID stored in a journal, or "" if there is none."""
     service = None if file is None else file.durable.service
     return service.coordinator if service is not None else ""
 
 
 class JournaledCore:
-    """Steps ``core``, which resumes what the journal holds.
+    """Restores a coordinator core from its journal and persists all later changes.
 
-    holder: names this process to others that try to open the same journal.
+    ``holder`` describes this process to others that try to lock the same journal.
     """
 
     __slots__ = ("_core", "_file", "_told")
@@ -54,7 +54,7 @@ class JournaledCore:
         core.resume(file.durable, now)
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Step the core and write its records; returns the other actions."""
+        """Process an event, write its journal records to disk, and return the other actions."""
         self._file.mend(now)
         named = self._core.foresee(event)
         if named is not None:

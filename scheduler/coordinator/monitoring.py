@@ -1,7 +1,7 @@
-"""Monitoring: what the coordinator shows on its HTTP port, if the setting ``http`` asks for one.
+"""The coordinator's HTTP monitoring endpoint, enabled by the ``http`` setting.
 
-The port has a thread of its own. For each answer that thread asks the coordinator's loop for a
-picture of the job, which is the only work that is done there; texts are made in the thread.
+The endpoint runs in its own thread. For each request, the coordinator's event loop only takes a
+status snapshot; the response is rendered in the HTTP thread.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from gradsum.scheduler.monitoring import answers, page
 from gradsum.scheduler.monitoring.step_history import EVERY, Pace, StepHistory
 
 EVENTS: Final = 200  # latest events that are kept
-DETAILED: Final = 1000  # members up to which each has its own figures
-LONGEST: Final = 500  # characters of an event
+DETAILED: Final = 1000  # maximum members for which all counters are included
+LONGEST: Final = 500  # maximum characters per entry
 
 
 class Happened(NamedTuple):
-    """An event of the job; time: in seconds since 1970."""
+    """An entry in the live page's event list, with its Unix timestamp."""
 
     time: float
     level: str
@@ -36,7 +36,10 @@ class Happened(NamedTuple):
 
 
 class Monitoring:
-    """server: the port, if there is one. Used by the loop's thread."""
+    """Serves the coordinator's monitoring routes, unless ``server`` is None.
+
+    Call its methods from the coordinator's event loop.
+    """
 
     def __init__(self, server: HttpServer | None, view: JobView | ServiceView) -> None:
         self._view = view
@@ -47,7 +50,7 @@ class Monitoring:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Answer requests from now on."""
+        """Start sampling step times and serving HTTP requests."""
         if self._server is None:
             return
         self._loop = asyncio.get_running_loop()
@@ -68,11 +71,11 @@ class Monitoring:
         sys.stdout.flush()
 
     def note(self, level: str, text: str) -> None:
-        """Keep an event."""
+        """Append a log message to the live page's event list."""
         self._events.append(Happened(time.time(), level, text[:LONGEST]))
 
     def close(self) -> None:
-        """Close the port."""
+        """Stop sampling and close the HTTP server."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -91,7 +94,7 @@ class Monitoring:
             self._timer = self._loop.call_later(EVERY, self._sample)
 
     def _live(self) -> dict[str, Any]:
-        """All that the page shows. A service without a job has a picture of itself."""
+        """Return the data for the live page. An idle service reports its own status instead."""
         jobs = [
             {
                 "status": core.status(DETAILED),
@@ -105,14 +108,14 @@ class Monitoring:
     # -- in the thread of the port ----------------------------------------------------------------
 
     def _from(self, look: Callable[[], Any], answer: Callable[[Any], Answer]) -> Route:
-        """A route whose answer is made from what the coordinator's loop sees."""
+        """Return a route that calls ``look`` on the coordinator's loop and renders the result."""
 
         async def seen() -> Any:
             return look()
 
         async def route() -> Answer:
             if self._loop is None:
-                raise RuntimeError("not started")
+                raise RuntimeError("the monitoring endpoint has not been started")
             asked: Awaitable[Any] = asyncio.wrap_future(
                 asyncio.run_coroutine_threadsafe(seen(), self._loop)
             )

@@ -2,7 +2,7 @@
 
 - Heartbeats, probes and messages of unknown processes are not recorded, so that they cannot push
   out the rest.
-- Only numbers and texts of a message are recorded, which leaves out tokens.
+- Only integer and string fields of a message are recorded, which leaves out tokens.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ SAID: Final = frozenset(
         control.Dump,
     }
 )
-LONGEST: Final = 300  # characters of an entry
+LONGEST: Final = 300  # maximum characters per entry
 
 
 class Core(Protocol):
-    """The core of one job, or of a service of several."""
+    """The interface that the flight recorder needs from a single-job or multi-job core."""
 
     def who(self, peer: bytes) -> str: ...
 
@@ -58,7 +58,7 @@ class Core(Protocol):
 
 
 def saw(recorder: FlightRecorder, core: Core, event: Event, actions: Sequence[Action]) -> None:
-    """Record an event that the core has taken, and its actions."""
+    """Add a processed event and its actions to the flight recorder."""
     if isinstance(event, Received):
         if type(event.message) in HEARD and (who := core.who(event.peer)):
             recorder.note("heard", text=f"{who}: {_told(event.message)}")
@@ -81,7 +81,7 @@ def _told(message: Any) -> str:
 
 
 def picture(core: Core) -> dict[str, Any]:
-    """Open operations and members, for the head of the file."""
+    """Return the members and pending operations, for the header of a flight record."""
     status = core.status()
     workers, servers, fence = status["members"], status["servers"], status.get("fence")
     awaited = {f"gather {tag!r}": ranks for tag, ranks in status.get("gathers", {}).items()}

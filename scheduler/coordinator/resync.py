@@ -1,10 +1,10 @@
-"""Resends what a member should know by now and may have missed.
+"""Resends coordinator state that a member may have missed.
 
 - A failure is resent at every heartbeat.
-- Plan, tensor table and fence are resent to a member that reconnects or asks. The answer to a
-  heartbeat carries their numbers, which show a member that it has to ask.
+- Plan, tensor table and fence are resent to a member that reconnects or asks. Heartbeat replies
+  carry their versions, so a member can tell that it is behind.
 - Workers get a plan only when all servers have it (I4).
-- A member that knows a later epoch or another table than the coordinator ends the job: one of the
+- A member that knows a later epoch or another table than the coordinator fails the job: one of the
   two has lost state.
 """
 
@@ -25,7 +25,7 @@ from gradsum.scheduler.members.outbox import Outbox
 
 
 class Resync:
-    """Resends the state of the coordinator with the id ``coordinator`` (E9)."""
+    """Replies to heartbeats and brings members up to date with the coordinator's state."""
 
     __slots__ = ("_coordinator", "_members", "_outbox", "_phases")
 
@@ -45,7 +45,7 @@ class Resync:
             self.fetch_plan(member, FetchPlan(0))
 
     def fetch_plan(self, member: Member, message: FetchPlan) -> None:
-        """Send the plan, the table from ``start`` on, and the latest fence or its end."""
+        """Send the plan, the tensor table from ``start`` on, and the state of the latest fence."""
         if member.state is State.COMING:
             return  # it is in no plan yet
         job, plan = self._phases.job, self._plan_for(member)
@@ -72,7 +72,7 @@ class Resync:
         return phases.rollout.for_server(plan, member) if plan else None
 
     def answer(self, member: Member, message: Heartbeat, now: float) -> None:
-        """Take a heartbeat, and answer with the current epoch, table length and fence."""
+        """Record a heartbeat and reply with the current epoch, table length and fence number."""
         if message.token != member.token:
             self.refuse(member.peer)
             return
@@ -98,16 +98,16 @@ class Resync:
         self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left))))
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:
-        """Tell a former member why it is none any more; False if there is nothing to tell."""
+        """Tell a former member that it has left or was evicted. Return whether a reply was sent."""
         left = gone is not None and gone.state is State.LEFT
         if gone is not None and not gone.is_worker and not left:
-            self.refuse(peer)  # an evicted server that is back may say hello
+            self.refuse(peer)  # an evicted server may register again
         elif gone is not None and (left or isinstance(message, Leave | Abort)):
             self._outbox.peer(peer, Left(gone.rank))
         elif gone is not None and self._phases.phase is Phase.RUNNING:
             error = Evicted(
                 f"this process, {gone.name}, was evicted; the job continues without it",
-                hint="it was silent for too long or cut off: the coordinator's log says which",
+                hint="it was unresponsive or unreachable for too long; see the coordinator's log",
             )
             self._outbox.peer(peer, failed(0, error))
         elif peer in self._members.departed:
@@ -117,9 +117,9 @@ class Resync:
         return True
 
     def refuse(self, peer: bytes) -> None:
-        """Answer a process that claims to be a member and is unknown."""
+        """Tell an unrecognized process that it must register again."""
         refusal = Refusal(
-            f"coordinator {self._coordinator} does not know this process; say hello",
+            f"coordinator {self._coordinator} does not know this process; it must register again",
             "to resume a running job, restart the coordinator with its --journal",
             self._coordinator,
         )
@@ -129,20 +129,20 @@ class Resync:
 def _contradiction(
     member: Member, message: Heartbeat, job: Job, epoch: int
 ) -> ProtocolError | None:
-    """Why a member's state cannot come from this coordinator, which is at ``epoch``."""
+    """Return an error if a member's epoch or tensor table contradicts the coordinator's."""
     if message.epoch > epoch:
         return ProtocolError(
-            f"{member.name} is at epoch {message.epoch}, the journal that this coordinator was "
-            f"started with ends at {epoch}",
+            f"{member.name} is at plan version {message.epoch}, but this coordinator's "
+            f"journal ends at {epoch}",
             peer=member.name,
             hint="the journal could not be written at that time, or it is an "
             "old copy: start the job again",
         )
     if job.registry.table.digest_at(message.table) not in (None, message.digest):
         return ProtocolError(
-            f"{member.name} holds another tensor table than the coordinator, "
-            f"in its first {message.table} entries",
+            f"the tensor table of {member.name} differs from the coordinator's in its "
+            f"first {message.table} entries",
             peer=member.name,
-            hint="are all parts of one release? start the job again",
+            hint="check that all processes run the same gradsum release, then restart the job",
         )
     return None

@@ -1,4 +1,4 @@
-"""The answer to ``gradsum status``: a JSON-able picture of the coordinator's state."""
+"""JSON-serializable snapshots of a job, for ``gradsum status`` and the live page."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.waits import waits
 
 SHOWN_NAMES: Final = 20  # tensors listed as not registered by all ranks
-DETAILED: Final = 256  # members up to which all their counters fit the reply
+DETAILED: Final = 256  # maximum members for which all counters are included
 BRIEF: Final = ("passed", "pushed", "pulled", "bytes_in", "bytes_out", "waited")
-"""Counters that the reply has of any number of members: gradsum top shows rates from them."""
+"""Counters included for jobs of any size, because ``gradsum top`` computes rates from them."""
 
 
 def headline(phase: str, members: Membership) -> str:
-    """The job and who is missing, in one line."""
+    """Return a one-line summary of the job and of any members it is waiting for."""
     job = f"job {members.job!r}" if members.job else "no job"
     if not members.sealed:
         return f"{job}: waiting for {members.missing()}"
@@ -29,9 +29,10 @@ def headline(phase: str, members: Membership) -> str:
 def describe(
     config: Config, members: Membership, phases: JobPhases, now: float, detailed: int = DETAILED
 ) -> dict[str, Any]:
-    """Members, servers and, while a job runs, its plan, tensor table and open operations.
+    """Return a job's status: its members, plan, tensor table and pending operations.
 
-    detailed: members up to which all their counters are shown."""
+    With more than ``detailed`` members, only their main counters are included.
+    """
     job = phases.job
     picture: dict[str, Any] = {
         "state": phases.phase.value,
@@ -74,7 +75,7 @@ def describe(
 
 
 def _brief(info: dict[str, Any]) -> dict[str, Any]:
-    """The counters that are small by themselves: a number, or two of them."""
+    """Return the counters named in ``BRIEF`` whose value is one or two numbers."""
     return {name: info[name] for name in BRIEF if _numbers(info.get(name))}
 
 
@@ -112,7 +113,7 @@ def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
 
 
 def _relay(member: Member, job: Job | None, now: float) -> dict[str, Any]:
-    """A relay, with the ranks that it speaks for."""
+    """Return a relay's status entry, including the ranks that it serves."""
     machines = () if job is None else job.plans.current.machines
     ranks = [rank for m in machines if m.number == member.rank for rank in m.ranks]
     return {

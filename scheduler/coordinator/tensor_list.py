@@ -11,7 +11,10 @@ SHOWN: Final = 100
 
 
 class TensorList:
-    """Keeps the list until the plan or the table changes: a job may have a million tensors."""
+    """The largest tensors of a job, for the live page.
+
+    The list is cached until the plan or table changes, since a job may have a million tensors.
+    """
 
     __slots__ = ("_made", "_rows")
 
@@ -20,8 +23,11 @@ class TensorList:
         self._rows: list[dict[str, Any]] = []
 
     def look(self, job: Job | None) -> list[dict[str, Any]]:
-        """Name, type, bytes and slices of each tensor, the largest first. priority: 1 for the
-        gradient that the next forward pass needs first, None if the job has not told."""
+        """Return one row per tensor, largest first.
+
+        ``priority`` is 1 for the gradient that the next forward pass needs first, and None if the
+        order is unknown.
+        """
         if job is None:
             self._made, self._rows = (), []
             return []

@@ -1,1 +1,1 @@
-"""The coordinator's journal: what survives its restart."""
+"""The write-ahead journal from which a restarted coordinator resumes its jobs."""

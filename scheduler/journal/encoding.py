@@ -3,7 +3,7 @@
 - A frame holds the records of one write. The next frame is written only when this one is on disk,
   so a crash can damage the last frame only.
 - Reading ends at the last complete frame. A damaged frame that others follow is an error that names
-  its place.
+  its offset.
 
 No I/O: bytes in, bytes out.
 """
@@ -28,21 +28,21 @@ HINT: Final = "move the file away to start afresh: members of a running job must
 
 
 class Found(NamedTuple):
-    """All records up to byte ``end``; what follows is a write that was cut off."""
+    """The valid records of a journal. Any bytes after offset ``end`` are a truncated write."""
 
     records: tuple[Any, ...]
     end: int
 
 
 def frame(records: Iterable[tuple[Any, ...]]) -> bytes:
-    """The frame of one write."""
+    """Encode records as one journal frame with a length and a checksum."""
     body = pack([(type(record).__name__, *record) for record in records])
     length = len(body).to_bytes(4, "big")
     return MARK + length + zlib.crc32(length + body).to_bytes(4, "big") + body
 
 
 def read(data: bytes) -> Found:
-    """The records of a file. ConfigError says what is wrong with an invalid one."""
+    """Decode a journal, ignoring a truncated last frame. Raise ConfigError if it is corrupt."""
     if not data.startswith(HEAD):
         if HEAD.startswith(data):  # the very first write was cut off
             return Found((), 0)
@@ -60,7 +60,7 @@ def read(data: bytes) -> Found:
 
 
 def _body(data: bytes, at: int) -> bytes | None:
-    """The body of the frame at this place; None if it is incomplete or damaged."""
+    """Return the body of the frame at offset ``at``, or None if it is truncated or corrupt."""
     start = at + _PREFIX
     if data[at : at + len(MARK)] != MARK or start > len(data):
         return None
@@ -71,7 +71,7 @@ def _body(data: bytes, at: int) -> bytes | None:
 
 
 def _require_cut(data: bytes, at: int) -> None:
-    """ConfigError if a complete frame follows: then the bytes were damaged later, not cut off."""
+    """Raise ConfigError if a valid frame follows a bad one: that is corruption, not truncation."""
     later = data.find(MARK, at + 1)
     while later >= 0:
         if _body(data, later) is not None:

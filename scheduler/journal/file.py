@@ -1,6 +1,6 @@
 """The journal's file: locked, append-only, and on disk before any message depends on it.
 
-- The file is locked while its coordinator lives, and unlocked however that ends.
+- The file is locked while its coordinator runs, and is unlocked even if it crashes.
 - After a failed write the end of the file is not reliable, so nothing is appended to it. The whole
   state is written to a new file that replaces the old one; this is retried every second.
 - The same compaction keeps the file short.
@@ -27,11 +27,14 @@ SLACK: Final = 1 << 20  # bytes that the file may exceed twice its compacted len
 
 
 class JournalFile:
-    """``durable`` is the state that the journal describes; ``failure`` says why the file cannot be
-    written, "" if it can."""
+    """An open, locked journal.
+
+    ``durable`` is the state it describes, and ``failure`` is the current write error, or "" if
+    there is none.
+    """
 
     def __init__(self, path: Path) -> None:
-        """ConfigError for an invalid file, or one that another coordinator has locked."""
+        """Open, lock and replay a journal. Raise ConfigError if it is invalid or in use."""
         self.failure = ""
         self.durable = DurableState()
         self._path = path
@@ -44,7 +47,8 @@ class JournalFile:
             found = read(data)
         except OSError as error:
             raise ConfigError(
-                f"journal {path}: {error.strerror}", hint="--journal names a file on a local disk"
+                f"journal {path}: {error.strerror}",
+                hint="--journal must name a writable file on a local disk",
             ) from None
         except ConfigError as error:
             raise ConfigError(f"journal {path}: {error.message}", hint=error.hint) from None
@@ -52,7 +56,7 @@ class JournalFile:
             self.durable.take(record)
         if found.end < len(data):
             _LOG.warning(
-                "journal %s: the last %d bytes are of a write that was cut off; ignored",
+                "journal %s: ignoring the last %d bytes, left by a truncated write",
                 path,
                 len(data) - found.end,
             )
@@ -66,8 +70,10 @@ class JournalFile:
         self._waiting.append(record)
 
     def secure(self, named: Named) -> None:
-        """Write a registration before the core takes it. If that fails, one with new names is
-        refused; any other is taken, since its names are on disk already."""
+        """Write a tensor registration to disk before the core applies it.
+
+        If the write fails, the registration is applied only if it adds no new tensors.
+        """
         self._waiting.append(named)
         self.flush()
         if not self.failure or not named.specs:
@@ -84,7 +90,7 @@ class JournalFile:
             self._failed(error)
 
     def mend(self, now: float) -> None:
-        """Rewrite the file if that is due: at the start, after a failure, when it has grown."""
+        """Compact the journal if needed: at startup, after a write error, or when it has grown."""
         if now < self._retry or (self._size < self._limit and not self.failure):
             return
         self._retry = now + RETRY
@@ -132,7 +138,7 @@ def _open(path: Path) -> int:
 
 
 def _write(file: int, data: bytes) -> int:
-    """Write all bytes to the disk; returns their number."""
+    """Write and fsync all of ``data``, and return its length."""
     view = memoryview(data)
     while view:
         view = view[os.write(file, view) :]
@@ -141,7 +147,7 @@ def _write(file: int, data: bytes) -> int:
 
 
 def _sync_folder(folder: Path) -> None:
-    """Make a rename in this folder durable."""
+    """Fsync a directory to make a rename in it durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -150,7 +156,7 @@ def _sync_folder(folder: Path) -> None:
 
 
 def _locked(path: Path) -> int:
-    """The open and locked file; ConfigError names the process that has locked it."""
+    """Open and lock a file. If it is already locked, raise ConfigError naming the holder."""
     while True:
         file = _open(path)
         try:
@@ -159,8 +165,7 @@ def _locked(path: Path) -> int:
             os.close(file)
             raise ConfigError(
                 f"it is in use by {_holder(path)}",
-                hint="a service has one coordinator; end that one first, or give this one a "
-                "journal of its own",
+                hint="stop that coordinator first, or give this one its own journal",
             ) from None
         except OSError:
             os.close(file)
@@ -171,7 +176,7 @@ def _locked(path: Path) -> int:
 
 
 def _holder(path: Path) -> str:
-    """The process that last wrote to a journal."""
+    """Return the process that last wrote to a journal."""
     durable = DurableState()
     try:
         for record in read(path.read_bytes()).records:

@@ -1,1 +1,1 @@
-"""Membership of a job: who may join, who is present, and the messages to them."""
+"""Job membership: admission, rendezvous, member state and outgoing messages."""

@@ -1,13 +1,13 @@
-"""Admission control: which place a process that says Hello gets, or why it is refused.
+"""Admission control: assigns a rank or index to a registering process, or refuses it.
 
-- A refusal names cause and remedy; for a taken rank it names the process that holds it.
-- None means "decide later": the holder of the place may be dead, or the last job is about to end.
-- A place that looks taken is a ``Doubt`` first: the end of a killed process may be reported a few
-  milliseconds after the Hello of its successor.
-- A running elastic job admits workers to free places; a worker without a rank gets any of them.
-- All workers that start a job have the same run ID, or none. A worker with another run ID never
+- A refusal names the cause and the remedy and, for a taken rank, the process that holds it.
+- None defers the decision: the rank's holder may be dead, or the previous job may be ending.
+- A conflict first yields a ``Doubt``, because a killed process's disconnect may arrive a few
+  milliseconds after its replacement's Hello.
+- A running elastic job admits workers to free ranks. A worker without a rank gets any of them.
+- All workers that start a job have the same run ID, or none. A worker with a different run ID never
   joins it; one without may join a running elastic job.
-- A worker that is restarted after its job has ended is told to leave. It opens no new job.
+- A worker restarted after its job has ended is told to leave, and does not start a new job.
 """
 
 from __future__ import annotations
@@ -25,21 +25,24 @@ from gradsum.scheduler.members.membership import Membership
 
 OWN_RANK: Final = "every process its own RANK"
 IN_ALL: Final = "processes in all"
-"""Parts of hints. Workers replace them by the settings that their user has typed."""
+"""Fragments of hints, which workers replace with the options that the user actually set."""
 
 CHILD: Final = (
-    "it has started this process: only one of the two may join; to work alone, as an evaluation "
-    "may, start this one with GRADSUM_COORDINATOR= GRADSUM_RANK=0 GRADSUM_WORLD_SIZE=1"
+    "that process started this one, and only one of the two may join; to run standalone, "
+    "for example for evaluation, start this one with GRADSUM_COORDINATOR= GRADSUM_RANK=0 "
+    "GRADSUM_WORLD_SIZE=1"
 )
 
-MAX_TEXT: Final = 512  # characters of a text field of Hello, which is repeated to other members
+MAX_TEXT: Final = 512  # maximum length of a string in Hello, which is forwarded to other members
 
 _AUTO: Final = "auto (the default)"
 
 
 class Doubt(NamedTuple):
-    """A refusal that is held back for one heartbeat: the conflicting member may be dead. waits: it
-    is held back until the place is free."""
+    """A refusal that is delayed by one heartbeat in case the conflicting member is dead.
+
+    With ``waits``, the process instead waits until the conflict is gone.
+    """
 
     refusal: Refusal
     waits: bool = False
@@ -49,10 +52,10 @@ Place = int | Refusal | Doubt | Left | None
 
 
 def decode(data: bytes | memoryview) -> Any:
-    """Decode a control message; ProtocolError if it is invalid.
+    """Decode a control message, or raise ProtocolError.
 
-    Of a Hello with another protocol version only the version is kept, for the answer, and host
-    and pid, for the log, if they are in their usual places. Its other fields may differ.
+    A Hello of another protocol version may have a different layout. Only its version is kept, plus
+    host and pid for the log if they are at their usual positions.
     """
     value = unpack(data)
     if isinstance(value, tuple) and len(value) > 1 and value[0] == "Hello":
@@ -64,8 +67,10 @@ def decode(data: bytes | memoryview) -> Any:
 
 
 def require_role(role: str, message: Any, *, several: bool = False) -> None:
-    """ProtocolError for a message that a key of this role may not send (S6). several: jobs share
-    this coordinator, and none may see the others."""
+    """Raise ProtocolError if a key of ``role`` is not authorized to send ``message`` (S6).
+
+    In a multi-job service (``several``), status queries also require the admin key.
+    """
     own = {Hello: getattr(message, "role", role), Replan: "admin", StopJob: "admin"}
     if several:
         own[StatusQuery] = "admin"
@@ -73,11 +78,13 @@ def require_role(role: str, message: Any, *, several: bool = False) -> None:
     if wanted == RELAY:  # it is started with the workers, by their launcher
         wanted = WORKER
     if role != wanted and getattr(message, "protocol", PROTOCOL) == PROTOCOL:
-        raise ProtocolError(f"{type(message).__name__} as {wanted} with a key of a {role}")
+        raise ProtocolError(
+            f"{type(message).__name__} requires the {wanted} key, but was sent with the {role} key"
+        )
 
 
 def place_for(members: Membership, hello: Hello) -> Place:
-    """The rank or server index for a process that is not a member yet."""
+    """Return the rank or index for a new process, a refusal, or None to decide later."""
     wrong = malformed(hello)
     if wrong is not None:
         return wrong
@@ -92,8 +99,10 @@ def place_for(members: Membership, hello: Hello) -> Place:
 
 
 def _relay(members: Membership, hello: Hello) -> Place:
-    """The number of a relay shard, unless it is taken. Of several launchers on a machine each
-    starts one: the others wait, and take the place of the first when that has ended."""
+    """Return the number for a new relay shard, or refuse or defer it if that is taken.
+
+    Each launcher on a machine starts a relay. The extra ones stand by until the first exits.
+    """
     for other in members.relays.members.values():
         there, same = other.hello, other.machine == (hello.machine or hello.host)
         if same and other.closed is None and (there.world or 1) != (hello.world or 1):
@@ -106,7 +115,7 @@ def _relay(members: Membership, hello: Hello) -> Place:
         return number
     there = holder.hello
     text = f"{there.host} has a relay already, pid {there.pid}"
-    refusal = Refusal(text, "one relay serves all workers of a machine: end one of the two")
+    refusal = Refusal(text, "one relay serves all workers of a machine: stop one of the two")
     return Doubt(refusal, bool(hello.launcher)) if holder.closed is None else None
 
 
@@ -119,7 +128,7 @@ def refuse_protocol(hello: Hello) -> Refusal | None:
 
 
 def malformed(hello: Hello) -> Refusal | None:
-    """The refusal of a Hello that no coordinator takes."""
+    """Return a refusal if a Hello has the wrong protocol version or invalid fields, else None."""
     if refusal := refuse_protocol(hello):
         return refusal
     if hello.role not in (SERVER, WORKER, RELAY):
@@ -127,7 +136,7 @@ def malformed(hello: Hello) -> Refusal | None:
     shard, shards = hello.rank or 0, hello.world or 1
     if hello.role == RELAY and not 0 <= shard < shards <= MAX_RELAY_SHARDS:
         hint = f"a relay has up to {MAX_RELAY_SHARDS} shards, numbered from 0"
-        return Refusal(f"relay shard {shard} of {shards}", hint)
+        return Refusal(f"relay shard {shard} of {shards} is out of range", hint)
     texts = (
         hello.job,
         hello.host,
@@ -163,7 +172,7 @@ def _worker(members: Membership, hello: Hello) -> Place:
         return _closed_to(members, hello)
     if hello.rank is None:
         if members.places and hello.world is None:
-            return None  # it waits for a running job, and takes no place at the start
+            return None  # it waits to join the job once that is running
         free = set(range(members.size)) - members.workers.keys()
         return min(free) if free else _full(members)
     holder = members.workers.get(hello.rank)
@@ -173,14 +182,17 @@ def _worker(members: Membership, hello: Hello) -> Place:
 
 
 def _is_other_run(members: Membership, hello: Hello) -> bool:
-    """Return whether a worker belongs to another start of a job with the same name."""
+    """Return whether a worker belongs to another launch of a job with the same name."""
     joins = members.places and (members.sealed or (hello.rank is None and hello.world is None))
     return hello.job == members.job and hello.run != members.run and bool(hello.run or not joins)
 
 
 def comes_back(members: Membership, hello: Hello) -> bool:
-    """Whether a process is restarted for a job that is over: it replaces a failed one, or joins
-    without a rank, and its launcher had workers in the last job and has none in this one."""
+    """Return whether a worker was restarted for an elastic job that has already ended.
+
+    That is the case if it is a restart or has no rank, and its launcher had workers in the previous
+    job but has none in this one.
+    """
     back = hello.restart > 0 or (hello.rank is None and hello.world is None)
     others = {member.hello.launcher for member in members.workers.values()}
     return members.places > 0 and back and hello.launcher in members.over.keys() - others
@@ -203,8 +215,8 @@ def _wrong(members: Membership, hello: Hello) -> Refusal | None:
         return Refusal(text, hint) if outside else None
     if hello.world is not None and hello.world != size:
         return Refusal(
-            f"this process was told a world size of {hello.world}, "
-            f"the coordinator expects {size} workers",
+            f"this process has a world size of {hello.world}, the coordinator expects "
+            f"{size} workers",
             f"start {size} {IN_ALL}, or the coordinator with --workers {hello.world}",
         )
     if hello.rank is not None and not 0 <= hello.rank < size:
@@ -216,13 +228,14 @@ def _wrong(members: Membership, hello: Hello) -> Refusal | None:
 
 
 def _agree(one: str, other: str) -> bool:
-    """Whether two workers can have these values of ``local``. "" is auto: with a relay or without,
-    but never a group, whose workers make calls that the others do not."""
+    """Return whether two workers' ``local`` settings are compatible. "" (auto) is compatible with
+    anything but "group", whose workers make additional collective calls.
+    """
     return one == other or ("" in (one, other) and "group" not in (one, other))
 
 
 def _closed_to(members: Membership, hello: Hello) -> Place:
-    """The place of a worker in a running job, or a refusal; None if the job may be ending."""
+    """Decide on a worker that arrives during a job: a rank, a refusal, or None to defer."""
     alive = any(m.present and m.closed is None for m in members.workers.values())
     if members.ending or not alive:
         return None
@@ -237,7 +250,7 @@ def _closed_to(members: Membership, hello: Hello) -> Place:
         return Doubt(
             Refusal(
                 f"busy with job {members.job!r}, {here} of {members.size} workers",
-                "wait for its end, or start another coordinator",
+                "wait for it to finish, or start another coordinator",
             )
         )
     holder = None if hello.rank is None else members.workers.get(hello.rank)
@@ -258,19 +271,19 @@ def _refuse_other_run(members: Membership) -> Doubt:
         f"rank {first.rank} is taken by pid {first.hello.pid} on {first.hello.host}"
     )
     join = ", add workers to it with gradsum launch --join" if members.places else ""
-    hint = f"wait for its end{join}, or run both jobs on a coordinator with --jobs"
+    hint = f"wait for it to finish{join}, or run both jobs on a coordinator with --jobs"
     return Doubt(Refusal(text, hint))
 
 
 def _has_left(members: Membership, hello: Hello) -> bool:
-    """Whether this same process was in the job and has left it, to begin another one."""
+    """Return whether this same process was a worker of the current job and has left it."""
     process = (hello.host, hello.machine, hello.pid)
     left = (m.hello for m in members.workers.values() if m.state is State.LEFT)
     return any((before.host, before.machine, before.pid) == process for before in left)
 
 
 def _free_place(members: Membership, hello: Hello) -> Place:
-    """A place in a running elastic job."""
+    """Return a free rank in a running elastic job, a refusal, or None to decide later."""
     taken = {rank for rank, member in members.workers.items() if member.present}
     if hello.rank is None:
         free = set(range(members.places)) - taken

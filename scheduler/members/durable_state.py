@@ -1,9 +1,10 @@
 """The coordinator's durable state, as snapshot records that replace one another.
 
-- A record describes a state, not an event, and the latest one counts. The exception is ``Named``:
-  registrations add up, and their order is the order of the keys.
-- Taking the records of ``records()`` gives an equal state: a journal can be compacted at any time.
+- A record describes a state, not an event, and the latest one wins. The exception is ``Named``:
+  registrations accumulate, and their order is the order of the keys.
+- Replaying ``records()`` gives an equal state: a journal can be compacted at any time.
 - Incarnations, epochs and fence numbers are never reused (I2, E1), even when a job is forgotten.
+- The class names of records are stored in the journal and must not change.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from gradsum.scheduler.members.member import SERVER
 
 
 class Service(NamedTuple):
-    """The coordinator: its id (E9), its numbers of members, and the process that holds it."""
+    """Journal record of the coordinator's ID (E9), the job size, and the lock holder."""
 
     coordinator: str
     workers: int
@@ -28,7 +29,7 @@ class Service(NamedTuple):
 
 
 class Highest(NamedTuple):
-    """The highest numbers used so far."""
+    """Journal record of the highest incarnation, epoch and fence number used so far."""
 
     incarnation: int
     epoch: int
@@ -36,8 +37,11 @@ class Highest(NamedTuple):
 
 
 class Seat(NamedTuple):
-    """A member and its state; a server's rank is its index. ``state`` "" frees the place; late: the
-    member joined the running job."""
+    """Journal record of one member.
+
+    A server's ``rank`` is its index. An empty ``state`` removes the member, and ``late`` means that
+    it joined a running job.
+    """
 
     role: str
     rank: int
@@ -49,8 +53,11 @@ class Seat(NamedTuple):
 
 
 class Named(NamedTuple):
-    """A registration. ``specs`` are the new entries of the table, from ``start`` on; ``keys`` are
-    those of all names in the order of the request (I1)."""
+    """Journal record of a tensor registration.
+
+    ``specs`` are the new table entries from index ``start`` on, and ``keys`` are the keys of all
+    requested names in order (I1).
+    """
 
     rank: int
     incarnation: int
@@ -64,14 +71,14 @@ class Named(NamedTuple):
 
 
 class Equal(NamedTuple):
-    """The number of turns in which all ranks registered the same names for a group."""
+    """Journal record of how many registrations of a group have matched on all ranks."""
 
     group: str
     turns: int
 
 
 class Taught(NamedTuple):
-    """The merged hook reports of a group: firings (V4) and completion order (E8)."""
+    """Journal record of a group's merged gradient hook counts (V4) and order (E8)."""
 
     group: str
     counts: dict[int, int]
@@ -79,7 +86,7 @@ class Taught(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The result of a complete gather, which a rank may still request."""
+    """Journal record of a completed gather, whose result a rank may still request."""
 
     tag: str
     turn: int
@@ -97,7 +104,7 @@ Place = tuple[str, int]
 
 @dataclass(slots=True)
 class DurableState:
-    """The latest record of each kind, and all registrations."""
+    """The coordinator state that results from replaying a journal."""
 
     service: Service | None = None
     highest: Highest = Highest(0, 0, 0)
@@ -111,7 +118,7 @@ class DurableState:
     answers: dict[str, Answer] = field(default_factory=dict)
 
     def take(self, record: Any) -> None:
-        """Apply one record."""
+        """Apply one journal record to the state."""
         match record:
             case Service():
                 self.service = record
@@ -149,7 +156,7 @@ class DurableState:
         self.highest = Highest(*map(max, self.highest, numbers))
 
     def records(self) -> list[Any]:
-        """Records that give an equal state when they are taken in order."""
+        """Return a compact list of journal records that reproduces this state."""
         single = (self.service, self.highest, self.ended, self.plan, self.fence)
         many = (self.seats, self.taught, self.answers)
         found: list[Any] = [record for record in single if record is not None]

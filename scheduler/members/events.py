@@ -20,29 +20,29 @@ class Received(NamedTuple):
 
 
 class Disconnected(NamedTuple):
-    """The connection of this routing id is closed."""
+    """Event: the connection with this routing ID was closed."""
 
     peer: bytes
 
 
 class Tick(NamedTuple):
-    """A deadline has passed."""
+    """Event: the core's next deadline has passed."""
 
 
 class Stop(NamedTuple):
-    """This process has to end; ``reason`` names the signal."""
+    """Event: the coordinator must shut down. ``reason`` names the signal."""
 
     reason: str
 
 
 class Unkept(NamedTuple):
-    """The journal cannot be written, and why; "": it can be written again."""
+    """Event: writing the journal failed with ``cause``, or works again if that is empty."""
 
     cause: str
 
 
 class TurnedAway(NamedTuple):
-    """The number of connections that were refused for lack of a valid key."""
+    """Event: the total number of connections refused for an invalid key has changed."""
 
     connections: int
 
@@ -77,7 +77,7 @@ class Junk(NamedTuple):
 
 
 class JobOver(NamedTuple):
-    """The job has ended; the coordinator can take the next one."""
+    """Action: report that the job has ended and the coordinator is free for the next one."""
 
     failed: bool
 

@@ -1,7 +1,7 @@
 """Gather, barrier and join: collect one value from every rank and send all values to all of them.
 
-- A gather is identified by (tag, turn). It is complete when every rank that has not joined (E7) has
-  sent its value.
+- A gather is identified by (tag, turn). It is complete when every rank that has not exhausted its
+  data (E7) has sent its value.
 - If a rank leaves without sending, the gather fails for all ranks that wait.
 - The last result of a tag is kept, since any rank may have missed it. A rank that sends turn t+1
   has received turn t.
@@ -20,20 +20,23 @@ from gradsum.ranges import format_ranges
 
 KEEP: Final = 64  # results kept over all tags; each is at most one control message
 
-MAX_ERROR: Final = 8192  # characters of each text of an error
+MAX_ERROR: Final = 8192  # maximum characters per field of an error
 
 Letters = list[tuple[int, Gathered | Failed]]
 
 
 def failed(req: int, error: GradsumError) -> Failed:
-    """The message that raises ``error`` in the receiver. Its texts are cut: they may quote what a
-    member has sent, and control messages have a size limit."""
+    """Return the message that raises ``error`` in the receiver.
+
+    Strings are truncated, because they may quote a member's input and control messages have a size
+    limit.
+    """
     texts = (error.message, error.peer or "", error.tensor or "", error.hint or "")
     return Failed(req, type(error).__name__, *(text[:MAX_ERROR] for text in texts))
 
 
 def who_left(left: Set[int], doing: str) -> PeerLost:
-    """The error of an operation that cannot complete because these ranks have left."""
+    """Return the error of an operation that cannot complete because these ranks have left."""
     ranks = f"rank{'s' if len(left) > 1 else ''} {format_ranges(left)}"
     return PeerLost(
         f"{ranks} {'have' if len(left) > 1 else 'has'} left the job; {doing} cannot complete",
@@ -43,7 +46,7 @@ def who_left(left: Set[int], doing: str) -> PeerLost:
 
 
 class Gathers:
-    """All gathers of a job. Answers are returned as letters: (rank, message)."""
+    """The pending and recent all-gathers of a job. Replies are returned as (rank, message)."""
 
     __slots__ = ("_answers", "_done", "_due", "_open")
 
@@ -54,21 +57,24 @@ class Gathers:
         self._answers: OrderedDict[tuple[str, int], dict[int, bytes]] = OrderedDict()
 
     def add(self, rank: int, message: Gather, needed: Set[int], left: Set[int]) -> Letters:
-        """Take a rank's value; ``needed`` are the ranks that have neither left nor joined."""
+        """Add a rank's value to a gather, and return the replies once all ``needed`` have sent."""
         place = (message.tag, message.turn)
         if place in self._answers:
             return [(rank, Gathered(message.req, self._answers[place]))]
         if message.turn <= self._done.get(message.tag, -1):
             return []
         if len(message.value) > MAX_GATHER:
-            text = f"value of {len(message.value)} bytes for {message.tag!r}, limit {MAX_GATHER}"
+            text = (
+                f"the value for gather {message.tag!r} has {len(message.value)} bytes, limit "
+                f"{MAX_GATHER}"
+            )
             hint = "broadcast large objects as tensors"
             return [(rank, failed(message.req, ProtocolError(text, hint=hint)))]
         self._open.setdefault(place, {})[rank] = message
         return self._settle(place, needed, left)
 
     def settle(self, needed: Set[int], left: Set[int]) -> Letters:
-        """Answer the gathers that a rank's leaving or joining has completed or made impossible."""
+        """Return replies for the gathers that a membership change has completed or failed."""
         letters: Letters = []
         for place in list(self._open):
             letters += self._settle(place, needed, left)
@@ -76,17 +82,19 @@ class Gathers:
 
     @property
     def answers(self) -> Mapping[tuple[str, int], dict[int, bytes]]:
-        """The latest answers by tag and turn."""
+        """The results of recent gathers, by tag and sequence number."""
         return self._answers
 
     def restore(self, tag: str, turn: int, values: dict[int, bytes]) -> None:
-        """Restore a result from before the coordinator was restarted."""
+        """Restore the result of a gather from the journal."""
         self._done[tag] = turn
         self._answers[tag, turn] = values
 
     def stalled(self, needed: Set[int], now: float, every: float) -> list[tuple[list[int], str]]:
-        """Gathers that have waited for another ``every`` seconds: the ranks that wait, and a text
-        that names the missing ones. Called at every event."""
+        """Return (waiting ranks, warning) for each gather stalled for another ``every`` seconds.
+
+        Call this on every event: it also starts the timers.
+        """
         self._due = {place: self._due.get(place, now + every) for place in self._open}
         found = []
         for place, due in self._due.items():
@@ -98,7 +106,7 @@ class Gathers:
         return found
 
     def waiting(self, needed: Set[int]) -> dict[str, list[int]]:
-        """Open gathers and their missing ranks, for the status."""
+        """Return the missing ranks of each pending gather, by tag."""
         return {tag: sorted(needed - sent.keys()) for (tag, _), sent in self._open.items()}
 
     def _settle(self, place: tuple[str, int], needed: Set[int], left: Set[int]) -> Letters:
@@ -130,7 +138,7 @@ class Gathers:
 
 
 class Joins:
-    """Ranks that have no more data, in the order of joining (E7)."""
+    """The ranks that have exhausted their data and called ``join()``, in call order (E7)."""
 
     __slots__ = ("_requests",)
 
@@ -138,11 +146,11 @@ class Joins:
         self._requests: dict[int, int] = {}
 
     def add(self, rank: int, req: int) -> None:
-        """A rank joins; a repeated request keeps its place in the order."""
+        """Record a rank's ``join()`` call. A retry keeps its original position."""
         self._requests[rank] = req
 
     def settle(self, needed: Set[int]) -> list[tuple[int, Gathered]]:
-        """Answer all requests, naming the last rank to join, once no rank is at work."""
+        """Return the replies to ``join()``, naming its last caller, once all have called it."""
         if needed or not self._requests:
             return []
         last = {list(self._requests)[-1]: b"last"}

@@ -1,4 +1,4 @@
-"""Configuration of a coordinator: number of members, slicing, time limits.
+"""Configuration of a coordinator: number of members, slicing, timeouts.
 
 Nothing here changes while the coordinator runs. Times are in seconds, sizes in bytes.
 """
@@ -18,21 +18,22 @@ from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import Setting
 from gradsum.settings.table import Settings
 
-BEATS: Final = 600  # heartbeats of all members in a second: they take less than a tenth of a core
+BEATS: Final = 600  # target for total heartbeats per second, which costs under 10% of a core
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """``max_job_bytes`` 0: three quarters of the servers' memory."""
+    """A coordinator's job settings. ``max_job_bytes=0`` means 75% of the servers' memory."""
 
     workers: int
     servers: int
     min_workers: int = 0  # an elastic job continues with at least this many workers; 0: not elastic
-    max_workers: int = 0  # most workers of an elastic job; 0: as many as at the start
+    max_workers: int = 0  # maximum for an elastic job; 0 means the initial number
     slice_bytes: int = START
     auto_slices: bool = False  # the slice size follows the measured links
     tune: bool = False  # search for the best slice size, window and packing while the job runs
-    learnt: Mapping[str, Setting] = field(default_factory=dict)  # by fingerprint: first to be tried
+    # saved tuning results, by fingerprint
+    learnt: Mapping[str, Setting] = field(default_factory=dict)
     pack_bytes: int = 1 << 20
     deterministic: bool = False
     heartbeat: float = 0.5
@@ -49,7 +50,7 @@ class Config:
     fence_limit: float = 30.0  # s that ranks at a fence wait for the others
     replacement: float = 30.0  # s that a job without servers waits for a new one
     share: float = 1.0  # weight of the job on links that its servers share with those of other jobs
-    one_job: bool = False  # in a service of several jobs, which has a core for each
+    one_job: bool = False  # the core serves only one job, as part of a multi-job service
 
     @property
     def elastic(self) -> bool:
@@ -58,19 +59,21 @@ class Config:
 
     @property
     def places(self) -> int:
-        """The most workers that a job can have."""
+        """The maximum number of workers in the job."""
         return max(self.workers, self.max_workers if self.elastic else 0)
 
     @property
     def beat(self) -> float:
-        """Seconds between two heartbeats of a member; large jobs have fewer."""
+        """The heartbeat interval in seconds, which is longer in large jobs."""
         many = (self.places + self.servers) / BEATS
         return max(self.heartbeat, min(many, self.lease / 3))
 
     @property
     def tick(self) -> float:
-        """Seconds between two checks for silent members and due repeats, and in large jobs for what
-        follows from heartbeats."""
+        """Seconds between checks for timeouts and resends.
+
+        Large jobs also act on heartbeats only at this interval.
+        """
         return max(0.25, self.beat / 2)
 
     @property
@@ -96,22 +99,27 @@ def config_of(
     elastic: tuple[int, int] = (0, 0),
     learnt: Mapping[str, TuneRecord] = MappingProxyType({}),
 ) -> Config:
-    """The configuration from the settings; ConfigError for invalid numbers of members.
+    """Build a coordinator's configuration, or raise ConfigError for invalid member counts.
 
-    elastic: least and most workers of an elastic job. A least of 0 means fixed membership, a most
-    of 0 the number of workers at the start. learnt: tuning results of earlier jobs.
+    ``elastic`` is the minimum and maximum number of workers. A minimum of 0 means fixed membership,
+    and a maximum of 0 means the initial number. ``learnt`` holds earlier jobs' tuning results.
     """
     least, most = elastic
     if not 0 <= least <= workers:
-        raise ConfigError(f"--min-workers {least}", hint=f"from 1 to --workers, {workers}")
+        raise ConfigError(
+            f"--min-workers {least} is out of range",
+            hint=f"it must be from 1 to --workers ({workers})",
+        )
     if most and (not least or most < workers):
-        hint = f"with --min-workers, and at least --workers, {workers}"
-        raise ConfigError(f"--max-workers {most}", hint=hint)
+        hint = f"it requires --min-workers and must be at least --workers ({workers})"
+        raise ConfigError(f"--max-workers {most} is invalid", hint=hint)
     for name, value in (("workers", workers), ("servers", servers)):
         if value < 1:
-            raise ConfigError(f"--{name} {value}", hint=f"a job has at least one of its {name}")
+            raise ConfigError(f"--{name} {value} is out of range", hint="it must be at least 1")
         if value > MAX_RANKS:
-            raise ConfigError(f"--{name} {value}", hint=f"at most {MAX_RANKS}")
+            raise ConfigError(
+                f"--{name} {value} is out of range", hint=f"it must be at most {MAX_RANKS}"
+            )
     fixed = SCHEDULES[settings.schedule].slice_bytes
     return Config(
         workers=workers,

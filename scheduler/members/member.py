@@ -23,9 +23,9 @@ MAX_INFO: Final = 2048  # bytes of a member's counters
 
 
 class State(enum.Enum):
-    """Whether a process takes part in the job."""
+    """The membership state of a process in its job."""
 
-    COMING = "coming"  # said hello to a running job, and is in none of its plans yet
+    COMING = "coming"  # registered with a running job, but not in its plan yet
     HERE = "here"
     JOINED = "joined"  # has no more data (E7); still a member
     LEFT = "left"
@@ -37,8 +37,10 @@ TAKING_PART: Final = (State.HERE, State.JOINED)
 
 @dataclass(slots=True)
 class Member:
-    """One process that said Hello. For a server ``rank`` is its index, for a relay the number of
-    its machine."""
+    """A registered worker, server or relay.
+
+    For a server ``rank`` is its index, and for a relay it is the number of its machine.
+    """
 
     hello: Hello
     rank: int
@@ -48,9 +50,9 @@ class Member:
     heard: float
     state: State = State.HERE
     closed: float | None = None  # when its connection closed; None: it is open
-    alive: float = -math.inf  # when its pulse last answered since it fell silent
+    alive: float = -math.inf  # last reply to a liveness probe during its current silence
     back: float = -math.inf  # when it last resumed after a silence
-    told: str = ""  # what the log says about its silence: "silent" or "busy"
+    told: str = ""  # the last warning logged about it: "silent" or "busy"
     proven: bool = False  # it has its token: a Hello without the token comes from another process
     ready: bool = False  # COMING, and waits for the next fence
     step: int = 0
@@ -61,7 +63,7 @@ class Member:
     info: dict[str, Any] = field(default_factory=dict)
 
     def beat(self, message: Heartbeat) -> None:
-        """Keep the counters of a heartbeat, for the status."""
+        """Store a heartbeat's counters and update the member's step time."""
         self.step, self.epoch, self.table = message.step, message.epoch, message.table
         before = self.pace
         self.idle, self.info = message.idle, message.info
@@ -71,32 +73,32 @@ class Member:
 
     @property
     def counters(self) -> dict[str, Any]:
-        """What the status shows of its counters."""
+        """The member's heartbeat counters, or an empty dict if they are too large to report."""
         return self.info if _small(self.info) else {}
 
     @property
     def uplink(self) -> float:
-        """Measured rate of its link in bytes/s, 0 while unknown."""
+        """The member's measured outgoing bandwidth in bytes/s, or 0 if unknown."""
         return self._rate("uplink")
 
     @property
     def capacity(self) -> float:
-        """The best rate of its link in bytes/s, when no receiver held it back; 0 while unknown."""
+        """The member's peak bandwidth in bytes/s without backpressure, or 0 if unknown."""
         return self._rate("capacity")
 
     @property
     def work(self) -> float:
-        """Seconds that a frame keeps its thread busy, whatever the frame's size."""
+        """The member's fixed processing time per frame, in seconds."""
         return self._rate("work") or DEFAULT_FRAME_SECONDS
 
     @property
     def waited(self) -> float:
-        """Seconds for which its training threads have waited for sums."""
+        """Total seconds that the member's training threads have waited for sums."""
         return self._rate("waited")
 
     @property
     def load(self) -> float:
-        """The part of its machine's processor time that is in use; 0 while unknown."""
+        """CPU utilization of the member's machine from 0 to 1, or 0 if unknown."""
         return min(self._rate("load"), 1.0)
 
     def _rate(self, name: str) -> float:
@@ -105,7 +107,7 @@ class Member:
 
     @property
     def pace(self) -> tuple[int, float] | None:
-        """The number of its last fence point, and when it passed that by its own clock."""
+        """The worker's latest step number and its timestamp on the worker's clock, or None."""
         match self.info.get("passed"):
             case (int(step), float(at)) if step > 0 and math.isfinite(at):
                 return step, at
@@ -123,27 +125,27 @@ class Member:
 
     @property
     def busy(self) -> bool:
-        """Whether it is silent while its process is alive."""
+        """Whether the member has stopped sending heartbeats but still answers liveness probes."""
         return self.alive > self.heard
 
     @property
     def machine(self) -> str:
-        """An id that members on the same machine share: no link lies between them."""
+        """The ID of the machine on which the member runs."""
         return self.hello.machine or self.hello.host
 
     @property
     def present(self) -> bool:
-        """Neither left nor lost."""
+        """Whether the member is still in the job, having neither left nor been lost."""
         return self.state not in (State.LEFT, State.LOST)
 
     @property
     def name(self) -> str:
-        """Short name, as in ``peer`` of errors."""
+        """The member's short name, such as "worker 3", as used in the ``peer`` of errors."""
         return f"{self.hello.role} {self.rank}"
 
     @property
     def title(self) -> str:
-        """Name with host, process and, for a server, its address."""
+        """The member's name for logs, with host, pid and, for a server, address."""
         where = f"{self.hello.host}:pid {self.hello.pid}"
         if self.is_worker:
             return f"worker rank {self.rank} ({where})"
@@ -151,12 +153,14 @@ class Member:
 
 
 def _small(info: dict[str, Any]) -> bool:
-    """Whether counters are small enough for a status reply with many members."""
+    """Return whether counters are small enough for a status reply with many members."""
     return _shallow(info, 4) and len(pack(info)) <= MAX_INFO
 
 
 def _shallow(value: Any, levels: int) -> bool:
-    """Whether a value is at most ``levels`` deep: msgpack reads deeper values than it can write."""
+    """Return whether a value is at most ``levels`` deep: msgpack reads deeper values than it can
+    write.
+    """
     if isinstance(value, dict):
         return levels > 0 and all(_shallow(item, levels - 1) for item in value.values())
     return not isinstance(value, tuple) or (

@@ -1,11 +1,11 @@
-"""Membership: places, reconnects, departures, and the list of missing members.
+"""Membership: ranks, reconnects, departures, and the list of missing members.
 
 - A member is bound to its routing id at Hello, and after a reconnect by its token.
 - Incarnations always increase (I2).
-- The job id of the first worker opens a job. Until the first plan is in force (``sealed``) places
-  can be freed and taken again.
-- A running job takes new servers, each in a new place. It takes new workers only if it is elastic
-  and a place is free.
+- The job id of the first worker opens a job. Until the first plan is active (``sealed``), ranks can
+  be freed and taken again.
+- A running job takes new servers, each with a new index. It takes new workers only if it is elastic
+  and a rank is free.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ if TYPE_CHECKING:
     from gradsum.scheduler.members.durable_state import Seat
 
 FEW: Final = 64
-"""Workers up to which everything is looked at after every event. In larger jobs that would take all
-of the coordinator's time."""
+"""Maximum workers for which the job is reevaluated after every heartbeat.
+
+In larger jobs that would saturate the coordinator.
+"""
 
 
 class Membership:
-    """The members of the coordinator's one job. Servers stay from job to job."""
+    """The workers, servers and relays of the current job. Servers persist across jobs."""
 
     __slots__ = (
         "_incarnation",
@@ -57,8 +59,10 @@ class Membership:
     def __init__(
         self, workers: int, servers: int, make_token: Callable[[], bytes], places: int = 0
     ) -> None:
-        """workers, servers: members that a job needs to start; places: the most workers of an
-        elastic job, 0 for fixed membership."""
+        """Create an empty membership for a job that needs ``workers`` and ``servers`` to start.
+
+        ``places`` is the maximum number of workers of an elastic job, or 0 for fixed membership.
+        """
         self.size = workers
         self.places = places
         self.server_count = servers
@@ -71,7 +75,7 @@ class Membership:
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
         self.relays = Relays()
-        self.departed: dict[bytes, int] = {}  # by routing id: workers of the last job that may go
+        self.departed: dict[bytes, int] = {}  # by routing ID: previous job's ranks that may exit
         self.evicted = dict.fromkeys(ROLES, 0)  # lost members of all jobs
         self.over: dict[str, bool] = {}  # launchers of the last job, and whether it failed
         self._make_token = make_token
@@ -81,20 +85,20 @@ class Membership:
         self._tokens: dict[bytes, Member] = {}
 
     def by_peer(self, peer: bytes) -> Member | None:
-        """The member that is bound to a routing id."""
+        """Return the member that is bound to a routing id."""
         return self._peers.get(peer)
 
     def holds(self, token: bytes) -> bool:
-        """Whether a member has this token."""
+        """Return whether a member has this token."""
         return token in self._tokens
 
     def everyone(self) -> Iterator[Member]:
-        """All present members, workers first."""
+        """Yield all current members, workers first."""
         for group in (self.workers, self.servers, self.relays.members):
             yield from [member for member in group.values() if member.present]
 
     def _closed(self) -> list[Member]:
-        """Present members whose connection has closed."""
+        """Return the current members whose connection has closed."""
         groups = (self.workers, self.servers, self.relays.members)
         return [
             member
@@ -104,23 +108,26 @@ class Membership:
         ]
 
     def ranks(self, *states: State) -> set[int]:
-        """Ranks of the workers in these states."""
+        """Return the ranks of the workers that are in any of ``states``."""
         return {rank for rank, member in self.workers.items() if member.state in states}
 
     @property
     def at_work(self) -> set[int]:
-        """Ranks that push gradients: neither joined nor gone."""
+        """The ranks that are still training: in the plan and not out of data."""
         return self.ranks(State.HERE)
 
     @property
     def active(self) -> set[int]:
-        """Ranks that operations wait for: those at work, or once all have joined, all of them. What
-        follows a join, such as broadcasting the final weights, needs every rank again."""
+        """The ranks that collectives wait for.
+
+        These are the ranks still training or, once all have exhausted their data, all of them: what
+        follows ``join()``, such as broadcasting the final weights, needs every rank.
+        """
         return self.at_work or self.ranks(State.JOINED)
 
     @property
     def complete(self) -> bool:
-        """All places are taken by members whose connection is open."""
+        """Whether all workers, servers and relays needed to start the job are connected."""
         if len(self.workers) != self.size or len(self.servers) < self.server_count:
             return False
         return not self._closed() and next(self.relays.lacking(self.workers.values()), None) is None
@@ -137,7 +144,7 @@ class Membership:
         return len({member.machine for member in self.everyone()}) == 1
 
     def rebind(self, token: bytes, peer: bytes) -> Member | None:
-        """Bind the holder of a token to a new routing id: it has reconnected."""
+        """Bind a reconnected member to its new routing ID. Return None for an unknown token."""
         member = self._tokens.get(token) if token else None
         if member is None or not member.present:
             return None
@@ -147,11 +154,12 @@ class Membership:
         return member
 
     def known(self, peer: bytes, hello: Hello) -> Member | None:
-        """The member that repeats its Hello: same connection, same token, or the same process if
-        its Welcome was lost.
+        """Return the existing member that resent this Hello, or None.
 
-        A member that has its token sends it: after a reboot another process may have the same
-        host, pid and rank."""
+        It is matched by connection or token, or by process identity if its Welcome was lost. A
+        member known to have its token must send it, since after a reboot another process may have
+        the same host, pid and rank.
+        """
         member = self._peers.get(peer) or self._tokens.get(hello.token)
         if member is not None:
             return member if member.present and member.hello.role == hello.role else None
@@ -172,7 +180,7 @@ class Membership:
         return None
 
     def enter(self, place: int, peer: bytes, hello: Hello, now: float) -> Member:
-        """Register a new member in a free place."""
+        """Register and return a new member with the rank or index ``place``."""
         self._incarnation += 1
         if hello.role == WORKER and self.sealed:  # keep the run ID in the journal, whoever leaves
             hello = hello._replace(run=self.run)
@@ -193,13 +201,13 @@ class Membership:
 
     @property
     def server_place(self) -> int:
-        """The place of the next server. While a job runs no place is reused."""
+        """The index for the next server. Indices are not reused while a job runs."""
         if self.sealed:
             return self._next_server
         return next(place for place in range(len(self.servers) + 1) if place not in self.servers)
 
     def close_ranks(self) -> list[Member]:
-        """Before a job begins: renumber the servers from 0; returns those that moved."""
+        """Renumber the servers consecutively from 0, and return those whose index changed."""
         standing = [server for _, server in sorted(self.servers.items())]
         moved = [server for place, server in enumerate(standing) if server.rank != place]
         for place, server in enumerate(standing):
@@ -209,7 +217,7 @@ class Membership:
         return moved
 
     def let_in(self) -> list[tuple[int, int]]:
-        """Admit the workers that wait to join; returns ranks and incarnations."""
+        """Admit the workers that are ready to join, and return their ranks and incarnations."""
         found = []
         for rank, member in sorted(self.workers.items()):
             if member.state is State.COMING and member.ready:
@@ -218,7 +226,7 @@ class Membership:
         return found
 
     def close(self, peer: bytes, now: float) -> Member | None:
-        """A connection has closed; returns its member if it is present."""
+        """Record that a connection closed, and return its member if that is still in the job."""
         self.departed.pop(peer, None)
         member = self._peers.get(peer)
         if member is None:
@@ -231,7 +239,7 @@ class Membership:
         return member
 
     def depart(self, member: Member, state: State) -> None:
-        """A member has left or is lost. Workers of a running job keep their place."""
+        """Mark a member as left or lost. Workers of a running job stay in the member list."""
         member.state = state
         self._tokens.pop(member.token, None)
         if member.is_worker and self.sealed:
@@ -252,9 +260,10 @@ class Membership:
         return self.workers if member.is_worker else self.servers
 
     def restore(self, seat: Seat, closed: float, now: float, *, proven: bool) -> None:
-        """Add a member from the journal; it has no routing id until it sends its token.
+        """Add a member from the journal, without a routing ID until it reconnects.
 
-        proven: its job runs, so it has its token."""
+        ``proven`` means that its job is running, so it must have received its token.
+        """
         state = State(seat.state)
         member = Member(
             seat.hello,
@@ -284,11 +293,11 @@ class Membership:
 
     @property
     def outdated(self) -> list[Member]:
-        """Present members of another protocol, from the journal of an earlier release."""
+        """The members restored from an older release's journal that use another protocol."""
         return [self._tokens[token] for token in self._outdated if token in self._tokens]
 
     def resume(self, incarnation: int, places: int) -> None:
-        """Continue the numbering. places: the number of servers in the running job's plan."""
+        """Restore the last incarnation number and the next server index after a restart."""
         self._incarnation, self._next_server = incarnation, places
 
     def reset(self, *, failed: bool) -> None:
@@ -314,7 +323,7 @@ class Membership:
         self.job, self.sealed, self.ending = None, False, False
 
     def missing(self) -> str:
-        """Missing and present members: ``1 of 2 servers and for worker rank 1; here: ...``."""
+        """Describe who is missing and present: ``1 of 2 servers and for worker rank 1; ...``."""
         parts = []
         servers = self.server_count - len(self.servers)
         if servers > 0:

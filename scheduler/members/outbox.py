@@ -21,30 +21,30 @@ class Outbox:
         self._actions: list[Action] = []
 
     def take(self) -> list[Action]:
-        """All actions since the last call."""
+        """Return and clear the queued actions."""
         actions, self._actions = self._actions, []
         return actions
 
     def add(self, action: Action) -> None:
-        """Add any other action."""
+        """Queue an action for the I/O layer to perform."""
         self._actions.append(action)
 
     def peer(self, peer: bytes, message: Any) -> None:
-        """Send to a routing id, member or not."""
+        """Queue a message for a connection, which need not belong to a member."""
         self._actions.append(Send(peer, message))
 
     def worker(self, rank: int, message: Any) -> None:
-        """Send to one worker."""
+        """Queue a message for the worker with this rank."""
         self._present((self._members.workers[rank],), message)
 
     def workers(self, message: Any, but: Container[int] = ()) -> None:
-        """Send to all workers of the plan, joined ones included."""
+        """Queue a message for all workers in the plan, exhausted or not, except ``but``."""
         group = self._members.workers.items()
         here = (m for r, m in group if r not in but and m.state is not State.COMING)
         self._present(here, message)
 
     def servers(self, message: Any) -> None:
-        """Send to all servers and relays."""
+        """Queue a message for all servers and relays."""
         self._present((m for m in self._members.everyone() if not m.is_worker), message)
 
     def log(self, level: str, text: str, key: str = "") -> None:

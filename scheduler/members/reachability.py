@@ -1,4 +1,4 @@
-"""Reachability: decides from the workers' reports which server or worker has to go (E9). No I/O.
+"""Decides whom to evict when workers report that they cannot reach a server (E9).
 
 A server that more than half of the workers cannot reach is dropped, unless it is the last one.
 Otherwise the workers that cannot reach it are.
@@ -16,8 +16,10 @@ LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so 
 
 
 class Cut(NamedTuple):
-    """A server, and the workers and relays that cannot reach it. server_goes: drop the server, not
-    them."""
+    """A network partition between a server and some workers or relays.
+
+    If ``server_goes``, the server is evicted instead of them.
+    """
 
     server: int
     members: tuple[Member, ...]
@@ -25,7 +27,7 @@ class Cut(NamedTuple):
 
 
 def cuts(members: list[Member], servers: dict[int, Member], limit: float, now: float) -> list[Cut]:
-    """Servers that a worker or relay has not heard from for ``limit`` seconds.
+    """Return the servers that a worker or relay has not heard from for ``limit`` seconds.
 
     A member that has been cut off for half of ``limit`` counts too, because reports arrive one
     after another. While a server is busy, and for as long as it was, its links are not blamed.
@@ -44,7 +46,7 @@ def cuts(members: list[Member], servers: dict[int, Member], limit: float, now: f
 
 
 def _silent(member: Member) -> dict[str, Any]:
-    """The servers that a member reports as silent."""
+    """Return the servers that a member reports as silent."""
     silent = member.info.get(SILENT)
     return silent if isinstance(silent, dict) else {}
 

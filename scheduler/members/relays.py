@@ -1,7 +1,7 @@
-"""Relays: which machines have one, and what a plan says of them (L1, L4).
+"""Tracks each machine's relay and builds its plan entries (L1, L4).
 
-Each shard of a machine's relay has a number, which its successor inherits. In a plan each process
-has a place of its own, since workers treat a lost relay as they treat a lost server.
+Each relay shard has a number, which its replacement inherits. Within a plan every relay process has
+its own index, since workers handle a lost relay like a lost server.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RELAYED = "relay"
 
 
 class Relays:
-    """``members``: the present relay shards, by number."""
+    """The relay shards of a job. ``members`` holds the current ones by number."""
 
     __slots__ = ("_numbers", "_vacant", "members")
 
@@ -30,7 +30,7 @@ class Relays:
         self._vacant: dict[int, str] = {}  # machines of shards that the journal has as lost
 
     def number(self, hello: Hello) -> int:
-        """Return the number of a relay shard. It keeps it until the job ends."""
+        """Return a relay shard's number, assigning one if needed. It is stable for the job."""
         machine, _ = seat = _seat(hello)
         if seat not in self._numbers:
             taken = {*self._numbers.values(), *self._vacant}
@@ -45,15 +45,14 @@ class Relays:
         self._numbers[_seat(relay.hello)] = relay.rank
 
     def resume(self, plan: PlanMessage, workers: Mapping[int, Member]) -> None:
-        """Continue a job of an earlier coordinator process: the numbers of lost shards are kept
-        for the next ones on their machines."""
+        """After a coordinator restart, reserve lost shards' numbers for their replacements."""
         for machine in plan.machines:
             for rank in machine.ranks:
                 if rank in workers and machine.number not in self.members:
                     self._vacant[machine.number] = workers[rank].machine
 
     def reset(self) -> None:
-        """The job has ended: only the relays that stay keep their numbers."""
+        """Release the numbers of all relays that are gone, in preparation for the next job."""
         self._numbers = {_seat(relay.hello): number for number, relay in self.members.items()}
         self._vacant.clear()
 
@@ -73,8 +72,10 @@ class Relays:
                 yield f"{which}the relay of {host} (gradsum server --relay)"
 
     def replaced(self, hello: Hello) -> Member | None:
-        """The relay that a new process replaces: the same shard of its machine, if its connection
-        has closed. Its workers wait, so nobody waits for it to reconnect."""
+        """Return the disconnected relay shard that the sender of ``hello`` replaces, or None.
+
+        The old shard gets no time to reconnect, because its workers are blocked.
+        """
         if hello.role != RELAY or hello.token:
             return None
         relay = self.members.get(self._numbers.get(_seat(hello), -1))
@@ -84,7 +85,7 @@ class Relays:
         return None if same else relay
 
     def speakers(self, plan: PlanMessage, workers: Iterable[Member]) -> list[Member]:
-        """Who is connected to the servers: relays, and those of ``workers`` that have none."""
+        """Return the members that push directly to servers: relays, and workers without one."""
         if not plan.machines:
             return list(workers)
         members = {rank for rank, _ in plan.members}
@@ -96,7 +97,7 @@ class Relays:
     def machines(
         self, workers: Iterable[Member], before: Iterable[Machine] = ()
     ) -> tuple[Machine, ...]:
-        """The machines of a plan after a fence. before: those of the plan until then.
+        """Return the relay entries for the next plan, given the current ones in ``before``.
 
         Only relays can push stripes, so each machine uses one shard if a worker has no relay.
         """
@@ -124,13 +125,16 @@ def _seat(hello: Hello) -> tuple[str, int]:
 
 
 def _serves(relay: Member, worker: Member) -> bool:
-    """Whether a worker pushes to a relay. A launcher's relay ends with the launcher, so it serves
-    only workers that ask for one: their launchers have relays, too."""
+    """Return whether ``worker`` pushes to ``relay``.
+
+    A launcher's relay exits with that launcher, so it serves only workers that request a relay,
+    whose own launchers have standby relays.
+    """
     asks = (RELAYED,) if relay.hello.launcher else ("", RELAYED)
     return worker.machine == relay.machine and worker.hello.local in asks
 
 
 def information(relay: Member) -> ServerInfo:
-    """What a plan says of a relay, whatever its place."""
+    """Return a relay's plan entry, with a placeholder index."""
     hello = relay.hello
     return ServerInfo(0, relay.incarnation, hello.data, hello.control, 0.0)

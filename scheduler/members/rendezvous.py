@@ -1,4 +1,4 @@
-"""Rendezvous: members wait here until the job is complete, others until they can be admitted.
+"""Rendezvous: registers processes and waits until the job has all its members.
 
 - A waiting process is told at once, and again every two seconds in case the message is lost, which
   members are missing.
@@ -19,11 +19,11 @@ from gradsum.scheduler.members.member import RELAY, SERVER, Member, State
 from gradsum.scheduler.members.membership import FEW, Membership
 from gradsum.scheduler.members.outbox import Outbox
 
-MAX_LATER: Final = 4096  # processes that wait to be admitted
+MAX_LATER: Final = 4096  # maximum processes awaiting admission
 
 
 class Rendezvous:
-    """Announces missing members before a job runs, and keeps Hellos that are decided later."""
+    """Registers processes, reports missing members, and holds deferred admissions."""
 
     __slots__ = (
         "_config",
@@ -51,29 +51,29 @@ class Rendezvous:
         self._deadline = 0.0
 
     def open(self, now: float) -> None:
-        """A job starts to wait for its members."""
+        """Start the timeout within which all members of a job must register."""
         self._deadline = now + self._config.start_timeout
         self._repeat = now
         self._last = ""
 
     @property
     def text(self) -> str:
-        """The missing and the present members."""
+        """A message that lists the missing and the present members."""
         return f"waiting for {self._members.missing()}"
 
     def _recent_text(self, now: float) -> str:
-        """The same. In a large job, where it takes long and changes all the time, for a second."""
+        """Return the list of missing members, cached for a second in large jobs."""
         if len(self._members.workers) <= FEW or now >= self._said[0] + 1.0:
             self._said = (now, self.text)
         return self._said[1]
 
     def announce(self, now: float) -> StallTimeout | None:
-        """Tell all members who is missing, if that is due; the error if the deadline has passed."""
+        """Periodically tell all members who is missing. Return an error after ``start_timeout``."""
         if now >= self._deadline:
             limit = self._config.start_timeout
             return StallTimeout(
                 f"the job did not start within {limit:g} s: {self.text}",
-                hint="start what is missing, or raise start_timeout",
+                hint="start the missing processes, or raise start_timeout",
             )
         if now >= self._repeat:
             self._repeat = now + self._config.waiting_every
@@ -92,7 +92,7 @@ class Rendezvous:
             self._outbox.peer(member.peer, Waiting(self._recent_text(now)))
 
     def receive(self, peer: bytes, hello: Hello, now: float) -> Member | None:
-        """The member that says hello, for the first time or again; None if refused or postponed."""
+        """Register or reconnect the sender of a Hello. Return None if refused or deferred."""
         member = self._members.known(peer, hello)
         if member is not None:
             return self._members.rebind(member.token, peer)
@@ -123,7 +123,7 @@ class Rendezvous:
         return member
 
     def welcome(self, member: Member) -> None:
-        """Send a member its place and the job's parameters."""
+        """Send a member its rank, its token and the job's parameters."""
         config, late = self._config, member.state is State.COMING
         size = config.workers
         if late:
@@ -146,9 +146,11 @@ class Rendezvous:
     def _postpone(
         self, peer: bytes, hello: Hello, since: float, now: float, doubt: Doubt | None
     ) -> None:
-        """Keep a Hello that cannot be decided yet."""
+        """Defer a process's admission, and periodically tell it why it is waiting."""
         if peer not in self._later and len(self._later) >= MAX_LATER:
-            self._outbox.peer(peer, Refusal("too many processes wait for a job", "try later"))
+            self._outbox.peer(
+                peer, Refusal("too many processes are waiting for a job", "try later")
+            )
             return
         told = self._later[peer][2] if peer in self._later else -math.inf
         if now - told >= self._config.waiting_every:
@@ -157,17 +159,17 @@ class Rendezvous:
             if not (self._members.sealed or self._members.ending):
                 text = "no job is running yet; this worker has no rank and waits to join one"
             if hello.role == RELAY:
-                text = "the last relay of this machine may come back; waiting until it is lost"
+                text = "waiting for this machine's previous relay to reconnect or time out"
             if doubt is not None:
                 text = f"{doubt.refusal.message}; waiting to see whether that changes"
             self._outbox.peer(peer, Waiting(text))
         self._later[peer] = (hello, since, told)
 
     def forget(self, peer: bytes) -> None:
-        """This process no longer waits."""
+        """Remove a process from the list of those awaiting admission."""
         self._later.pop(peer, None)
 
     @property
     def later(self) -> list[tuple[bytes, Hello]]:
-        """The Hellos that are to be decided again."""
+        """The routing IDs and Hello messages of processes whose admission is deferred."""
         return [(peer, hello) for peer, (hello, *_) in self._later.items()]

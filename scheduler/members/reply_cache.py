@@ -1,6 +1,6 @@
-"""Reply cache: a repeated request gets the first reply and is not executed again.
+"""Reply cache: a retried request gets the first reply and is not executed again.
 
-Any message can be lost, so members repeat a request with the same ``req`` until it is answered.
+Any message can be lost, so members retry a request with the same ``req`` until it is answered.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ KEEP: Final = 16  # replies kept per sender, which has one or two requests open 
 
 
 class ReplyCache:
-    """The last replies per sender (a token, or a routing id for processes that are no members)."""
+    """Recent replies by sender, identified by token or, for non-members, by routing ID."""
 
     __slots__ = ("_askers", "_limit")
 
@@ -21,7 +21,7 @@ class ReplyCache:
         self._limit = limit
 
     def get(self, asker: bytes, req: int) -> Any | None:
-        """The reply to this request, or None."""
+        """Return the reply to this request, or None."""
         mine = self._askers.get(asker)
         return None if mine is None else mine.get(req)
 

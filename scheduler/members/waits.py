@@ -1,8 +1,8 @@
-"""Who waits for whom, from what workers report with their heartbeats.
+"""Summarizes which workers are blocked on which ranks, from their heartbeats.
 
-A worker reports its longest wait: its seconds, the tensor, and the ranks that have not pushed it,
-as far as the servers have said. Workers that lack the same ranks are one entry of the status, so it
-stays short however many wait. Reports come from other processes: invalid ones are ignored.
+Each worker reports its longest wait: the duration, the tensor, and the ranks known not to have
+pushed it. Workers blocked on the same ranks share one entry, which keeps the status short. Invalid
+reports are ignored.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ WAITS: Final = "waits"
 """Counter of a worker: (seconds, tensor, missing ranks)."""
 
 SHOWN: Final = 20
-"""Most entries in the status, the longest waits first."""
+"""Maximum entries in the status, longest wait first."""
 
 Report = tuple[float, str, tuple[int, ...]]
 
 
 def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
-    """For each set of missing ranks: who waits for it, for which tensor, and for how long."""
+    """Return, for each set of stragglers, the waiting ranks, the tensor and the duration."""
     found: dict[tuple[int, ...], dict[str, Any]] = {}
     for member in members:
         report = _report(member.info.get(WAITS))

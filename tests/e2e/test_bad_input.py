@@ -115,7 +115,7 @@ def test_those_who_wait_say_who_is_missing_and_give_up_in_the_end(tmp_path: Path
             daemon.says(missing, 1.0)
         worker.says("WARNING worker: " + missing, 5.0)
         ended(worker, 1, 8.0, StallTimeout.__name__, "did not start within 5 s: " + missing)
-        assert "hint: start what is missing" in worker.err
+        assert "hint: start the missing processes" in worker.err
         assert daemons.alive, "what runs can still be used"
         daemons.add_server()
         with pair(daemons) as job:
@@ -219,7 +219,7 @@ def test_different_sets_of_parameters_end_the_job_by_name(service: Daemons) -> N
             other.register(spec("both", 3), spec("_orig_mod.bias", 3), group="opt0")
             other.session.barrier()
 
-        lacks = ("'opt0'", "rank 0 lacks '_orig_mod.bias'", "rank 1 lacks 'bias'")
+        lacks = ("'opt0'", "rank 0 is missing '_orig_mod.bias'", "rank 1 is missing 'bias'")
         for side in outcomes(push.wait, zero.session.barrier, wrap):
             error(side, MismatchError, *lacks)
         found = outcomes(lambda: zero.total("new", mine(0, 1)), lambda: other.register(spec("n")))

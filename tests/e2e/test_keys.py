@@ -147,7 +147,10 @@ def test_members_with_keys_sum_and_strangers_hear_nothing(folder: Path, tmp_path
         assert "no answer" in refused.err
         assert daemons.coordinator is not None
         assert "... was refused" in daemons.coordinator.err
-        assert "Replan as admin with a key of a worker" in daemons.coordinator.err
+        assert (
+            "Replan requires the admin key, but was sent with the worker key"
+            in daemons.coordinator.err
+        )
         secrets = [path.read_text().strip() for path in folder.glob("*.secret")]
         for process in daemons.all:
             assert not any(secret in process.err + process.out for secret in secrets)

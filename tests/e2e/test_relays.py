@@ -134,7 +134,7 @@ def test_mistakes_are_named_with_machine_and_remedy(tmp_path: Path) -> None:
         second = daemons.gradsum("second", "server", "--relay", "--coordinator", daemons.address)
         assert second.wait(START) == 1
         assert f"{HOST} has a relay already, pid {relay.pid}" in second.err
-        assert "end one of the two" in second.err
+        assert "stop one of the two" in second.err
         several = daemons.gradsum(
             "several", "server", "--relay", "--shards", "2", "--coordinator", daemons.address
         )
@@ -178,7 +178,7 @@ def test_a_relay_that_nobody_replaces_ends_a_fixed_job_and_its_machine_in_an_ela
                 assert found[2].tolist() == [16.0] * 3
             else:
                 for each in found:
-                    error(each, PeerLost, f"no relay has come to {HOST} for 2 s")
+                    error(each, PeerLost, f"the relay on {HOST} was not replaced within 2 s")
                     assert "gradsum server --relay" in each.hint
         finally:
             outcomes(*(plain.close for plain in job))

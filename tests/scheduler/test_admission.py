@@ -31,7 +31,7 @@ from .cast import Cast, hello
     ("changes", "text"),
     [
         ({"protocol": 9}, "protocol version 9, the coordinator 2"),
-        ({"world": 3}, "told a world size of 3, the coordinator expects 2 workers"),
+        ({"world": 3}, "has a world size of 3, the coordinator expects 2 workers"),
         ({"rank": 2}, "rank 2 is outside a world of 2 workers"),
         ({"rank": -1}, "rank -1 is outside"),
         ({"rank": 0}, "rank 0 is taken by pid 100 on host"),
@@ -59,7 +59,7 @@ def test_a_child_of_a_worker_that_wants_its_place_hears_whose_it_is() -> None:
     cast.send(b"y", hello("worker", 0, pid=998, launcher="B"))
     cast.wait(1.0, beat=(b"w0",))
     hint = cast.last(b"x", Refusal).hint
-    assert "it has started this process" in hint and "to work alone" in hint
+    assert "that process started this one" in hint and "to run standalone" in hint
     assert cast.last(b"y", Refusal).hint == "give every process its own RANK"
 
 
@@ -180,7 +180,7 @@ def test_a_heartbeat_of_nobody_is_told_to_say_hello(token: bytes) -> None:
     cast.start()
     for peer in (b"stranger", b"w0"):
         cast.send(peer, Heartbeat(token, 0, 0, 0, b"", 0.0, {}))
-        assert "say hello" in cast.last(peer, Refusal).message
+        assert "must register again" in cast.last(peer, Refusal).message
     cast.beat(b"w0")
     assert cast.got(b"w0", HeartbeatReply)
 

@@ -72,7 +72,7 @@ def test_shares_follow_the_links_that_were_measured(name: str) -> None:
     """Machines that were made from one image may all have the same name."""
     job = Job(name)
     job.last(LASTING, **EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB})
-    assert any("shares follow the links" in text for text in job.cast.logs("info"))
+    assert any("rebalancing servers by bandwidth" in text for text in job.cast.logs("info"))
     plan = job.plan()
     own, cpu = shares([50.0] * 3, [12.5, 12.5])
     assert tuple(s.weight for s in plan.servers) == pytest.approx((*own, *cpu))

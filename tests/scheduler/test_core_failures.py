@@ -74,7 +74,7 @@ def test_workers_that_do_not_go_are_left_behind_after_five_seconds() -> None:
     assert cast.over() == [True]
     cast.clear()
     cast.beat(b"w0")
-    assert "say hello" in cast.last(b"w0", Refusal).message
+    assert "must register again" in cast.last(b"w0", Refusal).message
 
 
 def test_an_abort_carries_its_cause_to_the_others() -> None:
@@ -186,7 +186,7 @@ def test_different_sets_of_parameters_end_the_job_by_name() -> None:
     for peer in (b"w0", b"w1"):
         error = failure(cast, peer)
         assert error.kind == "MismatchError"
-        assert "rank 0 lacks 'c'; rank 1 lacks 'b'" in error.message
+        assert "rank 0 is missing 'c'; rank 1 is missing 'b'" in error.message
     assert cast.core.phase is Phase.FAILED
 
 
@@ -408,4 +408,4 @@ def test_i1_a_member_with_another_table_ends_the_job_by_name() -> None:
     cast.send(b"w1", Heartbeat(cast.tokens[b"w1"], 0, 1, 1, other, 0.0, {}))
     failure = cast.last(b"w0", Failed)
     assert (failure.req, failure.kind, failure.tensor) == (0, "ProtocolError", "")
-    assert "worker 1 holds another tensor table" in failure.message
+    assert "the tensor table of worker 1 differs" in failure.message

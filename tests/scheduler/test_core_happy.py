@@ -208,4 +208,4 @@ def test_a_job_may_take_what_its_servers_have_said_whatever_the_coordinator_has(
     cast.send(b"w0", Register(2, "", (spec("more", 1),)))
     failed = cast.last(b"w0", Failed)
     assert (failed.req, failed.tensor) == (2, "more")
-    assert "needs 604, have 600" in failed.message
+    assert "needs 604, the limit is 600" in failed.message

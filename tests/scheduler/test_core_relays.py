@@ -64,7 +64,7 @@ def test_l4_a_relay_that_is_not_replaced_in_time_ends_a_fixed_job() -> None:
     cast.wait(LIMIT)
     for peer in cast.worker_peers:
         failure = cast.last(peer, Failed)
-        assert "no relay has come to host for 5 s, where rank 0-1" in failure.message
+        assert "the relay on host was not replaced within 5 s; rank 0-1" in failure.message
         assert "gradsum server --relay" in failure.hint
 
 
@@ -85,7 +85,7 @@ def test_of_two_relays_on_a_machine_one_is_refused_or_waits_for_its_launcher() -
     cast.wait(3.0)
     refusal = cast.last(b"r1", Refusal)
     assert "host has a relay already, pid 1" in refusal.message
-    assert "end one of the two" in refusal.hint
+    assert "stop one of the two" in refusal.hint
     assert not cast.got(b"r2", Refusal)
     assert "has a relay already" in cast.last(b"r2", Waiting).text
     cast.close(b"r0")

@@ -301,7 +301,7 @@ def test_members_beyond_the_end_of_the_journal_are_an_error_that_says_so() -> No
     cast.back(b"s0", b"w0")
     cast.back(b"w1", epoch=3)
     failed = cast.last(b"w0", Failed)
-    assert "worker 1 is at epoch 3, the journal" in failed.message
+    assert "worker 1 is at plan version 3, but this coordinator's journal" in failed.message
 
 
 def test_a_process_of_the_next_job_waits_until_the_last_one_is_known_to_be_over() -> None:
@@ -399,7 +399,9 @@ def test_a_worker_that_came_late_is_known_with_what_it_has_named(moments: tuple[
     cast.send(b"new", Register(3, "opt0", (spec("c", 4),)))
     cast.send(b"w0", Register(3, "opt0", (spec("d", 4),)))
     failed = cast.last(b"w0", Failed)
-    assert "rank 0 lacks 'c'; rank 1 lacks 'd'" in failed.message, "turns are compared as before"
+    assert "rank 0 is missing 'c'; rank 1 is missing 'd'" in failed.message, (
+        "turns are compared as before"
+    )
 
 
 def test_e9_a_silent_server_is_not_blamed_on_the_worker_that_is_back_first() -> None:

@@ -219,7 +219,7 @@ def test_junk_and_other_protocols_harm_nobody(start: Any) -> None:
     too_large = coordinator.peer()
     too_large.socket.send(b"x" * (CONTROL_LIMIT + 1))
     workers[0].send(Heartbeat(b"wrong token", 0, 1, 0, b"", 0.0, {}))
-    assert "say hello" in workers[0].want(Refusal).message
+    assert "must register again" in workers[0].want(Refusal).message
     workers[1].send(StatusQuery(3))
     status = workers[1].want(StatusReply).status
     assert status["state"] == "running" and len(status["members"]) == 2

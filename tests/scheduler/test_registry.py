@@ -113,9 +113,9 @@ def test_caps_say_what_is_needed_and_what_there_is() -> None:
     registry = Registry(3, 100)
     accepted(registry.register(0, "", [spec("a", 20)]))
     error = rejected(registry.register(0, "", [spec("b", 6)])).error
-    assert "needs 104, have 100" in error.message and error.tensor == "b"
+    assert "needs 104, the limit is 100" in error.message and error.tensor == "b"
     error = rejected(registry.register(0, "", [spec(f"c{i}", 0) for i in range(3)])).error
-    assert "needs 4, have 3" in error.message
+    assert "needs 4, the limit is 3" in error.message
     accepted(registry.register(1, "", [spec("a", 20)]))
     assert accepted(registry.register(0, "", [spec("b", 5)])).keys == (1,)
 
@@ -129,8 +129,8 @@ def test_sets_that_differ_are_shown_by_name_on_both_sides() -> None:
     error = registry.groups.compare({0, 1})
     assert error is not None
     assert error.tensor == "extra0"
-    assert "rank 0 lacks 'mine'" in error.message
-    assert "rank 1 lacks 'extra0', 'extra1', 'extra2', 'extra3', 'extra4' and 2 more" in (
+    assert "rank 0 is missing 'mine'" in error.message
+    assert "rank 1 is missing 'extra0', 'extra1', 'extra2', 'extra3', 'extra4' and 2 more" in (
         error.message
     )
 
@@ -144,7 +144,7 @@ def test_sets_are_compared_turn_by_turn() -> None:
     accepted(registry.register(1, "opt0", [spec("c")]))
     error = registry.groups.compare({0, 1})
     assert error is not None
-    assert "rank 0 lacks 'c'; rank 1 lacks 'b'" in error.message
+    assert "rank 0 is missing 'c'; rank 1 is missing 'b'" in error.message
 
 
 def test_a_turn_may_come_in_parts_cut_elsewhere_on_each_rank() -> None:
@@ -243,7 +243,7 @@ def test_tensors_beyond_the_servers_memory_are_refused_with_what_helps() -> None
     registry = Registry(MANY, 0, room=lambda: room(servers))
     accepted(registry.register(0, "", [spec("a", 75)]))
     error = rejected(registry.register(0, "", [spec("b", 1)])).error
-    assert "needs 304, have 300" in error.message
+    assert "needs 304, the limit is 300" in error.message
     assert "--servers" in (error.hint or "")
     servers.append(server(400, "b"))
     accepted(registry.register(0, "", [spec("b", 75)]))
@@ -257,7 +257,7 @@ def test_a_relay_needs_room_for_two_copies_of_all_tensors() -> None:
     registry = Registry(MANY, 0, room=lambda: 900, relay_room=lambda: 150)
     accepted(registry.register(0, "", [spec("a", 37)]))
     error = rejected(registry.register(0, "", [spec("b", 1)])).error
-    assert "needs 152, have 150" in error.message
+    assert "needs 152, the limit is 150" in error.message
     assert "GRADSUM_LOCAL=off" in (error.hint or "")
 
 

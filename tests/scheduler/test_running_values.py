@@ -36,10 +36,10 @@ def test_r4_the_fence_that_is_open_is_abandoned_and_no_other_follows() -> None:
     cast.register(b"w0", 2, VALUE)
     cast.wait(1.0, beat=(b"w0", b"w1", b"s0", b"s1"))
     assert cast.last(b"w1", Go).number == fence.number
-    assert "the running value 'w' keeps its slices" in cast.logs()[-1]
+    assert "the running value 'w' cannot be resliced" in cast.logs()[-1]
     cast.clear()
     cast.send(b"x", Replan(1, 4096, 0))
-    assert "keeps its slices" in cast.last(b"x", Failed).message
+    assert "cannot be resliced" in cast.last(b"x", Failed).message
     cast.wait(2.0, beat=(b"w0", b"w1", b"s0", b"s1"))
     assert not cast.got(b"w0", Fence)
 

@@ -144,7 +144,7 @@ def test_each_job_may_fill_its_part_of_the_memory() -> None:
     ("job", "world", "text"),
     [
         ("c", 2, "runs 2 jobs"),
-        ("a", 3, "a job 'a' of 2 workers is running"),
+        ("a", 3, "job 'a' is running with 2 workers"),
         ("c", 9, "asks for 9 workers, this service admits 4"),
     ],
 )
@@ -169,7 +169,7 @@ def test_two_jobs_with_one_name_are_told_to_take_two() -> None:
     house.wait(2.0, beat=(b"a0", b"a1", b"b0", b"b1", b"s0", b"s1"))
     refusal = house.last(b"x", Refusal)
     assert "rank 0 is taken by pid" in refusal.message
-    assert "two jobs need two names (--job, GRADSUM_JOB)" in refusal.hint
+    assert "give each job its own name (--job, GRADSUM_JOB)" in refusal.hint
     assert not house.got(b"a0", Failed)
 
 
@@ -193,7 +193,7 @@ def test_a_worker_has_to_say_how_many_there_are() -> None:
     house.worker("a", 0, None)
     house.now += 1.0
     house.worker("a", 0, None)
-    assert "does not say how many workers job 'a' has" in house.last(b"a0", Refusal).message
+    assert "the world size of job 'a' is not set" in house.last(b"a0", Refusal).message
     house = House(workers=1)
     house.server(0)
     house.worker("a", 0, None)
@@ -378,7 +378,9 @@ def test_a_coordinator_of_one_job_can_be_told_to_stop_it() -> None:
 def test_only_an_administrator_sees_or_stops_jobs() -> None:
     for message in (StatusQuery(1), StatusQuery(1, "a"), StopJob(1, "a"), Replan(1, 0, 0)):
         require_role("admin", message, several=True)
-        with pytest.raises(ProtocolError, match="as admin with a key of a worker"):
+        with pytest.raises(
+            ProtocolError, match="requires the admin key, but was sent with the worker key"
+        ):
             require_role("worker", message, several=True)
     require_role("worker", StatusQuery(1))
 

@@ -65,7 +65,7 @@ def test_known_names_cannot_exceed_the_limit_together():
     for _ in range(4):
         job.step([40])
     assert job.registry.nbytes == 160
-    with pytest.raises(ProtocolError, match="needs 480, have 400"):
+    with pytest.raises(ProtocolError, match="needs 480, the limit is 400"):
         job.step([40] * 3)
     assert job.registry.nbytes == 320
 

@@ -1,1 +1,1 @@
-"""A standing service: several jobs on one coordinator, each with a core of its own."""
+"""The multi-job service: concurrent jobs on one coordinator, each with its own core."""

@@ -1,17 +1,16 @@
-"""Limits of what one connection may send to a service: a flood costs the other jobs no more than
-reading it.
+"""Per-connection rate limits, so that a flood costs other jobs only the time to read it.
 
-Messages beyond the limit are dropped before they are decoded. Members repeat what is unanswered.
+Excess messages are dropped before they are decoded. Members retry unanswered requests.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-RATE: Final = 16 << 20  # bytes per second in the long run
-BURST: Final = 64 << 20  # bytes at once
-EACH: Final = 2 << 10  # bytes that every message counts in addition to its own
-MANY: Final = 1024  # connections from which on those that are quiet are forgotten
+RATE: Final = 16 << 20  # sustained bytes per second
+BURST: Final = 64 << 20  # bucket capacity in bytes
+EACH: Final = 2 << 10  # bytes charged per message on top of its size
+MANY: Final = 1024  # tracked connections above which idle ones are dropped
 
 
 class ConnectionLimits:
@@ -24,7 +23,7 @@ class ConnectionLimits:
         self._sweep = MANY
 
     def admits(self, peer: bytes, size: int, now: float) -> bool:
-        """Whether this connection may send a message of so many bytes now."""
+        """Charge ``size`` bytes to a connection. Return False if that exceeds its rate limit."""
         full = max(self._full.get(peer, now), now) + (size + EACH) / RATE
         if full - now > BURST / RATE:
             return False

@@ -23,7 +23,7 @@ NEEDS_NAME: Final = Refusal(
 
 
 def identify_run(hello: Hello) -> Hello:
-    """Give a run ID to the only worker of an unnamed job, which needs no launcher for that."""
+    """Assign a run ID to an unnamed single-worker job that was started without a launcher."""
     if hello.role == WORKER and hello.unnamed and hello.world == 1 and not hello.run:
         return hello._replace(run=make_id(hello.host, hello.machine, hello.pid))
     return hello
@@ -53,5 +53,5 @@ def _is_ambiguous(hello: Hello, jobs: Mapping[str, Slot]) -> bool:
 
 
 def make_suffix(run: str) -> str:
-    """Return what is appended to a name that another run has."""
+    """Return the suffix, derived from the run ID, that makes a duplicate job name unique."""
     return f"-{make_id(run)[:8]}"

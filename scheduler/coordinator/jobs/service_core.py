@@ -1,11 +1,11 @@
-"""ServiceCore: several jobs on one coordinator; ``step(event, now) -> actions``, as for one job.
+"""The state machine of a multi-job coordinator: ``step(event, now) -> actions``.
 
-- Each job has a CoordinatorCore of its own, from its first worker to its end.
-- A routing id belongs to one job: that of its Hello, or after a reconnect that of its token. No
-  message reaches the core of another job.
-- A job that lacks servers is given some that wait. At its end they are told that they are unknown;
-  those that live on say hello again and wait for the next job.
-- The core of a job that is over still answers its last workers, until a job of that name begins.
+- Each job has its own CoordinatorCore for its lifetime.
+- A routing ID belongs to one job, determined by its Hello or, after a reconnect, by its token. No
+  message reaches another job's core.
+- Idle servers are assigned to jobs that need them. When a job ends, its servers are told that they
+  are unknown; those that keep running register again for the next job.
+- A finished job's core keeps replying to its workers until the job's name is reused.
 """
 
 from __future__ import annotations
@@ -53,16 +53,18 @@ from gradsum.scheduler.members.events import (
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.member import SERVER, WORKER
 
-PULSE: Final = b"pulse"  # begins the routing id of every pulse connection, and of no other
-REMEMBERED: Final = 64  # jobs that are over and may still be asked for their outcome
+PULSE: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
+REMEMBERED: Final = 64  # finished jobs whose outcome can still be queried
 SURE: Final = 0.9
-"""Seconds for which a refusal is held back: a job may be about to end. The next Hello comes after a
-second."""
+"""Seconds to delay a refusal in case a job is about to end. Hello is retried every second."""
 
 
 class ServiceCore:
-    """``name`` is this coordinator's id (E9), ``begin`` makes the slot of a job from its name and
-    its number of workers; ``slots`` are those of jobs that are resumed."""
+    """Routes events to the cores of concurrent jobs and assigns servers to them.
+
+    ``name`` is the coordinator's ID (E9), ``begin`` creates a job from its name and world size, and
+    ``slots`` are the jobs resumed from journals.
+    """
 
     __slots__ = ("_begin", "_jobs", "_owners", "_room", "_turned_away", "name", "terms")
 
@@ -83,32 +85,32 @@ class ServiceCore:
 
     @property
     def active(self) -> list[Slot]:
-        """The jobs that are not over, oldest first."""
+        """The unfinished jobs, oldest first."""
         return [slot for slot in self._jobs.values() if not slot.over]
 
     @property
     def phase(self) -> Phase:
-        """IDLE if there is no job."""
+        """RUNNING if any job is active, else IDLE."""
         return Phase.RUNNING if self.active else Phase.IDLE
 
     def who(self, peer: bytes) -> str:
-        """Job and name of the member with this routing id, "" for an unknown process."""
+        """Return "job: member" for this routing ID, or "" for an unknown process."""
         slot = self._owners.get(peer)
         name = slot.core.who(peer) if slot else ""
         return f"{slot.job}: {name}" if slot and name else ""
 
     def next_deadline(self) -> float | None:
-        """When a Tick is due."""
+        """Return when the next Tick is due, or None if none is scheduled."""
         due = min((slot.deadline for slot in self.active), default=math.inf)
         return None if due == math.inf else due
 
     def status(self) -> dict[str, Any]:
-        """The answer to ``gradsum status`` without the name of a job."""
+        """Return the service-wide data that ``gradsum status`` shows when no job is named."""
         about = {"coordinator": self.name, "turned_away": self._turned_away}
         return overview(self.active, self._room, self.terms) | about
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Take one event; returns the actions that follow, in order."""
+        """Process one event and return the resulting actions in order."""
         match event:
             case Received(peer, message):
                 return list(self._received(peer, message, now))
@@ -122,7 +124,7 @@ class ServiceCore:
             case TurnedAway(connections):
                 self._turned_away = connections
                 return []
-            case Tick():  # one core at a time: what fails in it must not keep the others waiting
+            case Tick():  # one core at a time, so that a failure in one does not delay the others
                 late = min(self.active, key=lambda slot: slot.deadline, default=None)
                 return [] if late is None else list(self._feed(late, event, now))
         return [action for slot in self.active for action in self._feed(slot, event, now)]
@@ -160,11 +162,14 @@ class ServiceCore:
         yield from self._feed(slot, Received(peer, message), now)
 
     def _asked(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
-        """Answer a command."""
+        """Route a status, stop or replan request to its job, or reply on behalf of the service."""
         active = {slot.job: slot for slot in self.active}
         if isinstance(message, Replan):
             slot = next(iter(active.values())) if len(active) == 1 else None
-            error = UsageError(f"{len(active)} jobs are running", hint="this needs a single one")
+            error = UsageError(
+                f"{len(active)} jobs are running",
+                hint="a plan can be changed only while exactly one job is running",
+            )
         else:
             slot, error = active.get(message.job), unknown(message.job)
         if slot is not None:
@@ -188,9 +193,9 @@ class ServiceCore:
             return
         guest = self._room.enter(peer, hello, now)
         if guest is None:
-            yield Send(peer, Refusal("too many processes wait for a job", "try later"))
+            yield Send(peer, Refusal("too many processes are waiting for a job", "try later"))
             return
-        if hello.role == SERVER:  # a server that has waited knows that this is a service
+        if hello.role == SERVER:  # the reply tells the server that this is a multi-job service
             yield Send(peer, Waiting("this server waits for a job"))
             for needy in self.active:
                 yield from self._supply(needy, now)
@@ -214,14 +219,14 @@ class ServiceCore:
             yield from self._join(slot, peer, hello, now)
 
     def _slot_for(self, hello: Hello) -> Slot | None:
-        """The job of a worker or relay. One that is over takes back only what it had."""
+        """Return the job that a Hello names. A finished job matches only its restarted workers."""
         slot = self._jobs.get(hello.job)
         if slot is not None and slot.over and not comes_back(slot.core.members, hello):
             return None
         return slot
 
     def _doubt(self, slot: Slot | None, hello: Hello) -> Refusal | None:
-        """Why a worker cannot join or begin its job, unless a job ends soon."""
+        """Return why a worker cannot join or start its job right now, or None if it can."""
         if slot is None:
             full = self.terms.full() if len(self.active) >= self.terms.jobs else None
             return self.terms.refusal(hello) or full
@@ -236,7 +241,7 @@ class ServiceCore:
         yield Send(peer, refusal)
 
     def _join(self, slot: Slot | None, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
-        """Hand a Hello to the core of its job, which begins with it if ``slot`` is None."""
+        """Forward a Hello to its job's core, creating the job first if ``slot`` is None."""
         if slot is None:
             try:
                 slot = self._begin(hello.job, self.terms.size(hello), now)
@@ -259,8 +264,11 @@ class ServiceCore:
         yield from self._feed(slot, Received(peer, self._own(slot, hello)), now)
 
     def _own(self, slot: Slot, hello: Hello) -> Hello:
-        """A Hello as the core of its job gets it: with an equal part of a server's memory, and
-        without a pulse connection that may be that of another job."""
+        """Return a Hello adjusted for one job of the service.
+
+        A server's memory is divided by the job limit, and a probe connection that could belong to
+        another job is removed.
+        """
         taken = any(hello.pulse in other.pulses for other in self.active if other is not slot)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE) else hello.pulse
         slot.pulses.add(pulse)
@@ -271,7 +279,7 @@ class ServiceCore:
     # -- the jobs ------------------------------------------------------------------------------
 
     def _feed(self, slot: Slot, event: Event, now: float) -> Iterator[Action]:
-        """Step the core of a job, then see to its servers, or to its end."""
+        """Pass an event to a job's core, then assign missing servers or clean up if it ended."""
         for action in slot.take(event, now):
             if isinstance(action, Send) and isinstance(action.message, Refusal):
                 refusal = action.message
@@ -288,13 +296,13 @@ class ServiceCore:
             yield from self._supply(slot, now)
 
     def _supply(self, slot: Slot, now: float) -> Iterator[Action]:
-        """Give a job the servers that it lacks, as far as there are any."""
+        """Assign idle servers to a job until it has enough or none is available."""
         found = self._room.server(slot.agents, now) if slot.lacking else None
         if found is not None:
-            yield from self._hand_over(slot, *found, now)  # which comes back here
+            yield from self._hand_over(slot, *found, now)  # recurses for the next server
 
     def _end(self, slot: Slot, now: float) -> Iterator[Action]:
-        """A job is over: its servers are free, and who waited for its end may begin the next."""
+        """Release a finished job's servers and journal, and retry the admissions it deferred."""
         slot.over = True
         slot.drop()
         for peer in slot.others():
@@ -308,8 +316,8 @@ class ServiceCore:
             del self._jobs[job]
 
     def _unknown(self, peer: bytes) -> Send:
-        """The answer to a process that claims to be a member, which says hello again then."""
-        text = f"coordinator {self.name} does not know this process; say hello"
+        """Tell an unrecognized process that it must register again."""
+        text = f"coordinator {self.name} does not know this process; it must register again"
         hint = "to resume running jobs, restart the coordinator with its --journal"
         return Send(peer, Refusal(text, hint, self.name))
 

@@ -1,4 +1,4 @@
-"""The status of a service: a line for each job, and the servers that wait for one."""
+"""Status of a multi-job service: a summary of each job, and the number of idle servers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ if TYPE_CHECKING:
 
 
 def overview(jobs: Sequence[Slot], room: WaitingRoom, terms: Terms) -> dict[str, Any]:
-    """The status without the name of a job. It has the fields of a job's status, too: those of the
-    only job, or empty ones."""
+    """Return the service-wide status.
+
+    It also has the keys of a job's status, which are filled in if exactly one job is active.
+    """
     several = {
         "jobs": [summary(slot.core.status()) for slot in jobs],
         "most_jobs": terms.jobs,
@@ -38,7 +40,7 @@ def overview(jobs: Sequence[Slot], room: WaitingRoom, terms: Terms) -> dict[str,
 
 
 def summary(status: Mapping[str, Any]) -> dict[str, Any]:
-    """What ``gradsum jobs`` shows of a job, from its status."""
+    """Return a job's row in the output of ``gradsum jobs``."""
     members = status["members"]
     return {
         "job": status["job"] or "",

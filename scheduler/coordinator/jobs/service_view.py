@@ -11,7 +11,7 @@ from gradsum.scheduler.coordinator.status import DETAILED, headline
 
 
 class ServiceView:
-    """Its only job, or how many there are."""
+    """Status reporting for a multi-job coordinator."""
 
     def __init__(self, service: ServiceCore) -> None:
         self._service = service
@@ -23,24 +23,24 @@ class ServiceView:
 
     @property
     def cores(self) -> list[CoordinatorCore]:
-        """The core of each job."""
+        """The state machines of the active jobs."""
         return [slot.core for slot in self._service.active]
 
     def status(self, detailed: int = DETAILED) -> dict[str, Any]:
-        """The answer to ``gradsum status`` without the name of a job."""
+        """Return the service-wide data that ``gradsum status`` shows when no job is named."""
         return self._service.status()
 
     def pictures(self, detailed: int) -> list[dict[str, Any]]:
-        """The status of each job, for metrics."""
+        """Return the status of each job, for metrics."""
         whole = self._service.status()
         found = [slot.core.status(detailed) for slot in self._service.active] or [whole]
         for picture in found[1:]:
-            del picture["evicted"]  # the jobs have this count in common
+            del picture["evicted"]  # this counter is shared by all jobs
         found[0] |= {"turned_away": whole["turned_away"]}
         return found
 
     def headline(self) -> str:
-        """The jobs in one line."""
+        """Return a one-line summary: the state of the only job, or the number of jobs."""
         if self._only is not None:
             return headline(self._only.core.phase.value, self._only.core.members)
         return f"{len(self._service.active) or 'no'} jobs"

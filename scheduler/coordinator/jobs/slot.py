@@ -1,6 +1,10 @@
-"""Slot: the core of one job in a service, and the connections that belong to the job.
+"""One job of a multi-job service: its core, journal and connections.
 
-A bug in one core is logged and its event skipped; the cores of other jobs notice nothing.
+An exception in one core is logged and its event skipped, without affecting other jobs.
+
+With ``--journal FILE``, each job has its own file next to FILE, named by a hash of the job's name
+and deleted when the job ends. FILE itself holds the service's ID and is locked while the
+coordinator runs.
 """
 
 from __future__ import annotations
@@ -19,17 +23,20 @@ from gradsum.scheduler.members.member import WORKER
 
 Step = Callable[[Event, float], list[Action]]
 
-REST: Final = 1.0  # s until a core that has failed gets its next Tick
+REST: Final = 1.0  # seconds until a core that raised gets its next Tick
 
 
 def _nothing() -> None:
-    """A job without a journal leaves nothing behind."""
+    """Do nothing. This is the cleanup callback of a job without a journal."""
 
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """``step`` steps the core, with its journal if there is one. ``close`` releases the journal,
-    ``drop`` deletes it."""
+    """A job in a multi-job service.
+
+    ``step`` passes an event to its core, through the journal if there is one. ``close`` releases
+    the journal and ``drop`` deletes it.
+    """
 
     job: str
     core: CoordinatorCore
@@ -38,12 +45,12 @@ class Slot:
     drop: Callable[[], None] = _nothing
     peers: dict[bytes, str] = field(default_factory=dict)  # roles, by routing id
     pulses: set[bytes] = field(default_factory=set)  # routing ids of pulse connections
-    over: bool = False  # the core only answers its last workers
-    rest: float = 0.0  # no Tick before this time, so that a bug in one core leaves time to others
+    over: bool = False  # finished: the core only replies to remaining workers
+    rest: float = 0.0  # no Tick before this time, so that a faulty core cannot starve others
     run: str = ""  # the job's run ID
 
     def take(self, event: Event, now: float) -> list[Action]:
-        """Step the core."""
+        """Pass an event to the job's core. If it raises, log the error and skip the event."""
         try:
             return self.step(event, now)
         except Exception:
@@ -57,7 +64,7 @@ class Slot:
 
     @property
     def deadline(self) -> float:
-        """When a Tick is due; inf for never."""
+        """The time of the job's next Tick, or infinity if none is scheduled."""
         due = None if self.over else self.core.next_deadline()
         return math.inf if due is None else max(due, self.rest)
 
@@ -70,9 +77,9 @@ class Slot:
 
     @property
     def agents(self) -> set[str]:
-        """The agents that have started its servers."""
+        """The IDs of the agents (``gradsum server --jobs``) that started this job's servers."""
         return {server.hello.launcher for server in self.core.members.servers.values()} - {""}
 
     def others(self) -> Iterator[bytes]:
-        """Routing ids of its servers and relays."""
+        """Yield the routing IDs of the job's servers and relays."""
         yield from [peer for peer, role in self.peers.items() if role != WORKER]

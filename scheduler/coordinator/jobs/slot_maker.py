@@ -29,10 +29,15 @@ _LOG = logging.getLogger("gradsum.coordinator")
 
 
 class SlotMaker(NamedTuple):
-    """``name``: the id of the service (E9); ``holder`` names this process to others that try to
-    open the same journals; ``configure`` gives the configuration for a number of workers;
-    ``evicted`` counts the lost members of all jobs, also of those that are over; ``shares`` are
-    weights by patterns of job names, of which the first that fits counts."""
+    """Creates and resumes the jobs of a multi-job service.
+
+    Attributes:
+        name: The service's ID (E9).
+        holder: Describes this process to others that try to lock the same journals.
+        configure: Returns the configuration for a world size.
+        evicted: Counts lost members over all jobs, including finished ones.
+        shares: Bandwidth weights by job name pattern. The first match wins.
+    """
 
     name: str
     holder: str
@@ -43,8 +48,10 @@ class SlotMaker(NamedTuple):
     shares: Sequence[tuple[str, float]] = ()
 
     def begin(self, job: str, workers: int, now: float) -> Slot:
-        """The slot of a new job. ConfigError if it has too many workers, or if its journal cannot
-        be written."""
+        """Create a new job.
+
+        Raise ConfigError if it has too many workers or its journal cannot be written.
+        """
         config = self._config(job, workers)
         if self.journal is None:
             return self._slot(job, config, None, now)
@@ -53,7 +60,7 @@ class SlotMaker(NamedTuple):
         return self._slot(job, config, path, now)
 
     def resume(self, now: float) -> Iterator[Slot]:
-        """The jobs that ran when the last coordinator ended. A damaged file costs its job only."""
+        """Yield the jobs found in the journals, logging and skipping corrupt files."""
         if self.journal is None:
             return
         for path in sorted(self.journal.parent.glob(f"{self.journal.name}.*")):
@@ -101,8 +108,10 @@ class SlotMaker(NamedTuple):
 
 
 def adopt(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:
-    """Make a journal that of a service; returns the service's id, ``fresh`` for a new one.
-    ConfigError if it holds a job of a coordinator for one job."""
+    """Claim a journal for a multi-job service and return its ID (``fresh`` if it is new).
+
+    Raise ConfigError if it holds a job of a single-job coordinator.
+    """
     durable = file.durable
     if durable.plan is not None:
         raise ConfigError(
@@ -120,7 +129,7 @@ def _hash(job: str) -> str:
 
 
 def _job_in(durable: DurableState) -> str:
-    """The name of the job in a journal, "" for none."""
+    """Return the name of the job in a journal, "" for none."""
     if durable.plan is not None:
         return durable.plan.job
     return next((seat.hello.job for seat in durable.seats.values() if seat.role == WORKER), "")

@@ -1,9 +1,9 @@
-"""The waiting room of a service: processes that belong to no job yet.
+"""Processes that have contacted a multi-job service but are not assigned to a job yet.
 
-- Servers wait for any job. A job gets one server of each agent (``gradsum server --jobs``) at most,
-  so that its load is spread over the machines.
+- Servers wait for any job. A job gets at most one server per agent (``gradsum server --jobs``), so
+  that its load is spread over the machines.
 - Relays and workers without a rank wait for a job of a certain name.
-- All of them repeat their Hello every second. A server that has stopped doing so is not given to a
+- All of them resend their Hello every second. A server that has stopped doing so is not given to a
   job.
 """
 
@@ -16,13 +16,13 @@ from typing import Final
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import SERVER
 
-MOST: Final = 4096  # processes that may wait
-FRESH: Final = 4.0  # s since the last Hello of a server that is alive
+MOST: Final = 4096  # maximum processes awaiting admission
+FRESH: Final = 4.0  # seconds since its last Hello for which a server counts as alive
 
 
 @dataclass(slots=True)
 class Guest:
-    """A process that waits. Times are those of its first and its last Hello."""
+    """A process waiting for a job, with the times of its first and latest Hello."""
 
     hello: Hello
     since: float
@@ -30,7 +30,7 @@ class Guest:
 
 
 class WaitingRoom:
-    """``guests``: by routing id, in the order of their arrival."""
+    """The processes waiting for a job, by routing ID and in order of arrival."""
 
     __slots__ = ("guests",)
 
@@ -38,7 +38,7 @@ class WaitingRoom:
         self.guests: dict[bytes, Guest] = {}
 
     def enter(self, peer: bytes, hello: Hello, now: float) -> Guest | None:
-        """Keep a Hello, or note that it was repeated; None if the room is full."""
+        """Add or refresh a waiting process. Return None if too many are waiting."""
         guest = self.guests.get(peer)
         if guest is None:
             if len(self.guests) >= MOST:
@@ -48,11 +48,11 @@ class WaitingRoom:
         return guest
 
     def leave(self, peer: bytes) -> None:
-        """A process is gone, or belongs to a job now."""
+        """Remove a process from the list of those awaiting admission."""
         self.guests.pop(peer, None)
 
     def server(self, agents: Container[str], now: float) -> tuple[bytes, Hello] | None:
-        """The server that has waited longest, of none of these agents."""
+        """Return the longest-waiting live server that none of ``agents`` started, or None."""
         for peer, guest in self.guests.items():
             hello = guest.hello
             if hello.role == SERVER and now - guest.heard < FRESH and hello.launcher not in agents:
@@ -60,10 +60,10 @@ class WaitingRoom:
         return None
 
     def servers(self) -> dict[bytes, Guest]:
-        """All servers that wait."""
+        """Return the servers that are waiting for a job."""
         return {peer: guest for peer, guest in self.guests.items() if guest.hello.role == SERVER}
 
     def awaiting(self) -> list[tuple[bytes, Hello]]:
-        """Relays and workers that wait for a job."""
+        """Return the workers and relays that are waiting for a job."""
         found = [(peer, guest.hello) for peer, guest in self.guests.items()]
         return [(p, hello) for p, hello in found if hello.role != SERVER]
