@@ -15,7 +15,7 @@ from gradsum.proto.control import Failed, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_ranges, named
-from gradsum.scheduler.coordinator.jobs.terms import unknown
+from gradsum.scheduler.coordinator.jobs.service_limits import unknown
 from gradsum.settings.table import Settings
 
 Reply = TypeVar("Reply")

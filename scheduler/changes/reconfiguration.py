@@ -9,10 +9,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from gradsum.errors import PeerLost, UsageError
-from gradsum.proto.control import Enter, Firings
+from gradsum.proto.control import Enter, Firings, Left
 from gradsum.proto.plans import AtFence, Consumed, Fence, FenceAck, Go, PlanMessage, Replan
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.auto_replan import AutoReplan
@@ -29,10 +30,9 @@ from gradsum.scheduler.changes.next_plan import (
     without_rank,
     without_servers,
 )
-from gradsum.scheduler.changes.turnover import closed, let_out
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import Member, State
+from gradsum.scheduler.members.member import TAKING_PART, Member, State
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
@@ -317,3 +317,31 @@ class Reconfiguration:
         )
         self.fences.commit()
         return left
+
+
+def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
+    """Return an error if the running job cannot admit new workers, else None."""
+    if table.running:
+        text = f"the job has a running value, {table.running!r}, and admits no new workers"
+        hint = "start the job with all its workers; those that are lost cannot come back"
+        return UsageError(text, tensor=table.running, hint=hint)
+    without = [worker for worker in workers if not worker.info.get(LOOPS)]
+    if not any(worker.step for worker in without):
+        return None
+    ranks = format_ranges([worker.rank for worker in without])
+    text = f"the training loop of rank {ranks} cannot admit new workers"
+    return UsageError(text, hint="write the loop with gradsum.State: for step in state.steps(...)")
+
+
+def let_out(config: Config, members: Membership, outbox: Outbox) -> set[int]:
+    """Release the workers that were asked to leave, if enough others remain (E6)."""
+    workers = members.workers
+    leaving = {rank for rank in members.at_work if workers[rank].info.get(LEAVES)}
+    stay = members.ranks(*TAKING_PART) - leaving
+    if not config.elastic or len(stay) < config.min_workers:
+        return set()
+    for rank in sorted(leaving):
+        outbox.log("info", f"{workers[rank].title} leaves on request")
+        outbox.worker(rank, Left(rank))
+        members.depart(workers[rank], State.LEFT)
+    return leaving

@@ -16,10 +16,9 @@ from typing import Any, Final, NamedTuple
 
 from gradsum.errors import GradsumError, MismatchError, ProtocolError, UsageError
 from gradsum.proto.codec import pack
-from gradsum.proto.control import Register, TableMessage
+from gradsum.proto.control import Hello, Register, TableMessage
 from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.changes.job_size import limits
 from gradsum.scheduler.changes.name_groups import NameGroups
 from gradsum.scheduler.members.durable_state import Named
 from gradsum.scheduler.members.member import Member
@@ -28,6 +27,15 @@ from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 
 PAGE_BYTES: Final = 512 << 10  # bytes of one table message, half the limit of control messages
 PAGE_SPECS: Final = 2000  # entries of one table message
+
+SERVERS_FULL: Final = (
+    "the limit is three quarters of the servers' memory: start the coordinator with more "
+    "--servers, on other machines, or give their containers more memory"
+)
+RELAY_FULL: Final = (
+    "the relay of each machine keeps two copies in three quarters of its memory: start the workers "
+    "with GRADSUM_LOCAL=off, or give their containers more memory"
+)
 
 
 class Accepted(NamedTuple):
@@ -335,3 +343,40 @@ def _side(spec: TensorSpec, other: TensorSpec) -> str:
     if spec.wire != other.wire:
         text += f" as {spec.wire}"
     return text
+
+
+def room(servers: Iterable[Hello]) -> int:
+    """Return the servers' total capacity for tensors in bytes, or 0 if it is unknown.
+
+    This is 75% of their memory limits. Colocated servers share memory and count once.
+    """
+    known: dict[tuple[str, str, str], int] = {}
+    for hello in servers:
+        if hello.memory <= 0:
+            return 0
+        place = (hello.machine, hello.host, hello.home)
+        known[place] = max(known.get(place, 0), hello.memory)
+    return sum(known.values()) * 3 // 4
+
+
+def relay_room(relays: Iterable[Hello]) -> int:
+    """Return the tensor bytes that every relay can hold, or 0 if unknown.
+
+    A relay keeps two copies, the local and the global sum, in 75% of its memory limit.
+    """
+    return min((hello.memory for hello in relays if hello.memory > 0), default=0) * 3 // 8
+
+
+def limits(
+    configured: int, room: Callable[[], int], relay_room: Callable[[], int]
+) -> Iterator[tuple[int, str]]:
+    """Yield each limit on the job's size in bytes (0 for none) with a hint for exceeding it.
+
+    A nonzero ``configured`` (``max_job_bytes``) overrides the memory-based limits.
+    """
+    if configured:
+        yield configured, "raise max_job_bytes on the coordinator"
+        return
+    other = "; max_job_bytes on the coordinator sets another limit"
+    yield room(), SERVERS_FULL + other
+    yield relay_room(), RELAY_FULL + other

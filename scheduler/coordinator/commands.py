@@ -6,7 +6,7 @@ from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.control import StopJob, Stopped
 from gradsum.proto.plans import Replan
 from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
-from gradsum.scheduler.coordinator.jobs.terms import unknown
+from gradsum.scheduler.coordinator.jobs.service_limits import unknown
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox

@@ -14,28 +14,71 @@ import importlib
 import logging
 import os
 import secrets
+import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from gradsum.errors import ConfigError
-from gradsum.proto.transport.sockets import new_context
-from gradsum.scheduler.coordinator.core_io import CoreIO
+import zmq
+
+from gradsum.errors import ConfigError, ProtocolError
+from gradsum.log import RateLimited
+from gradsum.proto.address import is_loopback
+from gradsum.proto.control import CONTROL, Dump
+from gradsum.proto.http.server import open_for
+from gradsum.proto.transport.authenticator import Authenticator
+from gradsum.proto.transport.disconnects import Disconnects
+from gradsum.proto.transport.keys import keys_of
+from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, bind_router, new_context
+from gradsum.scheduler.coordinator import recorder
+from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker, adopt
+from gradsum.scheduler.coordinator.jobs.rate_limits import ConnectionLimits
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
-from gradsum.scheduler.coordinator.jobs.slot_maker import SlotMaker, adopt
-from gradsum.scheduler.coordinator.jobs.terms import Terms
-from gradsum.scheduler.coordinator.journaled_core import require_same
+from gradsum.scheduler.coordinator.jobs.service_limits import Terms
+from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
+from gradsum.scheduler.coordinator.monitoring import JobView, Monitoring, ServiceView
 from gradsum.scheduler.journal.file import JournalFile
+from gradsum.scheduler.members.admission import decode, require_role
+from gradsum.scheduler.members.events import (
+    Action,
+    Disconnected,
+    Event,
+    JobOver,
+    Junk,
+    Learnt,
+    Log,
+    Received,
+    Send,
+    Stop,
+    Tick,
+    TurnedAway,
+)
 from gradsum.scheduler.members.job_settings import Config, config_of
 from gradsum.scheduler.members.member import ROLES
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.settings.table import Settings
-from gradsum.system import open_files
+from gradsum.system import open_files, textfile
+from gradsum.system.service_notify import StatusLine, notify
+from gradsum.tracing.recorder import FlightRecorder
 
 _LOG = logging.getLogger("gradsum.coordinator")
+
+BATCH: Final = 256  # messages handled between two checks of clock and signals
+
+PATIENCE: Final = 100
+"""Maximum consecutive full batches before deadlines are checked anyway.
+
+After this process was paused (stopped or swapped out), queued heartbeats must be read before any
+member is declared unresponsive.
+"""
+
+LINGER_MS: Final = 1000  # time allowed for flushing messages at exit
 
 
 def run(
@@ -150,3 +193,258 @@ def _loop(serve: Callable[[], Coroutine[Any, Any, int]]) -> int:
         _LOG.info("uvloop is not installed; using asyncio's own loop")
     with asyncio.Runner(loop_factory=factory) as runner:
         return runner.run(serve())
+
+
+class CoreIO:
+    """The socket, timer and signal handlers of one coordinator."""
+
+    def __init__(
+        self,
+        context: Context,
+        settings: Settings,
+        host: str,
+        port: int,
+        config: Config,
+        once: bool,
+        kept: TuneFile | None,
+        journal: JournalFile | None,
+        service: ServiceCore | None = None,
+    ) -> None:
+        """Bind the sockets. If given, the multi-job ``service`` replaces the single-job core."""
+        http = open_for(settings)  # first: if this fails, an open socket would block term()
+        keys = keys_of(settings, "coordinator")
+        self._authenticator = None if keys is None else Authenticator(context, keys)
+        self._router, self._address = bind_router(
+            context,
+            host,
+            port,
+            max_message=CONTROL_LIMIT,
+            insecure=settings.insecure,
+            heartbeat=settings.heartbeat,
+            authenticator=self._authenticator,
+        )
+        self._disconnects = Disconnects(self._router, self._authenticator)
+        if not is_loopback(self._address.host) and self._authenticator is None:
+            _LOG.warning("listening on %s without authentication (--insecure)", self._address)
+        self._config = config
+        self._once = once
+        self._kept = kept
+        self._journal = journal
+        self._limits = None if service is None else ConnectionLimits()
+        self._core = service or self._one_job(config, journal)
+        self._step = self._core.step
+        if journal is not None and isinstance(self._core, CoordinatorCore):
+            holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
+            self._step = JournaledCore(self._core, journal, holder, time.monotonic()).step
+        self._recorder = FlightRecorder("coordinator", settings.flight)
+        core = self._core
+        view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
+        self._monitoring = Monitoring(http, view)
+        self._limited = RateLimited(_LOG, 5.0)
+        self._junk_count = 0
+        self._turned_away = 0
+        self._full = 0  # consecutive batches that did not drain the socket
+        self._events: list[Event] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._status_line = StatusLine(view.headline)
+        self._over: asyncio.Future[int] | None = None
+
+    @staticmethod
+    def _one_job(config: Config, journal: JournalFile | None) -> CoordinatorCore | ServiceCore:
+        name = id_of(journal) or secrets.token_hex(8)
+        return CoordinatorCore(config, name, lambda: secrets.token_bytes(16))
+
+    def _announce(self, port_file: Path | None) -> None:
+        """Publish the listening address on stdout and in the port file."""
+        if port_file is not None:
+            textfile.announce(port_file, str(self._address))
+        expected = f"{self._config.workers} workers, {self._config.servers} servers expected"
+        if isinstance(self._core, ServiceCore):
+            jobs = f"up to {self._core.terms.jobs} jobs"
+            expected = f"{jobs}, {self._config.servers} servers expected for each"
+        sys.stdout.write(f"coordinator ready on {self._address} ({expected})\n")
+        sys.stdout.flush()
+        notify("READY=1", self._status_line.text())
+
+    async def serve(self, port_file: Path | None) -> int:
+        """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
+        loop = asyncio.get_running_loop()
+        self._over = loop.create_future()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._stop, number)
+        loop.add_signal_handler(signal.SIGUSR1, self._record)
+        self._announce(port_file)
+        self._monitoring.start()
+        watched = (int(self._router.getsockopt(zmq.FD)), self._disconnects.descriptor)
+        for descriptor in watched:
+            loop.add_reader(descriptor, self._wake)
+        self._wake()
+        try:
+            return await self._over
+        finally:
+            self._monitoring.close()
+            for descriptor in watched:
+                loop.remove_reader(descriptor)
+            if self._timer is not None:
+                self._timer.cancel()
+
+    def close(self) -> None:
+        """Close the socket, allowing ``LINGER_MS`` to flush pending messages."""
+        self._disconnects.close()
+        self._router.close(LINGER_MS)
+        if self._authenticator is not None:
+            self._authenticator.close()
+
+    def _wake(self) -> None:
+        """Handle a batch of messages, closed connections, and a deadline that has passed."""
+        emptied = not all(self._receive() for _ in range(BATCH))
+        self._full = 0 if emptied else self._full + 1
+        self._events += [Disconnected(peer) for peer in self._disconnects.take()]
+        if self._authenticator is not None and self._authenticator.refused != self._turned_away:
+            self._turned_away = self._authenticator.refused
+            self._events.append(TurnedAway(self._turned_away))
+        self._handle()
+        deadline = self._core.next_deadline()
+        due = deadline is not None and time.monotonic() >= deadline
+        if due and (emptied or self._full >= PATIENCE):
+            self._events.append(Tick())
+            self._handle()
+        self._status_line.soon()
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        """Schedule the next wake-up: now if messages are queued, else at the next deadline."""
+        if self._over is None or self._over.done():
+            return
+        loop = asyncio.get_running_loop()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if int(self._router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+            loop.call_soon(self._wake)
+            return
+        deadline = self._core.next_deadline()
+        if deadline is not None:
+            self._timer = loop.call_later(max(0.0, deadline - time.monotonic()), self._wake)
+
+    def _receive(self) -> bool:
+        """Receive and process one message. Return False if none is queued."""
+        try:
+            frames = self._router.recv_multipart(zmq.NOBLOCK, copy=False)
+        except zmq.Again:
+            return False
+        peer = frames[0].bytes
+        limits = self._limits
+        if limits and not limits.admits(peer, len(frames[-1]), time.monotonic()):
+            self._log_junk(peer, "the connection exceeded its rate limit")
+            return True
+        try:
+            self._disconnects.note(frames[-1], peer)
+            if len(frames) != 2:
+                raise ProtocolError(f"{len(frames) - 1} frames, expected 1")
+            message = decode(frames[1].buffer)
+            if self._authenticator is not None:
+                role = str(frames[1].get("User-Id"))
+                require_role(role, message, several=limits is not None)
+            self._events.append(Received(peer, message))
+        except ProtocolError as error:
+            self._log_junk(peer, error.message)
+        self._handle()
+        return True
+
+    def _handle(self) -> None:
+        """Process all queued events, including disconnects that are detected while sending."""
+        while self._events:
+            event = self._events.pop(0)
+            actions = self._take(event)
+            recorder.saw(self._recorder, self._core, event, actions)
+            encoded: dict[int, bytes] = {}
+            for action in actions:
+                match action:
+                    case Send(peer, message):
+                        data = encoded.get(id(message)) or CONTROL.encode(message)
+                        encoded[id(message)] = data
+                        self._send(peer, data)
+                    case Log(level, text, key):
+                        self._log(logging.getLevelName(level.upper()), text, key)
+                    case Junk(peer, text):
+                        self._log_junk(peer, text)
+                    case Learnt(record) if self._kept is not None:
+                        self._kept.keep(record)
+                    case Dump(reason):
+                        self._dump(reason)
+                    case JobOver(failed) if self._once:
+                        self._end(int(failed))
+
+    def _take(self, event: Event) -> list[Action]:
+        """Pass an event to the core and return its actions.
+
+        An event that raises is logged and skipped, so that a bug cannot terminate running jobs.
+        """
+        try:
+            return self._step(event, time.monotonic())
+        except Exception as error:
+            what = type(event.message if isinstance(event, Received) else event).__name__
+            if self._limited.bug(what, error):
+                self._dump(f"a bug: {what} was skipped")
+            return []
+
+    def _send(self, peer: bytes, data: bytes) -> None:
+        try:
+            self._router.send_multipart((peer, data), zmq.NOBLOCK)
+        except zmq.Again:
+            self._limited.log(logging.WARNING, "full", "a peer's queue is full; message dropped")
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EHOSTUNREACH:
+                raise
+            self._events.append(Disconnected(peer))
+
+    def _log(self, level: int, text: str, key: str) -> None:
+        if key:
+            self._limited.log(level, key, "%s", text)
+        else:
+            self._monitoring.note(logging.getLevelName(level).lower(), text)
+            _LOG.log(level, "%s", text)
+
+    def _log_junk(self, peer: bytes, text: str) -> None:
+        self._junk_count += 1
+        self._limited.log(
+            logging.WARNING,
+            "junk",
+            "ignored (%d so far), peer %s: %s",
+            self._junk_count,
+            peer.hex()[:32],
+            text,
+        )
+
+    def _record(self) -> None:
+        """Make all processes write their flight records."""
+        self._events.append(Dump("SIGUSR1 to the coordinator"))
+        self._handle()
+
+    def _dump(self, reason: str) -> None:
+        self._recorder.write(reason, None, lambda: recorder.picture(self._core), lambda key: "")
+
+    def _stop(self, number: int) -> None:
+        """Handle SIGTERM and SIGINT.
+
+        On SIGTERM with a journal, the job keeps running and a restarted coordinator resumes it.
+        Otherwise the job is aborted.
+        """
+        idle = self._core.phase is Phase.IDLE
+        if self._journal is not None and number == signal.SIGTERM and not idle:
+            _LOG.info(
+                "stopped by SIGTERM; the job continues, and a coordinator started with this "
+                "--journal will resume it"
+            )
+            self._end(0)
+            return
+        _LOG.info("stopped by %s", signal.Signals(number).name)
+        self._events.append(Stop(signal.Signals(number).name))
+        self._handle()
+        self._end(130 if number == signal.SIGINT else int(not idle))
+
+    def _end(self, code: int) -> None:
+        if self._over is not None and not self._over.done():
+            notify("STOPPING=1")
+            self._over.set_result(code)

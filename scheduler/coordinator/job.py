@@ -23,10 +23,8 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
-from gradsum.scheduler.changes.job_size import relay_room, room
-from gradsum.scheduler.changes.reconfiguration import Reconfiguration
-from gradsum.scheduler.changes.registry import Registry, Rejected, pages
-from gradsum.scheduler.changes.turnover import closed
+from gradsum.scheduler.changes.reconfiguration import Reconfiguration, closed
+from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
 from gradsum.scheduler.members.job_settings import Config

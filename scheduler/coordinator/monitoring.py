@@ -16,14 +16,14 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.http.request import PAGE, Answer
 from gradsum.proto.http.server import HttpServer, Route
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_view import JobView
-from gradsum.scheduler.coordinator.jobs.service_view import ServiceView
-from gradsum.scheduler.coordinator.tensor_list import TensorList
-from gradsum.scheduler.monitoring import answers, page
+from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
+from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
+from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
+from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.step_history import EVERY, Pace, StepHistory
 
 EVENTS: Final = 200  # latest events that are kept
-DETAILED: Final = 1000  # maximum members for which all counters are included
+MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
 LONGEST: Final = 500  # maximum characters per entry
 
 
@@ -58,7 +58,9 @@ class Monitoring:
         self._server.start(
             {
                 PAGE: self._page,
-                "/metrics": self._from(lambda: self._view.pictures(DETAILED), answers.metrics),
+                "/metrics": self._from(
+                    lambda: self._view.pictures(MAX_DETAILED_MEMBERS), answers.metrics
+                ),
                 "/healthz": self._alive,
                 "/readyz": self._from(
                     self._view.status, lambda picture: answers.ready(answers.lack_of(picture))
@@ -97,7 +99,7 @@ class Monitoring:
         """Return the data for the live page. An idle service reports its own status instead."""
         jobs = [
             {
-                "status": core.status(DETAILED),
+                "status": core.status(MAX_DETAILED_MEMBERS),
                 "steps": steps.picture(),
                 "tensors": tensors.look(core.job),
             }
@@ -124,7 +126,67 @@ class Monitoring:
         return route
 
     async def _page(self) -> Answer:
-        return page.answer()
+        return answers.page()
 
     async def _alive(self) -> Answer:
         return answers.alive()
+
+
+class JobView:
+    """Status reporting for a single-job coordinator, with the interface of ServiceView."""
+
+    def __init__(self, core: CoordinatorCore) -> None:
+        self._core = core
+
+    @property
+    def cores(self) -> list[CoordinatorCore]:
+        """The state machines of the active jobs."""
+        return [self._core]
+
+    def status(self, detailed: int = DETAILED) -> dict[str, Any]:
+        """Return the data for ``gradsum status``."""
+        return self._core.status(detailed)
+
+    def pictures(self, detailed: int) -> list[dict[str, Any]]:
+        """Return the status of each job, for metrics."""
+        return [self._core.status(detailed)]
+
+    def headline(self) -> str:
+        """Return a one-line summary of the job and of any members it is waiting for."""
+        return headline(self._core.phase.value, self._core.members)
+
+
+class ServiceView:
+    """Status reporting for a multi-job coordinator."""
+
+    def __init__(self, service: ServiceCore) -> None:
+        self._service = service
+
+    @property
+    def _only(self) -> Slot | None:
+        jobs = self._service.active
+        return jobs[0] if len(jobs) == 1 else None
+
+    @property
+    def cores(self) -> list[CoordinatorCore]:
+        """The state machines of the active jobs."""
+        return [slot.core for slot in self._service.active]
+
+    def status(self, detailed: int = DETAILED) -> dict[str, Any]:
+        """Return the service-wide data that ``gradsum status`` shows when no job is named."""
+        return self._service.status()
+
+    def pictures(self, detailed: int) -> list[dict[str, Any]]:
+        """Return the status of each job, for metrics."""
+        whole = self._service.status()
+        found = [slot.core.status(detailed) for slot in self._service.active] or [whole]
+        for picture in found[1:]:
+            del picture["evicted"]  # this counter is shared by all jobs
+        found[0] |= {"turned_away": whole["turned_away"]}
+        return found
+
+    def headline(self) -> str:
+        """Return a one-line summary: the state of the only job, or the number of jobs."""
+        if self._only is not None:
+            return headline(self._only.core.phase.value, self._only.core.members)
+        return f"{len(self._service.active) or 'no'} jobs"

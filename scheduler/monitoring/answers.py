@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
+from functools import cache
 from http import HTTPStatus
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 from gradsum.proto.http.request import JSON, Answer, say
@@ -61,3 +66,31 @@ def lack_of(picture: Mapping[str, Any]) -> str:
     if picture["failure"]:
         return f"the job has failed: {picture['failure']}"
     return f"{picture['state']}, waiting for {picture['missing'] or 'the first plan'}"
+
+
+@cache
+def page() -> Answer:
+    """Return the live page.
+
+    Its Content-Security-Policy allows only the page's own script and style, by hash.
+    """
+    text = Path(__file__).with_name("page.html").read_text(encoding="utf-8")
+    policy = (
+        f"default-src 'none'; script-src {_hash(text, 'script')}; "
+        f"style-src {_hash(text, 'style')}; connect-src 'self'; base-uri 'none'; "
+        "form-action 'none'; frame-ancestors 'none'"
+    )
+    return Answer(
+        HTTPStatus.OK,
+        text.encode(),
+        "text/html; charset=utf-8",
+        {"Content-Security-Policy": policy},
+    )
+
+
+def _hash(text: str, tag: str) -> str:
+    found = re.search(f"<{tag}>(.*?)</{tag}>", text, re.DOTALL)
+    if found is None:
+        raise ValueError(f"the page has no {tag}")
+    digest = hashlib.sha256(found[1].encode()).digest()
+    return f"'sha256-{base64.b64encode(digest).decode()}'"

@@ -22,7 +22,7 @@ from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.jobs.slot_maker import SlotMaker, adopt
+from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker, adopt
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.events import Action, Event

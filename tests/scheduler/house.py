@@ -8,9 +8,9 @@ from typing import Any
 
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
-from gradsum.scheduler.coordinator.jobs.slot_maker import SlotMaker
-from gradsum.scheduler.coordinator.jobs.terms import Terms
+from gradsum.scheduler.coordinator.jobs.service_limits import Terms
 from gradsum.scheduler.members.job_settings import Config
 
 from .cast import Cast, hello

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Leave
-from gradsum.scheduler.coordinator.jobs.service_view import ServiceView
+from gradsum.scheduler.coordinator.monitoring import ServiceView
 from gradsum.scheduler.members.member import MAX_INFO, ROLES
 from gradsum.scheduler.monitoring import answers, metrics
 from gradsum.scheduler.monitoring.exposition import Family, Sample, render

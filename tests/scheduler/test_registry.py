@@ -10,8 +10,7 @@ from gradsum.errors import MismatchError, NotBuilt, ProtocolError, UsageError
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import MAX_CONTROL
-from gradsum.scheduler.changes.job_size import relay_room, room
-from gradsum.scheduler.changes.registry import Accepted, Registry, Rejected, pages
+from gradsum.scheduler.changes.registry import Accepted, Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 

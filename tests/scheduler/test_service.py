@@ -30,7 +30,7 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import PlanMessage, Replan
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.jobs.connection_limits import BURST, RATE, ConnectionLimits
+from gradsum.scheduler.coordinator.jobs.rate_limits import BURST, RATE, ConnectionLimits
 from gradsum.scheduler.members.admission import require_role
 from gradsum.scheduler.members.events import Stop
 

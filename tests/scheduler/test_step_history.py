@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from gradsum.proto.control import Register
-from gradsum.scheduler.coordinator.tensor_list import TensorList
-from gradsum.scheduler.monitoring import page
+from gradsum.scheduler.coordinator.status import TensorList
+from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.step_history import KEPT, Pace, Point, StepHistory
 
 from .cast import Cast, spec
@@ -53,7 +53,7 @@ def test_the_largest_tensors_come_first() -> None:
 
 
 def test_the_page_loads_nothing_from_elsewhere() -> None:
-    answer = page.answer()
+    answer = answers.page()
     text = answer.body.decode()
     policy = answer.headers["Content-Security-Policy"]
     assert policy.startswith("default-src 'none'; script-src 'sha256-")

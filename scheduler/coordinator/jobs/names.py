@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from gradsum.proto.control import Hello, Refusal
-from gradsum.scheduler.coordinator.jobs.slot import Slot
+from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
 from gradsum.scheduler.members.admission import comes_back
 from gradsum.scheduler.members.member import WORKER
 from gradsum.settings.runs import DEFAULT_JOB, make_id

@@ -28,15 +28,21 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import Replan
 from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
 from gradsum.scheduler.coordinator.jobs.names import (
     NEEDS_NAME,
     identify_run,
     make_suffix,
     resolve_name,
 )
+from gradsum.scheduler.coordinator.jobs.service_limits import (
+    NAMES,
+    Terms,
+    mismatch,
+    refuse_name,
+    unknown,
+)
 from gradsum.scheduler.coordinator.jobs.service_status import overview
-from gradsum.scheduler.coordinator.jobs.slot import Slot
-from gradsum.scheduler.coordinator.jobs.terms import NAMES, Terms, mismatch, refuse_name, unknown
 from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
 from gradsum.scheduler.members.admission import comes_back, malformed
 from gradsum.scheduler.members.events import (

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gradsum.scheduler.coordinator.jobs.slot import Slot
-    from gradsum.scheduler.coordinator.jobs.terms import Terms
+    from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
+    from gradsum.scheduler.coordinator.jobs.service_limits import Terms
     from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
 
 
