@@ -34,18 +34,6 @@ REST: Final = 10.0  # s between two changes of shares, so that older measurement
 class AutoReplan:
     """Requests plan changes when measured bandwidth or CPU load favors different settings."""
 
-    __slots__ = (
-        "_config",
-        "_fences",
-        "_load",
-        "_members",
-        "_moved",
-        "_outbox",
-        "_since",
-        "_table",
-        "tuning",
-    )
-
     def __init__(
         self,
         config: Config,

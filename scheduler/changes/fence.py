@@ -53,8 +53,6 @@ class _Open:
 class Fences:
     """The open fence of a job, and the queued changes."""
 
-    __slots__ = ("_open", "_queue", "given_up", "last", "top")
-
     def __init__(self, last: int = 0) -> None:
         self._queue: deque[Change] = deque()
         self._open: _Open | None = None

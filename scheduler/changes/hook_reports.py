@@ -21,8 +21,6 @@ from gradsum.scheduler.plan.table import Table
 class HookReports:
     """Collects each rank's gradient hook counts and order, and merges them per group."""
 
-    __slots__ = ("_done", "_orders", "_reports", "_table")
-
     def __init__(self, table: Table) -> None:
         self._table = table
         self._reports: dict[str, dict[int, WindowReport]] = {}

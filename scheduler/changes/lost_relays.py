@@ -23,8 +23,6 @@ HINT: Final = (
 class LostRelays:
     """Tracks machines without a relay. Their workers count as lost after ``limit`` seconds."""
 
-    __slots__ = ("_limit", "_members", "_since")
-
     def __init__(self, limit: float, members: Membership) -> None:
         self._limit = limit
         self._members = members

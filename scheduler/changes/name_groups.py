@@ -19,8 +19,6 @@ SHOWN: Final = 5  # missing names listed per rank in an error
 class NameGroups:
     """Checks that all ranks register the same tensor names in each group."""
 
-    __slots__ = ("_ahead", "_equal", "_parts", "_turns")
-
     def __init__(self) -> None:
         self._turns: dict[str, dict[int, list[frozenset[str]]]] = {}  # ended, not compared yet
         self._parts: dict[tuple[int, str], set[str]] = {}  # turns that have not ended

@@ -44,24 +44,6 @@ from gradsum.scheduler.plan.table import Table
 class Reconfiguration:
     """Manages a running job's active plan and the transition to the next one."""
 
-    __slots__ = (
-        "_again",
-        "_bereft",
-        "_config",
-        "_given_up",
-        "_hook_reports",
-        "_machines",
-        "_members",
-        "_outbox",
-        "_table",
-        "_uneven",
-        "auto_replan",
-        "current",
-        "fences",
-        "lost_relays",
-        "proposal",
-    )
-
     def __init__(
         self,
         config: Config,

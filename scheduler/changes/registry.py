@@ -70,21 +70,6 @@ def pages(table: Table, start: int) -> Iterator[TableMessage]:
 class Registry:
     """Assigns keys to a job's tensors and checks that all ranks agree on their specs."""
 
-    __slots__ = (
-        "_claims",
-        "_disputed",
-        "_max_bytes",
-        "_max_tensors",
-        "_plan",
-        "_pools",
-        "_relay_room",
-        "_room",
-        "_size",
-        "groups",
-        "nbytes",
-        "table",
-    )
-
     def __init__(
         self,
         max_tensors: int,

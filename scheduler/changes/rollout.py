@@ -57,17 +57,6 @@ def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMes
 class Rollout:
     """Sends a new plan to the servers and tracks their acknowledgments."""
 
-    __slots__ = (
-        "_acked",
-        "_epoch",
-        "_members",
-        "_outbox",
-        "_repeat",
-        "_resend",
-        "_since",
-        "pending",
-    )
-
     def __init__(self, members: Membership, outbox: Outbox, resend: float) -> None:
         self.pending: PlanMessage | None = None
         self._members = members

@@ -19,8 +19,6 @@ Passed = tuple[int, float]
 class StepTimes:
     """Measures the job's step time from the step numbers and timestamps in heartbeats."""
 
-    __slots__ = ("_after", "_since")
-
     def __init__(self) -> None:
         self._after = 1  # the first step sets up connections, memory and the order
         self._since: dict[int, Passed] = {}

@@ -33,8 +33,6 @@ PATIENCE: Final = 10  # samples after which the search begins although a link is
 class TunerDriver:
     """Feeds a job's step times to the autotuner and turns its proposals into plan changes."""
 
-    __slots__ = ("_current", "_learnt", "_now", "_step_times", "_told", "_tuner", "_waited")
-
     def __init__(self, learnt: Mapping[str, Setting], plan: PlanMessage) -> None:
         self._learnt = learnt
         self._current = _setting(plan)

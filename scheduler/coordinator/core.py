@@ -10,9 +10,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
-from gradsum.errors import Unreachable
+from gradsum.errors import GradsumError, Unreachable, UsageError
 from gradsum.proto.control import (
     Abort,
     Dump,
@@ -25,15 +25,15 @@ from gradsum.proto.control import (
     StatusQuery,
     StatusReply,
     StopJob,
+    Stopped,
 )
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
-from gradsum.scheduler.coordinator.commands import Commands
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
 from gradsum.scheduler.coordinator.job import Job
 from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
+from gradsum.scheduler.coordinator.jobs.service_limits import unknown
 from gradsum.scheduler.coordinator.journal_diff import JournalDiff, unkept
-from gradsum.scheduler.coordinator.record_requests import RecordRequests
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.coordinator.status import DETAILED, describe
 from gradsum.scheduler.members.admission import refuse_protocol
@@ -57,32 +57,15 @@ from gradsum.scheduler.members.membership import FEW, Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
+DUMP_INTERVAL: Final = 5.0
+"""Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
+
 
 class CoordinatorCore:
     """The state machine of a coordinator that runs one job at a time.
 
     ``coordinator`` is its ID (E9), and ``make_token`` returns 16 unguessable bytes.
     """
-
-    __slots__ = (
-        "_commands",
-        "_config",
-        "_departures",
-        "_detector",
-        "_handlers",
-        "_id",
-        "_journal_diff",
-        "_next_tick",
-        "_now",
-        "_outbox",
-        "_phases",
-        "_record_requests",
-        "_rendezvous",
-        "_resync",
-        "_turned_away",
-        "_unkept",
-        "members",
-    )
 
     def __init__(self, config: Config, coordinator: str, make_token: Callable[[], bytes]) -> None:
         self._config = config
@@ -98,9 +81,8 @@ class CoordinatorCore:
         self._detector = FailureDetector(
             config, members, outbox, self._phases, self._departures, make_token
         )
-        self._record_requests = RecordRequests(outbox)
-        self._commands = Commands(members, outbox, self._phases)
         self._now = 0.0
+        self._next_dump = 0.0
         self._next_tick: float | None = None
         self._journal_diff: JournalDiff | None = None
         self._turned_away = 0
@@ -111,7 +93,7 @@ class CoordinatorCore:
             FetchPlan: self._resync.fetch_plan,
             Leave: lambda member, message: self._departures.leave(member, message, self._now),
             Abort: lambda member, message: self._departures.abort(member, message, self._now),
-            Dump: lambda member, message: self._record_requests.waits(member, message, self._now),
+            Dump: self._on_dump,
         }
 
     def resume(self, durable: DurableState, now: float) -> None:
@@ -177,7 +159,7 @@ class CoordinatorCore:
             case Stop(reason):
                 self._stop(reason)
             case Dump():
-                self._record_requests.ask(event)
+                self._broadcast_dump(event)
             case Unkept(cause):
                 self._unkept = cause
             case TurnedAway(connections):
@@ -224,9 +206,9 @@ class CoordinatorCore:
         elif isinstance(message, StatusQuery):
             self._outbox.peer(peer, StatusReply(message.req, self.status()))
         elif isinstance(message, Replan):
-            self._commands.replan(member.token if member else peer, peer, message)
+            self._on_replan(member.token if member else peer, peer, message)
         elif isinstance(message, StopJob):
-            self._commands.stop(peer, message, self._now)
+            self._on_stop_job(peer, message)
         elif member is None or not member.present:
             self._stranger(peer, member, message)
         else:
@@ -326,3 +308,34 @@ class CoordinatorCore:
             self._departures.lose(member, refusal.message, self._now)
             return
         self._resync.answer(member, message, self._now)
+
+    def _on_replan(self, sender: bytes, peer: bytes, message: Replan) -> None:
+        """Request a new slice size or packing for the running job, and reply to the caller."""
+        if self.job is None or self.phase is not Phase.RUNNING:
+            error = UsageError("no job is running", hint="start one, then change its plan")
+            self._outbox.peer(peer, failed(message.req, error))
+        else:
+            self._outbox.peer(peer, self.job.replan(sender, message))
+
+    def _on_stop_job(self, peer: bytes, message: StopJob) -> None:
+        """Stop the named job. A retried request gets the same reply while the workers exit."""
+        if self.phase is Phase.IDLE or message.job != self.members.job:
+            self._outbox.peer(peer, failed(message.req, unknown(message.job)))
+            return
+        if self.phase is not Phase.FAILED:
+            text = f"job {message.job!r} was stopped by the command gradsum stop"
+            hint = "an administrator stopped the job; restart it if that was a mistake"
+            self._phases.fail(failed(0, GradsumError(text, hint=hint)), self._now)
+        self._outbox.peer(peer, Stopped(message.req, message.job))
+
+    def _on_dump(self, member: Member, message: Dump) -> None:
+        """Forward a stalled member's request for flight records to all others, rate-limited."""
+        if self._now >= self._next_dump:
+            self._next_dump = self._now + DUMP_INTERVAL
+            self._broadcast_dump(Dump(f"{member.name}: {message.reason[:500]}"), member.rank)
+
+    def _broadcast_dump(self, dump: Dump, skip_rank: int = -1) -> None:
+        """Make every process except worker ``skip_rank`` write its flight record."""
+        self._outbox.workers(dump, (skip_rank,))
+        self._outbox.servers(dump)
+        self._outbox.add(dump)

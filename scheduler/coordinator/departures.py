@@ -33,8 +33,6 @@ Within one lease, it may just have been paused.
 class Departures:
     """Removes members from the current job, and then recovers or fails the job."""
 
-    __slots__ = ("_config", "_members", "_outbox", "_phases")
-
     def __init__(
         self, config: Config, members: Membership, outbox: Outbox, phases: JobPhases
     ) -> None:

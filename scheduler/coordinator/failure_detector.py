@@ -35,18 +35,6 @@ CAUSE: Final = (
 class FailureDetector:
     """Checks all members at every tick, and evicts those that failed."""
 
-    __slots__ = (
-        "_asked",
-        "_config",
-        "_departures",
-        "_make_nonce",
-        "_members",
-        "_outbox",
-        "_phases",
-        "_reconnect",
-        "_silence",
-    )
-
     def __init__(
         self,
         config: Config,

@@ -37,20 +37,6 @@ from gradsum.scheduler.members.reply_cache import ReplyCache
 class Job:
     """The state of a job whose first plan is ``plan``."""
 
-    __slots__ = (
-        "_config",
-        "_handlers",
-        "_members",
-        "_outbox",
-        "_replies",
-        "failure",
-        "gathers",
-        "hook_reports",
-        "joins",
-        "plans",
-        "registry",
-    )
-
     def __init__(
         self,
         config: Config,

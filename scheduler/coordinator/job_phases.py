@@ -40,21 +40,6 @@ class JobPhases:
     ``job`` is set from the first plan on, ``failure`` once the job has failed.
     """
 
-    __slots__ = (
-        "_config",
-        "_coordinator",
-        "_end_by",
-        "_fence",
-        "_members",
-        "_outbox",
-        "_rendezvous",
-        "ended",
-        "failure",
-        "job",
-        "phase",
-        "rollout",
-    )
-
     def __init__(
         self,
         config: Config,

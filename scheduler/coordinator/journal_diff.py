@@ -25,8 +25,6 @@ from gradsum.scheduler.plan.table import parse_spec
 class JournalDiff:
     """Computes journal records by comparing the live state with the journaled state."""
 
-    __slots__ = ("_durable", "_found")
-
     def __init__(self, durable: DurableState) -> None:
         self._durable = durable
         self._found: list[Any] = []

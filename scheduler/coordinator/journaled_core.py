@@ -42,8 +42,6 @@ class JournaledCore:
     ``holder`` describes this process to others that try to lock the same journal.
     """
 
-    __slots__ = ("_core", "_file", "_told")
-
     def __init__(self, core: CoordinatorCore, file: JournalFile, holder: str, now: float) -> None:
         self._core = core
         self._file = file

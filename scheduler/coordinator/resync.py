@@ -27,8 +27,6 @@ from gradsum.scheduler.members.outbox import Outbox
 class Resync:
     """Replies to heartbeats and brings members up to date with the coordinator's state."""
 
-    __slots__ = ("_coordinator", "_members", "_outbox", "_phases")
-
     def __init__(
         self, coordinator: str, members: Membership, outbox: Outbox, phases: JobPhases
     ) -> None:

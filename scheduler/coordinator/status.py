@@ -144,8 +144,6 @@ class TensorList:
     The list is cached until the plan or table changes, since a job may have a million tensors.
     """
 
-    __slots__ = ("_made", "_rows")
-
     def __init__(self) -> None:
         self._made: tuple[Any, ...] = ()
         self._rows: list[dict[str, Any]] = []

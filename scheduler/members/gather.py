@@ -48,8 +48,6 @@ def who_left(left: Set[int], doing: str) -> PeerLost:
 class Gathers:
     """The pending and recent all-gathers of a job. Replies are returned as (rank, message)."""
 
-    __slots__ = ("_answers", "_done", "_due", "_open")
-
     def __init__(self) -> None:
         self._open: dict[tuple[str, int], dict[int, Gather]] = {}
         self._due: dict[tuple[str, int], float] = {}  # when the next stall warning is due
@@ -139,8 +137,6 @@ class Gathers:
 
 class Joins:
     """The ranks that have exhausted their data and called ``join()``, in call order (E7)."""
-
-    __slots__ = ("_requests",)
 
     def __init__(self) -> None:
         self._requests: dict[int, int] = {}

@@ -33,29 +33,6 @@ In larger jobs that would saturate the coordinator.
 class Membership:
     """The workers, servers and relays of the current job. Servers persist across jobs."""
 
-    __slots__ = (
-        "_incarnation",
-        "_make_token",
-        "_next_server",
-        "_outdated",
-        "_peers",
-        "_tokens",
-        "departed",
-        "ending",
-        "evicted",
-        "job",
-        "left",
-        "over",
-        "places",
-        "relays",
-        "run",
-        "sealed",
-        "server_count",
-        "servers",
-        "size",
-        "workers",
-    )
-
     def __init__(
         self, workers: int, servers: int, make_token: Callable[[], bytes], places: int = 0
     ) -> None:

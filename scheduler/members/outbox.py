@@ -14,8 +14,6 @@ class Outbox:
     """The actions of one step. Messages to members that left, are lost, or have not reconnected to
     a restarted coordinator are dropped."""
 
-    __slots__ = ("_actions", "_members")
-
     def __init__(self, members: Membership) -> None:
         self._members = members
         self._actions: list[Action] = []

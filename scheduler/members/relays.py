@@ -22,8 +22,6 @@ RELAYED = "relay"
 class Relays:
     """The relay shards of a job. ``members`` holds the current ones by number."""
 
-    __slots__ = ("_numbers", "_vacant", "members")
-
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
         self._numbers: dict[tuple[str, int], int] = {}  # by machine and shard

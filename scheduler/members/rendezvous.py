@@ -25,18 +25,6 @@ MAX_LATER: Final = 4096  # maximum processes awaiting admission
 class Rendezvous:
     """Registers processes, reports missing members, and holds deferred admissions."""
 
-    __slots__ = (
-        "_config",
-        "_coordinator",
-        "_deadline",
-        "_last",
-        "_later",
-        "_members",
-        "_outbox",
-        "_repeat",
-        "_said",
-    )
-
     def __init__(
         self, config: Config, coordinator: str, members: Membership, outbox: Outbox
     ) -> None:

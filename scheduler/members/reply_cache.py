@@ -14,8 +14,6 @@ KEEP: Final = 16  # replies kept per sender, which has one or two requests open 
 class ReplyCache:
     """Recent replies by sender, identified by token or, for non-members, by routing ID."""
 
-    __slots__ = ("_askers", "_limit")
-
     def __init__(self, limit: int = 4096) -> None:
         self._askers: OrderedDict[bytes, OrderedDict[int, Any]] = OrderedDict()
         self._limit = limit

@@ -38,8 +38,6 @@ class Point(NamedTuple):
 class StepHistory:
     """A bounded time series of a job's step times, oldest first."""
 
-    __slots__ = ("_before", "points")
-
     def __init__(self) -> None:
         self.points: deque[Point] = deque(maxlen=KEPT)
         self._before: dict[int, Pace] = {}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gradsum.proto.control import Dump, Gather, Heartbeat, StatusQuery
 from gradsum.scheduler.coordinator import recorder
-from gradsum.scheduler.coordinator.record_requests import EVERY
+from gradsum.scheduler.coordinator.core import DUMP_INTERVAL
 from gradsum.scheduler.members.events import Action, Event
 from gradsum.tracing.recorder import FlightRecorder
 
@@ -30,7 +30,7 @@ def test_who_waits_has_all_others_write_once() -> None:
     assert cast.last(b"w1", Dump).reason == "worker 0: tensor 'a' version 3"
     cast.send(b"w1", Dump("tensor 'a' version 3"))
     assert asked(cast) == {"w0": 0, "w1": 1, "w2": 1, "s0": 1, "s1": 1, "coordinator": 1}
-    cast.now += EVERY
+    cast.now += DUMP_INTERVAL
     cast.send(b"w2", Dump("tensor 'b' version 3"))
     assert asked(cast) == {"w0": 1, "w1": 1, "w2": 0, "s0": 1, "s1": 1, "coordinator": 1}
     cast.step(Dump("SIGUSR1"))

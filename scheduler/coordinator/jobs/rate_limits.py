@@ -16,8 +16,6 @@ MANY: Final = 1024  # tracked connections above which idle ones are dropped
 class ConnectionLimits:
     """A token bucket for each routing id."""
 
-    __slots__ = ("_full", "_sweep")
-
     def __init__(self) -> None:
         self._full: dict[bytes, float] = {}  # when the bucket will be full again
         self._sweep = MANY

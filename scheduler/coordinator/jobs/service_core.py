@@ -72,8 +72,6 @@ class ServiceCore:
     ``slots`` are the jobs resumed from journals.
     """
 
-    __slots__ = ("_begin", "_jobs", "_owners", "_room", "_turned_away", "name", "terms")
-
     def __init__(
         self,
         terms: Terms,

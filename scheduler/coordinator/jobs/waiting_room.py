@@ -32,8 +32,6 @@ class Guest:
 class WaitingRoom:
     """The processes waiting for a job, by routing ID and in order of arrival."""
 
-    __slots__ = ("guests",)
-
     def __init__(self) -> None:
         self.guests: dict[bytes, Guest] = {}
 
