@@ -15,7 +15,7 @@ from gradsum.proto.control import Failed, StatusQuery, StatusReply
 from gradsum.proto.transport.client import request
 from gradsum.proto.transport.keys import Keys, keys_of
 from gradsum.ranges import format_ranges, named
-from gradsum.scheduler.coordinator.jobs.service_limits import unknown
+from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
 from gradsum.settings.table import Settings
 
 Reply = TypeVar("Reply")
@@ -46,7 +46,7 @@ def ask(
     ProtocolError, or UsageError if there is no such job."""
     reply = query_coordinator(coordinator, StatusQuery(1, job), StatusReply, timeout, keys)
     if job and reply.status["job"] != job:  # a coordinator of one job does not look at the name
-        raise unknown(job)
+        raise unknown_job_error(job)
     return reply.status
 
 

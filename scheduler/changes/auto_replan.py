@@ -4,8 +4,8 @@
 - The slice size adapts once all ranks pass fence points and have measured their bandwidth. It is
   larger in CPU-bound jobs. Shares adapt once every machine's bandwidth is known.
 - Once the tuner has started, only the tuner changes the slice size.
-- To ignore noise, shares change only if the slowest link would have been faster by a factor of GAIN
-  for LASTING seconds.
+- To ignore noise, shares change only if the slowest link would be faster by a factor of MIN_GAIN
+  for MIN_GAIN_SECONDS seconds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.fence import Change, Fences
 from gradsum.scheduler.changes.processor_load import ProcessorLoad
 from gradsum.scheduler.changes.tuner_driver import TunerDriver
-from gradsum.scheduler.members.events import Learnt
+from gradsum.scheduler.members.events import SaveTuning
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
@@ -26,9 +26,11 @@ from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.slice_size import slices_for
 from gradsum.scheduler.tuning.tune_record import fingerprint
 
-GAIN: Final = 1.2  # minimum speedup of the slowest link that justifies a fence
-LASTING: Final = 5.0  # seconds for which the speedup must persist
-REST: Final = 10.0  # s between two changes of shares, so that older measurements fade
+MIN_GAIN: Final = 1.2  # minimum speedup of the slowest link that justifies a fence
+MIN_GAIN_SECONDS: Final = 5.0  # seconds for which the speedup must persist
+REBALANCE_COOLDOWN: Final = (
+    10.0  # seconds between two changes of shares, so that older measurements fade
+)
 
 
 class AutoReplan:
@@ -55,39 +57,39 @@ class AutoReplan:
 
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
         """Request any worthwhile plan change. ``workers`` are those that are still training."""
-        speakers = self._members.relays.speakers(plan, workers)
-        if all(worker.step for worker in workers) and self._measured(speakers):
+        senders = self._members.relays.senders(plan, workers)
+        if all(worker.step for worker in workers) and self._measured(senders):
             if self.tuning is None or not self.tuning.begun:
-                self._reslice(plan, speakers, now)
-            if now >= self._moved + REST:
-                self._move(plan, speakers, now)
+                self._reslice(plan, senders, now)
+            if now >= self._moved + REBALANCE_COOLDOWN:
+                self._rebalance(plan, senders, now)
         if self.tuning is not None:
-            self._tune(self.tuning, plan, workers, speakers, now)
+            self._tune(self.tuning, plan, workers, senders, now)
 
-    def adopted(self, plan: PlanMessage) -> None:
+    def on_plan_adopted(self, plan: PlanMessage) -> None:
         """Notify the tuner that a new plan is active."""
         if self.tuning is not None:
-            self.tuning.adopted(plan)
+            self.tuning.on_plan_adopted(plan)
 
-    def given_up(self) -> None:
+    def on_fence_abandoned(self) -> None:
         """Notify the tuner that the pending plan change was abandoned."""
-        if self.tuning is not None and self._fences.given_up is not None:
-            self.tuning.given_up(self._fences.given_up.step)
+        if self.tuning is not None and self._fences.abandoned is not None:
+            self.tuning.on_fence_abandoned(self._fences.abandoned.step)
 
-    def _measured(self, speakers: list[Member]) -> bool:
+    def _measured(self, senders: list[Member]) -> bool:
         """Return whether the job spans machines and all senders have measured their bandwidth."""
-        return not self._members.one_machine and all(speaker.uplink for speaker in speakers)
+        return not self._members.one_machine and all(speaker.uplink for speaker in senders)
 
-    def _reslice(self, plan: PlanMessage, speakers: list[Member], now: float) -> None:
+    def _reslice(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
         if not self._config.auto_slices or self._fences.busy:
             return
-        members = (*speakers, *self._members.servers.values())
+        members = (*senders, *self._members.servers.values())
         if self._load.due(now):
             fastest = max(member.uplink for member in members)
             self._load.add_sample(max(member.load for member in members), fastest, now)
         if self._load.undecided:
             return
-        rates = [speaker.uplink for speaker in speakers]
+        rates = [speaker.uplink for speaker in senders]
         work = max(member.work for member in members)
         size = slices_for(
             rates,
@@ -110,28 +112,28 @@ class AutoReplan:
             )
             self._fences.request(Change(slice_bytes=size))
 
-    def _move(self, plan: PlanMessage, speakers: list[Member], now: float) -> None:
+    def _rebalance(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
         """Request that the servers' shares be rebalanced to match their measured bandwidth."""
         if self._fences.busy or len(self._members.servers) < len(plan.servers):
             return  # shares are set for all servers of the plan, and some are missing
         servers = [self._members.servers[server.number] for server in plan.servers]
         rates: dict[str, float] = {}
-        for member in (*speakers, *servers):
+        for member in (*senders, *servers):
             rates[member.machine] = max(rates.get(member.machine, 0.0), member.capacity)
         if not all(rates.values()):
             return
-        homes = [speaker.machine for speaker in speakers]
+        homes = [speaker.machine for speaker in senders]
         hosts = [server.machine for server in servers]
         wanted = weights(homes, hosts, rates)
         given = tuple(server.weight for server in plan.servers)
         before, after = (slowest(homes, hosts, rates, each) for each in (given, wanted))
-        if before <= GAIN * after:
+        if before <= MIN_GAIN * after:
             self._since = None
             return
         if self._since is None:
             self._since = now
-        if now >= self._since + LASTING:
-            names = {member.machine: member.hello.host for member in (*speakers, *servers)}
+        if now >= self._since + MIN_GAIN_SECONDS:
+            names = {member.machine: member.hello.host for member in (*senders, *servers)}
             each = sorted((names[machine], rate) for machine, rate in rates.items())
             shown = ", ".join(f"{host} {rate:.3g}" for host, rate in each[:8])
             self._outbox.log(
@@ -147,22 +149,22 @@ class AutoReplan:
         tuning: TunerDriver,
         plan: PlanMessage,
         workers: list[Member],
-        speakers: list[Member],
+        senders: list[Member],
         now: float,
     ) -> None:
         """Request the tuner's next setting, once the links are measured."""
         took = tuning.sample({w.rank: w.pace for w in workers}, busy=self._fences.busy)
         if took is None:
             return
-        measured = self._members.one_machine or all(speaker.uplink for speaker in speakers)
-        name = fingerprint(self._table.digest, len(speakers), len(plan.servers))
+        measured = self._members.one_machine or all(speaker.uplink for speaker in senders)
+        name = fingerprint(self._table.digest, len(senders), len(plan.servers))
         ready = (measured and not self._load.undecided) or not self._config.auto_slices
-        change = tuning.look(took, now, name, ready=ready)
+        change = tuning.propose(took, now, name, ready=ready)
         if change is not None:
             slices = f"slices of {change.slice_bytes} bytes, {change.window} in flight"
             packed = f"buffers of {change.pack_bytes} bytes"
             self._outbox.log("info", f"tuning: {slices}, {packed}")
             self._fences.request(change)
-        record = tuning.news(name)
+        record = tuning.take_result(name)
         if record is not None:
-            self._outbox.add(Learnt(record))
+            self._outbox.add(SaveTuning(record))

@@ -38,7 +38,7 @@ class Change(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenFence:
     fence: Fence
     change: Change
     ahead: int = AHEAD
@@ -55,8 +55,8 @@ class Fences:
 
     def __init__(self, last: int = 0) -> None:
         self._queue: deque[Change] = deque()
-        self._open: _Open | None = None
-        self.given_up: Fence | None = None  # the latest fence, if it was abandoned
+        self._open: _OpenFence | None = None
+        self.abandoned: Fence | None = None  # the latest fence, if it was abandoned
         self.last = last  # highest number used
         self.top = 0  # highest step known
 
@@ -85,7 +85,7 @@ class Fences:
         """Number of queued changes."""
         return len(self._queue)
 
-    def seen(self, step: int) -> None:
+    def record_step(self, step: int) -> None:
         """Update the highest step that any rank has reported, ignoring invalid values."""
         if 0 <= step < MAX_INT // 2:
             self.top = max(self.top, step)
@@ -99,8 +99,8 @@ class Fences:
         """Open and return a fence for the next queued change, if one can be opened."""
         if self._open or not self._queue:
             return None
-        self.given_up = None
-        self._open = _Open(self._next(epoch, AHEAD), self._queue.popleft())
+        self.abandoned = None
+        self._open = _OpenFence(self._next(epoch, AHEAD), self._queue.popleft())
         return self._open.fence
 
     def _next(self, epoch: int, ahead: int) -> Fence:
@@ -109,7 +109,7 @@ class Fences:
 
     def ack(self, rank: int, message: FenceAck) -> Fence | None:
         """Record a rank's reply to a fence. If it refused, return a new fence at a later step."""
-        self.seen(message.step)
+        self.record_step(message.step)
         state = self._open
         if state is None or state.committed or message.number != state.fence.number:
             return None
@@ -139,7 +139,7 @@ class Fences:
         state.versions[rank] = message.versions
         return None
 
-    def aim(
+    def compute_target(
         self, active: Set[int], table: Table, before: tuple[tuple[int, int], ...]
     ) -> Consume | None:
         """Compute the tensor versions that all ranks must consume before the plan changes.
@@ -195,11 +195,11 @@ class Fences:
         self._queue.clear()
         if self._open is None or self._open.committed:
             return 0
-        self.given_up = self._open.fence
+        self.abandoned = self._open.fence
         self._open = None
-        return self.given_up.number
+        return self.abandoned.number
 
-    def unheard(self, rank: int, step: int) -> Fence | None:
+    def fence_to_resend(self, rank: int, step: int) -> Fence | None:
         """Return the open fence if it must be resent to ``rank``, which is at ``step``."""
         state = self._open
         if state is None or state.committed or rank in state.versions:

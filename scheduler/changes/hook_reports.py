@@ -48,7 +48,7 @@ class HookReports:
         size = len(self._table)
         return all(0 <= key < size for key in (*report.counts, *report.order))
 
-    def settle(self, needed: Set[int]) -> list[Firings | MismatchError]:
+    def merge_complete(self, needed: Set[int]) -> list[Firings | MismatchError]:
         """Merge each group that all ``needed`` ranks have reported; return counts or errors."""
         found: list[Firings | MismatchError] = []
         for group in [g for g, sent in self._reports.items() if sent and needed <= sent.keys()]:

@@ -8,10 +8,10 @@ from gradsum.errors import PeerLost
 from gradsum.proto.control import Waiting
 from gradsum.proto.plans import PlanMessage
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.member import TAKING_PART, Member
+from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
 
-SUCCEEDED: Final = "a new relay replaced it"
+REPLACED: Final = "a new relay replaced it"
 """The eviction cause for a relay whose replacement has already connected."""
 
 HINT: Final = (
@@ -28,10 +28,10 @@ class LostRelays:
         self._members = members
         self._since: dict[int, float] = {}  # by the machine's number
 
-    def look(self, plan: PlanMessage, now: float) -> bool:
+    def detect_losses(self, plan: PlanMessage, now: float) -> bool:
         """Start a timeout for each machine whose relay is gone. Return whether any is new."""
         relays, before = self._members.relays.members, len(self._since)
-        here = self._members.ranks(*TAKING_PART)
+        here = self._members.ranks(*PARTICIPATING)
         for machine in plan.machines:
             relay = relays.get(machine.number)
             lost = relay is None or relay.incarnation != machine.relays[-1].incarnation
@@ -48,7 +48,7 @@ class LostRelays:
         text = f"{lost}; its workers wait {self._limit:g} s for another one there"
         return Waiting(f"{text} (gradsum server --relay)")
 
-    def cut_off(self, plan: PlanMessage, now: float) -> tuple[list[Member], PeerLost | None]:
+    def take_timed_out(self, plan: PlanMessage, now: float) -> tuple[list[Member], PeerLost | None]:
         """Return the workers whose relay was not replaced in time, and the error to report."""
         late = {number for number, since in self._since.items() if now - since >= self._limit}
         if not late:
@@ -56,7 +56,7 @@ class LostRelays:
         for number in late:
             del self._since[number]
         ranks = {rank for m in plan.machines if m.number in late for rank in m.ranks}
-        ranks &= self._members.ranks(*TAKING_PART)
+        ranks &= self._members.ranks(*PARTICIPATING)
         workers = [self._members.workers[rank] for rank in sorted(ranks)]
         hosts = ", ".join(sorted({worker.hello.host for worker in workers}))
         listed = format_ranges(ranks)

@@ -30,7 +30,7 @@ class NameGroups:
         """The number of registrations, by group, that have matched on all ranks."""
         return self._equal
 
-    def came_late(self, rank: int) -> bool:
+    def joined_late(self, rank: int) -> bool:
         """Return whether a rank joined the running job."""
         return rank in self._ahead
 
@@ -70,7 +70,7 @@ class NameGroups:
         else:
             turns.append(frozenset(part))
 
-    def give_up(self, rank: int, group: str) -> None:
+    def abandon(self, rank: int, group: str) -> None:
         """Discard a rank's incomplete registration of ``group``."""
         self._parts.pop((rank, group), None)
 

@@ -16,7 +16,7 @@ from typing import Final
 from gradsum.errors import UsageError
 from gradsum.proto.limits import MAX_INT, MAX_SLICE
 from gradsum.proto.plans import PlanMessage, Replan, ServerInfo
-from gradsum.scheduler.members.member import TAKING_PART, Member
+from gradsum.scheduler.members.member import PARTICIPATING, Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.placement import weights
 from gradsum.scheduler.plan.table import Table
@@ -30,7 +30,7 @@ MAX_SLICES: Final = 1 << 20
 MAX_WAITING: Final = 8  # queued changes, each of which gets a fence of its own
 
 
-def information(server: Member, weight: float = 0.0) -> ServerInfo:
+def server_info(server: Member, weight: float = 0.0) -> ServerInfo:
     """Return the plan entry that describes a server."""
     hello = server.hello
     return ServerInfo(server.rank, server.incarnation, hello.data, hello.control, weight)
@@ -43,34 +43,34 @@ def without_rank(plan: PlanMessage, rank: int) -> PlanMessage:
 
 def orphaned(plan: PlanMessage, servers: Set[int]) -> list[int]:
     """Return the indices of lost servers whose slices have not been reassigned."""
-    known = {place for place, *_ in plan.lost}
+    known = {index for index, *_ in plan.lost}
     return [
-        place
-        for place, info in enumerate(plan.servers)
-        if info.incarnation and place not in known and place not in servers
+        index
+        for index, info in enumerate(plan.servers)
+        if info.incarnation and index not in known and index not in servers
     ]
 
 
 def without_servers(
-    plan: PlanMessage, gone: Iterable[int], tensors: int, heirs: Sequence[ServerInfo]
+    plan: PlanMessage, gone: Iterable[int], tensors: int, replacements: Sequence[ServerInfo]
 ) -> PlanMessage:
     """Return a plan that reassigns the slices of the servers in ``gone`` (E4).
 
-    ``heirs`` are new servers to add if no other is left, and ``tensors`` is the length of the
+    ``replacements`` are servers to add if no other is left, and ``tensors`` is the length of the
     tensor table.
     """
-    servers = _extended(plan.servers, heirs)
-    lost = tuple((place, tensors, len(servers)) for place in gone)
+    servers = _extended(plan.servers, replacements)
+    lost = tuple((index, tensors, len(servers)) for index in gone)
     return plan._replace(servers=servers, lost=(*plan.lost, *lost))
 
 
-def newcomers(plan: PlanMessage, members: Membership) -> list[ServerInfo]:
+def new_servers(plan: PlanMessage, members: Membership) -> list[ServerInfo]:
     """Return plan entries for the connected servers that are not in the plan yet."""
-    places = sorted(place for place in members.servers if place >= len(plan.servers))
-    return [information(members.servers[place]) for place in places]
+    indices = sorted(index for index in members.servers if index >= len(plan.servers))
+    return [server_info(members.servers[index]) for index in indices]
 
 
-def dealt_anew(
+def rebalance_servers(
     plan: PlanMessage, members: Membership, shares: tuple[float, ...] | None, *, changed: bool
 ) -> tuple[ServerInfo, ...]:
     """Return the server entries and weights for the plan after a fence.
@@ -78,14 +78,14 @@ def dealt_anew(
     If the servers or the workers' machines (``changed``) differ from before, the weights are the
     optimum for equal bandwidth. Otherwise they are the measured ``shares``, if given.
     """
-    servers = _extended(plan.servers, newcomers(plan, members))
+    servers = _extended(plan.servers, new_servers(plan, members))
     named = {info.number for info in plan.servers if info.incarnation}
     if changed or named != members.servers.keys():
-        alive = [place for place, info in enumerate(servers) if place in members.servers]
+        alive = [index for index, info in enumerate(servers) if index in members.servers]
         optimum = dict(zip(alive, _optimum(members, alive), strict=True))
         return tuple(
-            info._replace(weight=optimum[place]) if place in optimum else _empty(place)
-            for place, info in enumerate(servers)
+            info._replace(weight=optimum[index]) if index in optimum else _empty(index)
+            for index, info in enumerate(servers)
         )
     if shares is None:
         return servers
@@ -94,30 +94,30 @@ def dealt_anew(
 
 def machines(members: Membership) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the machines of workers and of servers, on which the shares depend."""
-    workers = [m for _, m in sorted(members.workers.items()) if m.state in TAKING_PART]
+    workers = [m for _, m in sorted(members.workers.items()) if m.state in PARTICIPATING]
     servers = [m for _, m in sorted(members.servers.items())]
     return tuple(m.machine for m in workers), tuple(m.machine for m in servers)
 
 
-def _optimum(members: Membership, places: Sequence[int]) -> tuple[float, ...]:
+def _optimum(members: Membership, indices: Sequence[int]) -> tuple[float, ...]:
     homes, _ = machines(members)
-    return weights(homes, [members.servers[place].machine for place in places])
+    return weights(homes, [members.servers[index].machine for index in indices])
 
 
 def _extended(
-    servers: tuple[ServerInfo, ...], newcomers: Sequence[ServerInfo]
+    servers: tuple[ServerInfo, ...], new_servers: Sequence[ServerInfo]
 ) -> tuple[ServerInfo, ...]:
     """Append new servers at their indices, filling gaps with empty entries."""
-    found = {server.number: server for server in newcomers}
-    places = range(len(servers), max(found, default=-1) + 1)
-    return (*servers, *(found.get(place) or _empty(place) for place in places))
+    found = {server.number: server for server in new_servers}
+    indices = range(len(servers), max(found, default=-1) + 1)
+    return (*servers, *(found.get(index) or _empty(index) for index in indices))
 
 
-def _empty(place: int) -> ServerInfo:
-    return ServerInfo(place, 0, "", "", 0.0)
+def _empty(index: int) -> ServerInfo:
+    return ServerInfo(index, 0, "", "", 0.0)
 
 
-def fixed(table: Table) -> str:
+def frozen_reason(table: Table) -> str:
     """Return why the job's tensors cannot be resliced, or "" if they can."""
     if table.running:
         return f"the running value {table.running!r} cannot be resliced"
@@ -126,7 +126,7 @@ def fixed(table: Table) -> str:
     return ""
 
 
-def unfit(message: Replan, table: Table, waiting: int) -> UsageError | None:
+def check_replan(message: Replan, table: Table, waiting: int) -> UsageError | None:
     """Return the error for an invalid replan request, or None. ``waiting`` is the queue length."""
     size, pack = message.slice_bytes, message.pack_bytes
     nbytes = sum(spec.nbytes for spec in table.since(0))
@@ -140,7 +140,7 @@ def unfit(message: Replan, table: Table, waiting: int) -> UsageError | None:
     if size and nbytes // size > MAX_SLICES:
         text = f"slice_bytes={size} is too small for {nbytes} bytes of tensors"
         return UsageError(text, hint=f"a job has at most {MAX_SLICES} slices")
-    if why := fixed(table):
+    if why := frozen_reason(table):
         hint = f"plan changes require at most {MAX_FENCED} tensors and no running value"
         return UsageError(why, hint=hint)
     if waiting >= MAX_WAITING:

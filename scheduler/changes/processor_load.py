@@ -13,9 +13,9 @@ from typing import Final
 from gradsum.scheduler.transfer.bandwidth import BREAK_EVEN
 from gradsum.scheduler.transfer.slice_size import BUSY
 
-CALM: Final = 0.5  # load below which smaller slices are worth another try
-RETRY_AFTER: Final = 60.0  # s of low load before the first such try
-EVERY: Final = 0.5  # s between two samples
+LOW_LOAD: Final = 0.5  # load below which smaller slices are worth another try
+RETRY_AFTER: Final = 60.0  # seconds of low load before the first such try
+SAMPLE_INTERVAL: Final = 0.5  # seconds between two samples
 SAMPLES: Final = 9  # latest samples that are kept
 MIN_SAMPLES: Final = 3
 GAIN: Final = 1.1  # if larger slices raise throughput by less, the network is the bottleneck
@@ -64,12 +64,12 @@ class ProcessorLoad:
     def add_sample(self, load: float, rate: float, now: float) -> None:
         """Record the load of the busiest machine, from 0 to 1, and the fastest member's rate."""
         self.peak = max(self.peak, rate) if self.busy or self.undecided else rate
-        self._next = now + EVERY
+        self._next = now + SAMPLE_INTERVAL
         self._samples.append(load)
         self._rates.append(rate)
         if len(self._samples) < MIN_SAMPLES:
             return
-        if median(self._samples) >= CALM:
+        if median(self._samples) >= LOW_LOAD:
             self._loaded_at = now
             self.busy |= self.saturated
         elif self.busy and now >= self._loaded_at + self._retry_after:

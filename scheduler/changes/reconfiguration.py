@@ -21,22 +21,22 @@ from gradsum.scheduler.changes.fence import Change, Fences
 from gradsum.scheduler.changes.hook_reports import HookReports, worth_packing
 from gradsum.scheduler.changes.lost_relays import LostRelays
 from gradsum.scheduler.changes.next_plan import (
-    dealt_anew,
-    fixed,
+    check_replan,
+    frozen_reason,
     machines,
-    newcomers,
+    new_servers,
     orphaned,
-    unfit,
+    rebalance_servers,
     without_rank,
     without_servers,
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import TAKING_PART, Member, State
+from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
-from gradsum.scheduler.members.relays import information
+from gradsum.scheduler.members.relays import relay_info
 from gradsum.scheduler.plan.levels import replace_relay
 from gradsum.scheduler.plan.table import Table
 
@@ -58,10 +58,14 @@ class Reconfiguration:
         self.proposal: PlanMessage | None = None
         self.fences = Fences(last_fence)
         self.auto_replan = AutoReplan(config, plan, members, self.fences, table, outbox)
-        self._given_up = 0  # number of the fence that a forced epoch has abandoned
-        self._uneven = False  # members were lost since the last rebalancing
-        self._again = 0.0  # when a new fence may be requested after one that a rank did not reach
-        self._bereft: tuple[float, PeerLost] | None = None  # since when no server is left, and why
+        self._abandoned = 0  # number of the fence that a forced epoch has abandoned
+        self._needs_rebalance = False  # members were lost since the last rebalancing
+        self._retry_at = (
+            0.0  # when a new fence may be requested after one that a rank did not reach
+        )
+        self._server_outage: tuple[float, PeerLost] | None = (
+            None  # since when no server is left, and why
+        )
         self._machines = machines(members)[0]  # of the workers, when shares were computed
         self.lost_relays = LostRelays(config.replacement, members)
         self._config = config
@@ -73,43 +77,43 @@ class Reconfiguration:
     def resume(self, fence: Fence | None) -> None:
         """Restore state after a coordinator restart, abandoning any fence that was open."""
         if fence is not None and fence.number > self.current.fence:
-            self.fences.given_up, self._given_up = fence, fence.number
-        self._uneven = self._config.elastic  # members may have been lost meanwhile
+            self.fences.abandoned, self._abandoned = fence, fence.number
+        self._needs_rebalance = self._config.elastic  # members may have been lost meanwhile
         if not self.current.packing:
             self.pack()
 
     @property
-    def bereft(self) -> bool:
+    def awaiting_server(self) -> bool:
         """Whether no server is left and the job waits for a new one."""
-        return self._bereft is not None
+        return self._server_outage is not None
 
     def overdue(self, now: float) -> PeerLost | None:
         """Return the fatal error if the last server was not replaced in time, else None."""
-        if self._bereft is None or now - self._bereft[0] < self._config.replacement:
+        if self._server_outage is None or now - self._server_outage[0] < self._config.replacement:
             return None
-        return self._bereft[1]
+        return self._server_outage[1]
 
     def advance(self, now: float) -> set[int]:
         """Open, complete or abandon a fence as needed. Return the ranks that leave the job."""
-        if self.proposal or self._bereft:
+        if self.proposal or self._server_outage:
             return set()
         if self._table.running and self.fences.busy:
             self._keep_slices()
-        at_work = self._members.at_work
-        consume = self.fences.aim(at_work, self._table, self.current.versions)
+        training_ranks = self._members.training_ranks
+        consume = self.fences.compute_target(training_ranks, self._table, self.current.versions)
         if consume is not None:
             self._announce(consume)
-        if self.fences.complete(at_work):
+        if self.fences.complete(training_ranks):
             return self._propose()
         if self.fences.overdue(now, self._config.fence_limit):
-            awaited = format_ranges(self.fences.awaited(at_work))
-            self.give_up(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
-            self._again = now + self._config.fence_limit
-        elif at_work and not fixed(self._table):
-            workers = [self._members.workers[rank] for rank in sorted(at_work)]
+            awaited = format_ranges(self.fences.awaited(training_ranks))
+            self.abandon(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
+            self._retry_at = now + self._config.fence_limit
+        elif training_ranks and not frozen_reason(self._table):
+            workers = [self._members.workers[rank] for rank in sorted(training_ranks)]
             self.auto_replan.advance(self.current, workers, now)
             if not self.fences.busy and self._is_due(workers, now):
-                self._renew()
+                self._request_rebalance()
             fence = self.fences.open(self.current.epoch)
             if fence is not None:
                 self._announce(fence)
@@ -120,16 +124,16 @@ class Reconfiguration:
         if any(worker.info.get(LEAVES) for worker in workers):
             return True
         loops = all(worker.info.get(LOOPS) for worker in workers)
-        return self._uneven and loops and now >= self._again
+        return self._needs_rebalance and loops and now >= self._retry_at
 
-    def _renew(self) -> None:
+    def _request_rebalance(self) -> None:
         """Request a fence at which to rebalance, repack, and let workers join or leave."""
-        if not fixed(self._table):
+        if not frozen_reason(self._table):
             self.fences.request(Change())
 
     def _keep_slices(self) -> None:
         """Abandon the fence and reject joining workers, since a running value freezes the plan."""
-        self.give_up(fixed(self._table), "info")
+        self.abandon(frozen_reason(self._table), "info")
         for member in self._members.workers.values():
             if member.ready:
                 self.enter(member, Enter(member.rank))
@@ -137,7 +141,7 @@ class Reconfiguration:
     def pack(self) -> None:
         """Request a plan change if any small tensors can be packed into a shared buffer."""
         if self._packing(self.current.pack_bytes):
-            self._renew()
+            self._request_rebalance()
 
     def adopt(self, plan: PlanMessage) -> None:
         """Make an acknowledged plan the current one and tell the workers to continue with it."""
@@ -145,23 +149,23 @@ class Reconfiguration:
         self.current = plan
         self.proposal = None
         if not forced:
-            self._uneven = False
-            self.auto_replan.adopted(plan)
+            self._needs_rebalance = False
+            self.auto_replan.on_plan_adopted(plan)
             self.fences.close()
-        self._outbox.workers(Go(max(plan.fence, self._given_up), plan))
-        self._given_up = 0
+        self._outbox.workers(Go(max(plan.fence, self._abandoned), plan))
+        self._abandoned = 0
         for rank in () if forced else plan.joined:
             for group, (counts, _) in self._hook_reports.taught.items():
                 self._outbox.worker(rank, Firings(group, counts))
         if forced and not again:
-            self._renew()  # rebalance shares and samples over the remaining members
+            self._request_rebalance()  # rebalance shares and samples over the remaining members
 
     def evict(self, rank: int) -> None:
         """Propose a plan without ``rank`` immediately, without waiting for a fence (E2)."""
-        self._force()
+        self._begin_forced_epoch()
         self.proposal = without_rank(self.proposal or self.current, rank)
 
-    def mend(self, now: float, error: PeerLost) -> bool:
+    def reassign_lost_servers(self, now: float, error: PeerLost) -> bool:
         """Propose a plan that reassigns the slices of lost servers (E2, E4).
 
         Return False if no server is left. The job then fails with ``error`` unless a new one
@@ -171,51 +175,51 @@ class Reconfiguration:
         gone = orphaned(plan, servers.keys())
         if not gone:
             return True
-        self._force()
+        self._begin_forced_epoch()
         left = any(info.incarnation and info.number in servers for info in plan.servers)
-        heirs = [] if left else newcomers(plan, self._members)
-        if not left and not heirs:
-            self._bereft = (now, error)
+        replacements = [] if left else new_servers(plan, self._members)
+        if not left and not replacements:
+            self._server_outage = (now, error)
             return False
-        self._bereft = None
-        self.proposal = without_servers(plan, gone, len(self._table), heirs)
+        self._server_outage = None
+        self.proposal = without_servers(plan, gone, len(self._table), replacements)
         return True
 
-    def take_server(self, now: float) -> None:
+    def add_server(self, now: float) -> None:
         """Put a new server to use: immediately if no other is left, else at the next fence."""
-        if self._bereft is not None:
-            self.mend(now, self._bereft[1])
+        if self._server_outage is not None:
+            self.reassign_lost_servers(now, self._server_outage[1])
         else:
-            self._renew()
+            self._request_rebalance()
 
-    def take_relay(self, relay: Member) -> None:
+    def add_relay(self, relay: Member) -> None:
         """Put a new relay to use: immediately if it replaces one, else at the next fence (L4)."""
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
         if all(machine.number != relay.rank for machine in plan.machines):
-            self._renew()
+            self._request_rebalance()
             return
-        self._force()
-        self.proposal = replace_relay(plan, relay.rank, information(relay), len(self._table))
+        self._begin_forced_epoch()
+        self.proposal = replace_relay(plan, relay.rank, relay_info(relay), len(self._table))
 
-    def _force(self) -> None:
+    def _begin_forced_epoch(self) -> None:
         """Prepare an immediate plan change by abandoning the open fence, unless it is committed."""
-        self._uneven = True
-        self._given_up = max(self._given_up, self.fences.abort())
-        if self._given_up:
-            self.auto_replan.given_up()
+        self._needs_rebalance = True
+        self._abandoned = max(self._abandoned, self.fences.abort())
+        if self._abandoned:
+            self.auto_replan.on_fence_abandoned()
 
     def remind(self, rank: int, step: int) -> None:
         """Resend the fence announcement or cancellation that a rank at ``step`` may have missed."""
-        fence, over = self.fences.unheard(rank, step), self.fences.given_up
-        if fence is not None and rank in self._members.at_work:
+        fence, over = self.fences.fence_to_resend(rank, step), self.fences.abandoned
+        if fence is not None and rank in self._members.training_ranks:
             self._outbox.worker(rank, fence)
         elif over is not None and step == over.step:
             self._outbox.worker(rank, Go(over.number, self.current))
 
     def replan(self, message: Replan) -> UsageError | None:
         """Request another slice size or packing at the next fence; returns the error if invalid."""
-        error = unfit(message, self._table, self.fences.waiting)
+        error = check_replan(message, self._table, self.fences.waiting)
         if error is None:
             self.fences.request(Change(message.slice_bytes or None, message.pack_bytes or None))
         return error
@@ -238,29 +242,29 @@ class Reconfiguration:
 
         The other workers' training loops must be able to hand over their state.
         """
-        if member.state is not State.COMING:
+        if member.state is not MemberState.JOINING:
             return
-        workers = [self._members.workers[rank] for rank in sorted(self._members.at_work)]
-        error = closed(self._table, workers)
+        workers = [self._members.workers[rank] for rank in sorted(self._members.training_ranks)]
+        error = admission_error(self._table, workers)
         if error is not None:
             self._outbox.worker(member.rank, failed(0, error))
         elif all(worker.info.get(LOOPS) for worker in workers):
             member.ready = True
             if not self.fences.busy:
-                self._renew()
+                self._request_rebalance()
 
     def _announce(self, message: Any) -> None:
-        for rank in sorted(self._members.at_work):
+        for rank in sorted(self._members.training_ranks):
             self._outbox.worker(rank, message)
 
     def _packing(self, pack_bytes: int) -> tuple[int, ...]:
         order = self._hook_reports.order
         return order if worth_packing(self._table, order, pack_bytes) else ()
 
-    def give_up(self, cause: str, level: str = "warning") -> None:
+    def abandon(self, cause: str, level: str = "warning") -> None:
         """Abandon the open fence: the ranks continue with the current plan."""
         number = self.fences.abort()
-        self.auto_replan.given_up()
+        self.auto_replan.on_fence_abandoned()
         if number:
             self._outbox.log(level, f"fence {number} abandoned: {cause}")
             self._outbox.workers(Go(number, self.current))
@@ -275,7 +279,10 @@ class Reconfiguration:
             return set()
         change = self.fences.change
         pack_bytes = self.current.pack_bytes if change.pack_bytes is None else change.pack_bytes
-        joined, left = self._members.let_in(), let_out(self._config, self._members, self._outbox)
+        joined, left = (
+            self._members.admit_ready_workers(),
+            release_leaving_workers(self._config, self._members, self._outbox),
+        )
         stay = [member for member in self.current.members if member[0] not in left]
         before, self._machines = self._machines, machines(self._members)[0]
         self.proposal = self.current._replace(
@@ -286,7 +293,7 @@ class Reconfiguration:
             window=self.current.window if change.window is None else change.window,
             packing=self._packing(pack_bytes),
             packed=len(self._table),
-            servers=dealt_anew(
+            servers=rebalance_servers(
                 self.current, self._members, change.weights, changed=before != self._machines
             ),
             lost=(),
@@ -301,7 +308,7 @@ class Reconfiguration:
         return left
 
 
-def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
+def admission_error(table: Table, workers: Iterable[Member]) -> UsageError | None:
     """Return an error if the running job cannot admit new workers, else None."""
     if table.running:
         text = f"the job has a running value, {table.running!r}, and admits no new workers"
@@ -315,15 +322,15 @@ def closed(table: Table, workers: Iterable[Member]) -> UsageError | None:
     return UsageError(text, hint="write the loop with gradsum.State: for step in state.steps(...)")
 
 
-def let_out(config: Config, members: Membership, outbox: Outbox) -> set[int]:
+def release_leaving_workers(config: Config, members: Membership, outbox: Outbox) -> set[int]:
     """Release the workers that were asked to leave, if enough others remain (E6)."""
     workers = members.workers
-    leaving = {rank for rank in members.at_work if workers[rank].info.get(LEAVES)}
-    stay = members.ranks(*TAKING_PART) - leaving
+    leaving = {rank for rank in members.training_ranks if workers[rank].info.get(LEAVES)}
+    stay = members.ranks(*PARTICIPATING) - leaving
     if not config.elastic or len(stay) < config.min_workers:
         return set()
     for rank in sorted(leaving):
         outbox.log("info", f"{workers[rank].title} leaves on request")
         outbox.worker(rank, Left(rank))
-        members.depart(workers[rank], State.LEFT)
+        members.depart(workers[rank], MemberState.LEFT)
     return leaving

@@ -106,12 +106,12 @@ class Registry:
         pool: tuple[str, int] = ("", 0),
     ) -> Accepted | Rejected:
         """Register a rank's tensors, appending new ones and validating known ones."""
-        specs = self._checked(rank, raw, pool)
+        specs = self._validate(rank, raw, pool)
         if isinstance(specs, Rejected):
-            self.groups.give_up(rank, group)
+            self.groups.abandon(rank, group)
             return specs
         start = len(self.table)
-        self._append(self._fresh(specs), pool)
+        self._append(self._new_specs(specs), pool)
         self._claim(rank, group, specs, last)
         return Accepted(tuple(self._key(spec.name) for spec in specs), start)
 
@@ -137,12 +137,12 @@ class Registry:
         if group:
             self.groups.add(rank, group, (spec.name for spec in specs), last=last)
 
-    def foresee(self, member: Member, message: Register) -> Named | None:
+    def preview_registration(self, member: Member, message: Register) -> Named | None:
         """Return the journal record that ``register`` would produce, or None if it would fail."""
-        specs = self._checked(member.rank, message.specs, message.pool)
+        specs = self._validate(member.rank, message.specs, message.pool)
         if isinstance(specs, Rejected):
             return None
-        start, fresh = len(self.table), self._fresh(specs)
+        start, fresh = len(self.table), self._new_specs(specs)
         new = {spec.name: key for key, spec in enumerate(fresh, start)}
         keys = tuple(new[s.name] if s.name in new else self._key(s.name) for s in specs)
         return Named(
@@ -176,7 +176,7 @@ class Registry:
             self.groups.admit(rank)  # it has registered nothing yet
         self.groups.restore(equal, late)
 
-    def _checked(
+    def _validate(
         self, rank: int, raw: Sequence[Any], pool: tuple[str, int]
     ) -> list[TensorSpec] | Rejected:
         """Parse and validate a request's tensor specs. Return them, or the rejection."""
@@ -188,12 +188,12 @@ class Registry:
             self._require_room(specs, pool)
         except GradsumError as error:
             return Rejected(error)
-        clashes = (self._clash(rank, spec) for spec in specs)
+        clashes = (self._check_conflict(rank, spec) for spec in specs)
         return next((clash for clash in clashes if clash is not None), None) or specs
 
     def _aligned(self, rank: int, spec: TensorSpec) -> TensorSpec:
         """Return ``spec``, with the first version taken from the table if the rank joined late."""
-        key = self.table.key(spec.name) if self.groups.came_late(rank) else None
+        key = self.table.key(spec.name) if self.groups.joined_late(rank) else None
         return spec if key is None else spec._replace(first=self.table[key].first)
 
     def _key(self, name: str) -> int:
@@ -202,13 +202,14 @@ class Registry:
             raise ProtocolError(f"tensor {name!r} is not in the table", tensor=name)
         return key
 
-    def _fresh(self, specs: Sequence[TensorSpec]) -> list[TensorSpec]:
+    def _new_specs(self, specs: Sequence[TensorSpec]) -> list[TensorSpec]:
         fresh: dict[str, TensorSpec] = {}
         for spec in specs:
             if fresh.get(spec.name, spec) != spec:
                 raise MismatchError(
                     f"tensor {spec.name!r} is named twice in one registration: "
-                    f"{_side(fresh[spec.name], spec)} and {_side(spec, fresh[spec.name])}",
+                    f"{_describe_difference(fresh[spec.name], spec)} and "
+                    f"{_describe_difference(spec, fresh[spec.name])}",
                     tensor=spec.name,
                     hint="give each tensor its own name",
                 )
@@ -237,7 +238,7 @@ class Registry:
     def _require_room(self, specs: Sequence[TensorSpec], pool: tuple[str, int]) -> None:
         if pool[0] and not specs:
             raise ProtocolError(f"the reservation for pool {pool[0][:40]!r} names no tensor")
-        fresh = self._fresh(specs)
+        fresh = self._new_specs(specs)
         added = self._added_bytes(fresh, pool)
         if not fresh and not added:
             return
@@ -256,7 +257,7 @@ class Registry:
                     hint=hint,
                 )
 
-    def _clash(self, rank: int, spec: TensorSpec) -> Rejected | None:
+    def _check_conflict(self, rank: int, spec: TensorSpec) -> Rejected | None:
         """Return a rejection if ranks disagree about this tensor's spec, else None.
 
         It applies to all ranks that registered the tensor, except that a late-joining rank fails
@@ -272,9 +273,14 @@ class Registry:
         rival = next((claim for claim in every.values() if claim != agreed), spec)
         sides: dict[str, set[int]] = {}
         for other, claim in sorted(every.items()):
-            sides.setdefault(_side(claim, rival if claim == agreed else agreed), set()).add(other)
+            sides.setdefault(
+                _describe_difference(claim, rival if claim == agreed else agreed), set()
+            ).add(other)
         if claims.get(rank) == agreed and len(claims) == 1:
-            sides = {_side(agreed, spec) + " before": {rank}, _side(spec, agreed) + " now": {rank}}
+            sides = {
+                _describe_difference(agreed, spec) + " before": {rank},
+                _describe_difference(spec, agreed) + " now": {rank},
+            }
         text = "; ".join(
             f"rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}: {side}"
             for side, ranks in sides.items()
@@ -283,7 +289,7 @@ class Registry:
             "every rank must register a tensor with the same shape, dtype, compression and policy; "
         )
         others: tuple[int, ...] = ()
-        if self.groups.came_late(rank):
+        if self.groups.joined_late(rank):
             hint += "run the same program as the running job"
         else:
             hint += "this job cannot use the name again"
@@ -315,7 +321,7 @@ class Registry:
         return found
 
 
-def _side(spec: TensorSpec, other: TensorSpec) -> str:
+def _describe_difference(spec: TensorSpec, other: TensorSpec) -> str:
     """Return the description of one side of a mismatch, with every field in which it differs."""
     text = spec.describe()
     if text != other.describe():

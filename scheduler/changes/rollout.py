@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.changes.next_plan import information, machines
+from gradsum.scheduler.changes.next_plan import machines, server_info
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
@@ -40,7 +40,7 @@ def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMes
         job=members.job or "",
         epoch=0,
         members=tuple((m.rank, m.incarnation) for m in workers),
-        servers=tuple(information(m, share) for m, share in zip(servers, shares, strict=True)),
+        servers=tuple(server_info(m, share) for m, share in zip(servers, shares, strict=True)),
         slice_bytes=_first_slices(config, members),
         pack_bytes=config.pack_bytes,
         packing=(),
@@ -92,12 +92,12 @@ class Rollout:
                 if not (server.is_worker or server.incarnation in self._acked):
                     self._outbox.peer(server.peer, self.for_server(self.pending, server))
 
-    def repeat(self, now: float) -> None:
+    def resend_if_due(self, now: float) -> None:
         """Resend the plan if that is due."""
         if self.pending is not None and now >= self._repeat:
             self.send(now)
 
-    def deaf(self, now: float, limit: float) -> list[Member]:
+    def find_unresponsive(self, now: float, limit: float) -> list[Member]:
         """Return the servers that left the plan unacknowledged for ``limit`` seconds.
 
         Time during which a server was busy does not count.

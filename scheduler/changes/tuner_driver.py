@@ -1,6 +1,6 @@
 """Tuner driver: feeds step times to the tuner, and requests a planned epoch for each proposal.
 
-- The search begins when all links are measured, if slices depend on them, or after PATIENCE
+- The search begins when links are measured, if slices depend on them, or after MAX_WARMUP_SAMPLES
   samples. The result of an earlier job of the same kind is tried first.
 - Nothing is requested while a fence is requested or open. Until the tuner's own fence is reached,
   steps count for the active setting.
@@ -27,7 +27,9 @@ from gradsum.scheduler.tuning.tuner import (
     Tuner,
 )
 
-PATIENCE: Final = 10  # samples after which the search begins although a link is not measured
+MAX_WARMUP_SAMPLES: Final = (
+    10  # samples after which the search begins although a link is not measured
+)
 
 
 class TunerDriver:
@@ -38,7 +40,7 @@ class TunerDriver:
         self._current = _setting(plan)
         self._step_times = StepTimes()
         self._tuner: Tuner | None = None
-        self._told = False
+        self._result_saved = False
         self._waited = 0
         self._now = 0.0
 
@@ -55,7 +57,7 @@ class TunerDriver:
         took = self._step_times.take(passed)
         return None if busy and not (self._tuner is not None and self._tuner.asked) else took
 
-    def look(
+    def propose(
         self, took: StepsMeasured, now: float, fingerprint: str, *, ready: bool
     ) -> Change | None:
         """Pass a step time to the tuner and return the plan change it proposes, if any.
@@ -65,41 +67,41 @@ class TunerDriver:
         self._now = now
         if self._tuner is None:
             self._waited += 1
-            if not ready and self._waited < PATIENCE:
+            if not ready and self._waited < MAX_WARMUP_SAMPLES:
                 return None
             self._tuner = Tuner(self._current, self._learnt.get(fingerprint))
         for setting in self._tuner.step(took, now):
             return Change(setting.slice_bytes, setting.pack_bytes, setting.window)
         return None
 
-    def adopted(self, plan: PlanMessage) -> None:
+    def on_plan_adopted(self, plan: PlanMessage) -> None:
         """Start measuring a newly active plan, excluding the step at which it changed."""
         self._current = _setting(plan)
         self._step_times.reset(plan.step + 1)
         if self._tuner is not None:
             self._tuner.step(Applied(self._current), self._now)
 
-    def given_up(self, step: int) -> None:
+    def on_fence_abandoned(self, step: int) -> None:
         """Tell the tuner that the fence at ``step`` was abandoned, and discard that step's time."""
         self._step_times.reset(step + 1)
         if self._tuner is not None:
             self._tuner.step(ProposalAbandoned(), self._now)
 
-    def news(self, fingerprint: str) -> TuneRecord | None:
+    def take_result(self, fingerprint: str) -> TuneRecord | None:
         """Return the tuning result to save, once per finished search, else None."""
         tuner = self._tuner
         if tuner is None or tuner.state is SearchState.SEARCHING:
-            self._told = False
+            self._result_saved = False
             return None
-        if self._told:
+        if self._result_saved:
             return None
-        self._told = True
+        self._result_saved = True
         chosen = tuner.chosen
         return TuneRecord(
             fingerprint, chosen.setting, chosen.seconds, tuner.state.value, len(tuner.points)
         )
 
-    def picture(self) -> dict[str, Any]:
+    def snapshot(self) -> dict[str, Any]:
         """Return the tuner's state and each tried setting's measured and predicted step time."""
         tuner = self._tuner
         if tuner is None:

@@ -30,30 +30,30 @@ from gradsum.proto.control import (
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
-from gradsum.scheduler.coordinator.job import Job
-from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
-from gradsum.scheduler.coordinator.jobs.service_limits import unknown
-from gradsum.scheduler.coordinator.journal_diff import JournalDiff, unkept
+from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
+from gradsum.scheduler.coordinator.jobs.service_limits import unknown_job_error
+from gradsum.scheduler.coordinator.journal_diff import JournalDiff, journal_error
 from gradsum.scheduler.coordinator.resync import Resync
 from gradsum.scheduler.coordinator.status import DETAILED, describe
 from gradsum.scheduler.members.admission import refuse_protocol
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.events import (
     Action,
+    ConnectionsRefused,
     Disconnected,
     Event,
     JobOver,
-    Keep,
+    JournalStatus,
     Received,
     Stop,
     Tick,
-    TurnedAway,
-    Unkept,
+    WriteRecord,
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import Member, State
-from gradsum.scheduler.members.membership import FEW, Membership
+from gradsum.scheduler.members.member import Member, MemberState
+from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
@@ -86,9 +86,9 @@ class CoordinatorCore:
         self._next_tick: float | None = None
         self._journal_diff: JournalDiff | None = None
         self._turned_away = 0
-        self._unkept = ""  # why the journal cannot be written
+        self._journal_error = ""  # why the journal cannot be written
         self._handlers: dict[type[Any], Callable[[Member, Any], None]] = {
-            Heartbeat: self._heartbeat,
+            Heartbeat: self._on_heartbeat,
             PlanAck: self._phases.acknowledge,
             FetchPlan: self._resync.fetch_plan,
             Leave: lambda member, message: self._departures.leave(member, message, self._now),
@@ -105,7 +105,7 @@ class CoordinatorCore:
 
     @property
     def name(self) -> str:
-        """This coordinator's id (E9)."""
+        """This coordinator's ID (E9)."""
         return self._id
 
     @property
@@ -114,14 +114,14 @@ class CoordinatorCore:
         return self._config
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> JobPhase:
         """The phase of the current job."""
         return self._phases.phase
 
     @property
-    def later(self) -> list[tuple[bytes, Hello]]:
+    def deferred(self) -> list[tuple[bytes, Hello]]:
         """The routing IDs and Hello messages of processes whose admission is deferred."""
-        return self._rendezvous.later
+        return self._rendezvous.deferred
 
     def who(self, peer: bytes) -> str:
         """Return the name of the member with this routing ID, or "" if there is none."""
@@ -133,7 +133,7 @@ class CoordinatorCore:
         return self._next_tick
 
     @property
-    def job(self) -> Job | None:
+    def job(self) -> RunningJob | None:
         """The current job, or None until its first plan is active."""
         return self._phases.job
 
@@ -142,7 +142,11 @@ class CoordinatorCore:
 
         With more than ``detailed`` members, only their main counters are included.
         """
-        head = {"coordinator": self._id, "unkept": self._unkept, "turned_away": self._turned_away}
+        head = {
+            "coordinator": self._id,
+            "unkept": self._journal_error,
+            "turned_away": self._turned_away,
+        }
         return head | describe(self._config, self.members, self._phases, self._now, detailed)
 
     def step(self, event: Event, now: float) -> list[Action]:
@@ -151,26 +155,26 @@ class CoordinatorCore:
         outdated = self.job is None and self.members.outdated  # a heartbeat removes these
         match event:
             case Received(peer, message):
-                self._received(peer, message)
+                self._on_message(peer, message)
             case Disconnected(peer):
-                self._disconnected(peer)
+                self._on_disconnect(peer)
             case Tick():
                 self._tick()
             case Stop(reason):
                 self._stop(reason)
             case Dump():
                 self._broadcast_dump(event)
-            case Unkept(cause):
-                self._unkept = cause
-            case TurnedAway(connections):
+            case JournalStatus(cause):
+                self._journal_error = cause
+            case ConnectionsRefused(connections):
                 self._turned_away = connections
         # heartbeats are frequent and do not change journaled member state
         beat = isinstance(event, Received) and isinstance(event.message, Heartbeat | Pulse)
-        if not beat or len(self.members.workers) <= FEW:
+        if not beat or len(self.members.workers) <= SMALL_JOB_WORKERS:
             self._phases.advance(now)
-            if self._phases.deserted:
-                self._finish(failed=self.phase is Phase.FAILED)
-        busy = self.phase is not Phase.IDLE or self.members.servers or self.later
+            if self._phases.all_workers_gone:
+                self._finish(failed=self.phase is JobPhase.FAILED)
+        busy = self.phase is not JobPhase.IDLE or self.members.servers or self.deferred
         if self._next_tick is None and busy:
             self._next_tick = now + self._config.tick
         actions = self._outbox.take()
@@ -178,9 +182,12 @@ class CoordinatorCore:
             return actions
         over = any(isinstance(action, JobOver) for action in actions)
         members = None if beat and self.phase is before and not outdated else self.members
-        return [*map(Keep, self._journal_diff.compare(self._phases, members, over=over)), *actions]
+        return [
+            *map(WriteRecord, self._journal_diff.compare(self._phases, members, over=over)),
+            *actions,
+        ]
 
-    def foresee(self, event: Event) -> Named | None:
+    def preview_registration(self, event: Event) -> Named | None:
         """Return the journal record for a tensor registration without applying it.
 
         Returns None for other events. New tensors must be journaled before the event is processed,
@@ -192,17 +199,17 @@ class CoordinatorCore:
         job = self._phases.job
         if job is None or member is None or not (member.present and member.is_worker):
             return None
-        return job.foresee(member, event.message)
+        return job.preview_registration(member, event.message)
 
-    def _received(self, peer: bytes, message: Any) -> None:
+    def _on_message(self, peer: bytes, message: Any) -> None:
         member = self.members.by_peer(peer)
-        named = self.foresee(Received(peer, message)) if self._unkept else None
+        named = self.preview_registration(Received(peer, message)) if self._journal_error else None
         if named is not None and named.specs:
-            self._outbox.peer(peer, failed(message.req, unkept(named, self._unkept)))
+            self._outbox.peer(peer, failed(message.req, journal_error(named, self._journal_error)))
         elif isinstance(message, Hello):
-            self._hello(peer, message)
+            self._on_hello(peer, message)
         elif isinstance(message, Pulse):
-            self._detector.answered(peer, message, self._now)
+            self._detector.record_probe_reply(peer, message, self._now)
         elif isinstance(message, StatusQuery):
             self._outbox.peer(peer, StatusReply(message.req, self.status()))
         elif isinstance(message, Replan):
@@ -210,20 +217,22 @@ class CoordinatorCore:
         elif isinstance(message, StopJob):
             self._on_stop_job(peer, message)
         elif member is None or not member.present:
-            self._stranger(peer, member, message)
+            self._on_non_member(peer, member, message)
         else:
-            self._detector.heard(member, self._now)
+            self._detector.record_message(member, self._now)
             member.proven = True
-            self._from_member(member, message)
+            self._dispatch(member, message)
 
-    def _from_member(self, member: Member, message: Any) -> None:
+    def _dispatch(self, member: Member, message: Any) -> None:
         handler, job = self._handlers.get(type(message)), self._phases.job
         if handler is not None:
             handler(member, message)
         elif job is None or not job.handle(member, message):
-            self._outbox.junk(member.peer, f"{type(message).__name__} from {member.title}")
+            self._outbox.reject_message(
+                member.peer, f"{type(message).__name__} from {member.title}"
+            )
 
-    def _stranger(self, peer: bytes, gone: Member | None, message: Any) -> None:
+    def _on_non_member(self, peer: bytes, gone: Member | None, message: Any) -> None:
         """Handle a message from a connection that belongs to no current member.
 
         The sender has reconnected, has left, or never registered.
@@ -231,78 +240,78 @@ class CoordinatorCore:
         if self._resync.dismiss(peer, gone, message):
             return
         if not isinstance(message, Heartbeat):
-            self._outbox.junk(peer, f"{type(message).__name__} from an unknown process")
+            self._outbox.reject_message(peer, f"{type(message).__name__} from an unknown process")
             return
         member = self.members.rebind(message.token, peer)
         if member is None:
             self._resync.refuse(peer)
         else:
-            self._detector.heard(member, self._now)
-            self._heartbeat(member, message)
+            self._detector.record_message(member, self._now)
+            self._on_heartbeat(member, message)
             self._resync.remind(member)
 
-    def _disconnected(self, peer: bytes) -> None:
+    def _on_disconnect(self, peer: bytes) -> None:
         self._rendezvous.forget(peer)
         member = self.members.close(peer, self._now)
         if member is None:
             return
-        if self.phase is Phase.FAILED and member.is_worker:
-            self.members.depart(member, State.LOST)
+        if self.phase is JobPhase.FAILED and member.is_worker:
+            self.members.depart(member, MemberState.LOST)
             return
         back = self._now + self._config.reconnect
         self._next_tick = back if self._next_tick is None else min(self._next_tick, back)
 
     def _tick(self) -> None:
         due, self._next_tick = self._next_tick, None
-        self._detector.look_for_silence(due, self._now)
-        self._departures.look(self._now)
-        self._phases.repeat(self._now)
-        if self.phase is Phase.RUNNING:
-            self._detector.look_for_cuts(self._now)
+        self._detector.check_liveness(due, self._now)
+        self._departures.check_timeouts(self._now)
+        self._phases.resend_if_due(self._now)
+        if self.phase is JobPhase.RUNNING:
+            self._detector.check_reachability(self._now)
         if self._phases.overdue(self._now):
             self._finish(failed=True)
-        self._offer_again()
+        self._retry_deferred()
 
     def _stop(self, reason: str) -> None:
         """Abort the job immediately: notify all workers without waiting for them to exit."""
         hint = "start the coordinator and the job again"
         error = Unreachable(f"the coordinator was stopped by {reason}", hint=hint)
         self._outbox.workers(failed(0, error))
-        for peer, _ in self.later:
+        for peer, _ in self.deferred:
             self._outbox.peer(peer, Refusal(error.message, hint))
             self._rendezvous.forget(peer)
-        if self.phase is not Phase.IDLE:
+        if self.phase is not JobPhase.IDLE:
             self._finish(failed=True)
 
     def _finish(self, *, failed: bool) -> None:
         self._phases.finish(failed=failed)
-        self._offer_again()
+        self._retry_deferred()
 
-    def _offer_again(self) -> None:
+    def _retry_deferred(self) -> None:
         """Retry deferred admissions, since a rank may have become free."""
-        if self._config.one_job and self.phase is Phase.IDLE:
+        if self._config.one_job and self.phase is JobPhase.IDLE:
             return  # the service passes them to the next job's core
-        for peer, hello in self.later:
-            self._hello(peer, hello)
+        for peer, hello in self.deferred:
+            self._on_hello(peer, hello)
 
-    def _hello(self, peer: bytes, hello: Hello) -> None:
+    def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
-        self._departures.make_way(hello, self._now)
+        self._departures.evict_replaced_relay(hello, self._now)
         member = self._rendezvous.receive(peer, hello, self._now)
         if member is None:
             return
-        self._detector.heard(member, self._now)
+        self._detector.record_message(member, self._now)
         self._rendezvous.welcome(member)
-        if self.phase not in (Phase.IDLE, Phase.WAITING):
+        if self.phase not in (JobPhase.IDLE, JobPhase.WAITING):
             if not self._phases.admit(member, self._now):
                 self._resync.remind(member)
             return
-        if member.is_worker and self.phase is Phase.IDLE:
+        if member.is_worker and self.phase is JobPhase.IDLE:
             self._phases.begin(self._now)
-        if self.phase is Phase.WAITING and not self.members.complete:
+        if self.phase is JobPhase.WAITING and not self.members.complete:
             self._rendezvous.greet(member, self._now)
 
-    def _heartbeat(self, member: Member, message: Heartbeat) -> None:
+    def _on_heartbeat(self, member: Member, message: Heartbeat) -> None:
         if self.job is None and (refusal := refuse_protocol(member.hello)):  # from an old journal
             self._outbox.peer(member.peer, refusal)
             self._departures.lose(member, refusal.message, self._now)
@@ -311,7 +320,7 @@ class CoordinatorCore:
 
     def _on_replan(self, sender: bytes, peer: bytes, message: Replan) -> None:
         """Request a new slice size or packing for the running job, and reply to the caller."""
-        if self.job is None or self.phase is not Phase.RUNNING:
+        if self.job is None or self.phase is not JobPhase.RUNNING:
             error = UsageError("no job is running", hint="start one, then change its plan")
             self._outbox.peer(peer, failed(message.req, error))
         else:
@@ -319,10 +328,10 @@ class CoordinatorCore:
 
     def _on_stop_job(self, peer: bytes, message: StopJob) -> None:
         """Stop the named job. A retried request gets the same reply while the workers exit."""
-        if self.phase is Phase.IDLE or message.job != self.members.job:
-            self._outbox.peer(peer, failed(message.req, unknown(message.job)))
+        if self.phase is JobPhase.IDLE or message.job != self.members.job:
+            self._outbox.peer(peer, failed(message.req, unknown_job_error(message.job)))
             return
-        if self.phase is not Phase.FAILED:
+        if self.phase is not JobPhase.FAILED:
             text = f"job {message.job!r} was stopped by the command gradsum stop"
             hint = "an administrator stopped the job; restart it if that was a mistake"
             self._phases.fail(failed(0, GradsumError(text, hint=hint)), self._now)

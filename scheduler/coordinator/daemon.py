@@ -35,28 +35,32 @@ from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, bind_router, new_context
 from gradsum.scheduler.coordinator import recorder
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker, adopt
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
 from gradsum.scheduler.coordinator.jobs.rate_limits import ConnectionLimits
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
-from gradsum.scheduler.coordinator.jobs.service_limits import Terms
-from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
-from gradsum.scheduler.coordinator.monitoring import JobView, Monitoring, ServiceView
+from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
+from gradsum.scheduler.coordinator.journaled_core import (
+    JournaledCore,
+    read_coordinator_id,
+    require_same_size,
+)
+from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.admission import decode, require_role
 from gradsum.scheduler.members.events import (
     Action,
+    ConnectionsRefused,
     Disconnected,
     Event,
+    InvalidMessage,
     JobOver,
-    Junk,
-    Learnt,
     Log,
     Received,
+    SaveTuning,
     Send,
     Stop,
     Tick,
-    TurnedAway,
 )
 from gradsum.scheduler.members.job_settings import Config, config_of
 from gradsum.scheduler.members.member import ROLES
@@ -69,9 +73,9 @@ from gradsum.tracing.recorder import FlightRecorder
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
-BATCH: Final = 256  # messages handled between two checks of clock and signals
+BATCH_SIZE: Final = 256  # messages handled between two checks of clock and signals
 
-PATIENCE: Final = 100
+MAX_FULL_BATCHES: Final = 100
 """Maximum consecutive full batches before deadlines are checked anyway.
 
 After this process was paused (stopped or swapped out), queued heartbeats must be read before any
@@ -127,34 +131,36 @@ def run(
             "--share requires --jobs",
             hint="add --jobs, or remove --share: a single job gets all the bandwidth",
         )
-    kept = TuneFile(Path(settings.tune_file)) if settings.tune and settings.tune_file else None
-    learnt = kept.records if kept else {}
+    tune_file = TuneFile(Path(settings.tune_file)) if settings.tune and settings.tune_file else None
+    learnt = tune_file.records if tune_file else {}
     least = max(1, *elastic) if jobs else 0  # for a service, this only checks the options
     config = config_of(settings, workers or least, servers, elastic, learnt)
     file = None if journal is None else JournalFile(journal)
     service = None
     if jobs:
-        terms = Terms(jobs, servers, workers, config.elastic)
-        service = _service(settings, terms, elastic, learnt, journal, file, shares)
+        terms = ServiceLimits(jobs, servers, workers, config.elastic)
+        service = _create_service(settings, terms, elastic, learnt, journal, file, shares)
     elif file is not None:
-        require_same(file.durable, config)
+        require_same_size(file.durable, config)
     open_files.raise_soft_limit()
-    if lack := open_files.limit_warning(config.places):
-        _LOG.warning("%s", lack)
+    if shortage := open_files.limit_warning(config.places):
+        _LOG.warning("%s", shortage)
     context = new_context()
     try:
-        core_io = CoreIO(context, settings, host, port, config, once, kept, file, service)
+        daemon = CoordinatorDaemon(
+            context, settings, host, port, config, once, tune_file, file, service
+        )
         try:
-            return _loop(lambda: core_io.serve(port_file))
+            return _run_loop(lambda: daemon.serve(port_file))
         finally:
-            core_io.close()
+            daemon.close()
     finally:
         context.term()
 
 
-def _service(
+def _create_service(
     settings: Settings,
-    terms: Terms,
+    terms: ServiceLimits,
     elastic: tuple[int, int],
     learnt: Mapping[str, TuneRecord],
     journal: Path | None,
@@ -171,8 +177,8 @@ def _service(
     now, name = time.monotonic(), secrets.token_hex(8)
     holder = f"pid {os.getpid()} on {socket.gethostname()}"
     if file is not None:
-        name = adopt(file, terms.servers, holder, name, now)
-    maker = SlotMaker(
+        name = claim_journal(file, terms.servers, holder, name, now)
+    maker = JobFactory(
         name,
         holder,
         configure,
@@ -184,7 +190,7 @@ def _service(
     return ServiceCore(terms, name, maker.begin, maker.resume(now))
 
 
-def _loop(serve: Callable[[], Coroutine[Any, Any, int]]) -> int:
+def _run_loop(serve: Callable[[], Coroutine[Any, Any, int]]) -> int:
     """Run the coroutine on uvloop if it is installed."""
     factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     try:
@@ -195,7 +201,7 @@ def _loop(serve: Callable[[], Coroutine[Any, Any, int]]) -> int:
         return runner.run(serve())
 
 
-class CoreIO:
+class CoordinatorDaemon:
     """The socket, timer and signal handlers of one coordinator."""
 
     def __init__(
@@ -206,7 +212,7 @@ class CoreIO:
         port: int,
         config: Config,
         once: bool,
-        kept: TuneFile | None,
+        tune_file: TuneFile | None,
         journal: JournalFile | None,
         service: ServiceCore | None = None,
     ) -> None:
@@ -228,7 +234,7 @@ class CoreIO:
             _LOG.warning("listening on %s without authentication (--insecure)", self._address)
         self._config = config
         self._once = once
-        self._kept = kept
+        self._tune_file = tune_file
         self._journal = journal
         self._limits = None if service is None else ConnectionLimits()
         self._core = service or self._one_job(config, journal)
@@ -239,19 +245,19 @@ class CoreIO:
         self._recorder = FlightRecorder("coordinator", settings.flight)
         core = self._core
         view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
-        self._monitoring = Monitoring(http, view)
+        self._monitoring = CoordinatorMonitoring(http, view)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
         self._turned_away = 0
-        self._full = 0  # consecutive batches that did not drain the socket
+        self._full_batches = 0  # consecutive batches that did not drain the socket
         self._events: list[Event] = []
         self._timer: asyncio.TimerHandle | None = None
         self._status_line = StatusLine(view.headline)
-        self._over: asyncio.Future[int] | None = None
+        self._exit_code: asyncio.Future[int] | None = None
 
     @staticmethod
     def _one_job(config: Config, journal: JournalFile | None) -> CoordinatorCore | ServiceCore:
-        name = id_of(journal) or secrets.token_hex(8)
+        name = read_coordinator_id(journal) or secrets.token_hex(8)
         return CoordinatorCore(config, name, lambda: secrets.token_bytes(16))
 
     def _announce(self, port_file: Path | None) -> None:
@@ -269,10 +275,10 @@ class CoreIO:
     async def serve(self, port_file: Path | None) -> int:
         """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
         loop = asyncio.get_running_loop()
-        self._over = loop.create_future()
+        self._exit_code = loop.create_future()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop, number)
-        loop.add_signal_handler(signal.SIGUSR1, self._record)
+        loop.add_signal_handler(signal.SIGUSR1, self._request_dumps)
         self._announce(port_file)
         self._monitoring.start()
         watched = (int(self._router.getsockopt(zmq.FD)), self._disconnects.descriptor)
@@ -280,7 +286,7 @@ class CoreIO:
             loop.add_reader(descriptor, self._wake)
         self._wake()
         try:
-            return await self._over
+            return await self._exit_code
         finally:
             self._monitoring.close()
             for descriptor in watched:
@@ -297,24 +303,24 @@ class CoreIO:
 
     def _wake(self) -> None:
         """Handle a batch of messages, closed connections, and a deadline that has passed."""
-        emptied = not all(self._receive() for _ in range(BATCH))
-        self._full = 0 if emptied else self._full + 1
+        emptied = not all(self._receive() for _ in range(BATCH_SIZE))
+        self._full_batches = 0 if emptied else self._full_batches + 1
         self._events += [Disconnected(peer) for peer in self._disconnects.take()]
         if self._authenticator is not None and self._authenticator.refused != self._turned_away:
             self._turned_away = self._authenticator.refused
-            self._events.append(TurnedAway(self._turned_away))
-        self._handle()
+            self._events.append(ConnectionsRefused(self._turned_away))
+        self._process_events()
         deadline = self._core.next_deadline()
         due = deadline is not None and time.monotonic() >= deadline
-        if due and (emptied or self._full >= PATIENCE):
+        if due and (emptied or self._full_batches >= MAX_FULL_BATCHES):
             self._events.append(Tick())
-            self._handle()
+            self._process_events()
         self._status_line.soon()
         self._set_timer()
 
     def _set_timer(self) -> None:
         """Schedule the next wake-up: now if messages are queued, else at the next deadline."""
-        if self._over is None or self._over.done():
+        if self._exit_code is None or self._exit_code.done():
             return
         loop = asyncio.get_running_loop()
         if self._timer is not None:
@@ -349,15 +355,15 @@ class CoreIO:
             self._events.append(Received(peer, message))
         except ProtocolError as error:
             self._log_junk(peer, error.message)
-        self._handle()
+        self._process_events()
         return True
 
-    def _handle(self) -> None:
+    def _process_events(self) -> None:
         """Process all queued events, including disconnects that are detected while sending."""
         while self._events:
             event = self._events.pop(0)
-            actions = self._take(event)
-            recorder.saw(self._recorder, self._core, event, actions)
+            actions = self._step_core(event)
+            recorder.record_step(self._recorder, self._core, event, actions)
             encoded: dict[int, bytes] = {}
             for action in actions:
                 match action:
@@ -367,16 +373,16 @@ class CoreIO:
                         self._send(peer, data)
                     case Log(level, text, key):
                         self._log(logging.getLevelName(level.upper()), text, key)
-                    case Junk(peer, text):
+                    case InvalidMessage(peer, text):
                         self._log_junk(peer, text)
-                    case Learnt(record) if self._kept is not None:
-                        self._kept.keep(record)
+                    case SaveTuning(record) if self._tune_file is not None:
+                        self._tune_file.append(record)
                     case Dump(reason):
                         self._dump(reason)
                     case JobOver(failed) if self._once:
-                        self._end(int(failed))
+                        self._exit(int(failed))
 
-    def _take(self, event: Event) -> list[Action]:
+    def _step_core(self, event: Event) -> list[Action]:
         """Pass an event to the core and return its actions.
 
         An event that raises is logged and skipped, so that a bug cannot terminate running jobs.
@@ -417,13 +423,13 @@ class CoreIO:
             text,
         )
 
-    def _record(self) -> None:
+    def _request_dumps(self) -> None:
         """Make all processes write their flight records."""
         self._events.append(Dump("SIGUSR1 to the coordinator"))
-        self._handle()
+        self._process_events()
 
     def _dump(self, reason: str) -> None:
-        self._recorder.write(reason, None, lambda: recorder.picture(self._core), lambda key: "")
+        self._recorder.write(reason, None, lambda: recorder.snapshot(self._core), lambda key: "")
 
     def _stop(self, number: int) -> None:
         """Handle SIGTERM and SIGINT.
@@ -431,20 +437,20 @@ class CoreIO:
         On SIGTERM with a journal, the job keeps running and a restarted coordinator resumes it.
         Otherwise the job is aborted.
         """
-        idle = self._core.phase is Phase.IDLE
+        idle = self._core.phase is JobPhase.IDLE
         if self._journal is not None and number == signal.SIGTERM and not idle:
             _LOG.info(
                 "stopped by SIGTERM; the job continues, and a coordinator started with this "
                 "--journal will resume it"
             )
-            self._end(0)
+            self._exit(0)
             return
         _LOG.info("stopped by %s", signal.Signals(number).name)
         self._events.append(Stop(signal.Signals(number).name))
-        self._handle()
-        self._end(130 if number == signal.SIGINT else int(not idle))
+        self._process_events()
+        self._exit(130 if number == signal.SIGINT else int(not idle))
 
-    def _end(self, code: int) -> None:
-        if self._over is not None and not self._over.done():
+    def _exit(self, code: int) -> None:
+        if self._exit_code is not None and not self._exit_code.done():
             notify("STOPPING=1")
-            self._over.set_result(code)
+            self._exit_code.set_result(code)

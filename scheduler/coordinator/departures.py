@@ -14,16 +14,16 @@ from typing import Final
 
 from gradsum.errors import PeerLost
 from gradsum.proto.control import Abort, Hello, Leave, Left, Waiting
-from gradsum.scheduler.changes.lost_relays import SUCCEEDED
-from gradsum.scheduler.coordinator.job import Job
-from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
+from gradsum.scheduler.changes.lost_relays import REPLACED
+from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import TAKING_PART, Member, State
+from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 
-DEAF: Final = 2
+ACK_TIMEOUT_LEASES: Final = 2
 """Lease periods after which a live server that has not acknowledged a plan is evicted.
 
 Within one lease, it may just have been paused.
@@ -41,22 +41,24 @@ class Departures:
         self._outbox = outbox
         self._phases = phases
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Evict servers whose plan acknowledgment is overdue, and workers left without a relay."""
         phases = self._phases
-        for server in phases.rollout.deaf(now, DEAF * self._config.lease):
+        for server in phases.rollout.find_unresponsive(
+            now, ACK_TIMEOUT_LEASES * self._config.lease
+        ):
             self.lose(server, "it is alive but did not acknowledge the plan", now)
         job = phases.job
-        if job is None or phases.phase is not Phase.RUNNING:
+        if job is None or phases.phase is not JobPhase.RUNNING:
             return
-        if phases.settled or job.plans.bereft:
-            self._cut_off(job, now)
+        if phases.plan_acknowledged or job.plans.awaiting_server:
+            self._evict_workers_without_relay(job, now)
 
-    def make_way(self, hello: Hello, now: float) -> None:
+    def evict_replaced_relay(self, hello: Hello, now: float) -> None:
         """Evict a disconnected relay immediately if ``hello`` comes from its replacement."""
         lost = self._members.relays.replaced(hello)
         if lost is not None:
-            self.lose(lost, SUCCEEDED, now)
+            self.lose(lost, REPLACED, now)
 
     def abort(self, member: Member, message: Abort, now: float) -> None:
         """Acknowledge a member's fatal error and remove the member as failed."""
@@ -67,14 +69,14 @@ class Departures:
         """Remove a member at its own request. A server that leaves a running job counts as lost."""
         phases, reason = self._phases, message.reason[:200]
         self._outbox.peer(member.peer, Left(member.rank))
-        if not member.is_worker and phases.phase is Phase.RUNNING:
+        if not member.is_worker and phases.phase is JobPhase.RUNNING:
             self.lose(member, f"it left while the job ran ({reason})", now)
             return
         self._outbox.log("info", f"{member.title} leaves: {reason}")
-        took_part = member.state in TAKING_PART
-        phases.depart(member, State.LEFT, now)
+        took_part = member.state in PARTICIPATING
+        phases.depart(member, MemberState.LEFT, now)
         job = phases.job if member.is_worker and took_part else None
-        if job is None or phases.phase is not Phase.RUNNING:
+        if job is None or phases.phase is not JobPhase.RUNNING:
             return
         if job.survives:
             self._evict(job, member, now)
@@ -86,19 +88,19 @@ class Departures:
         """Remove a failed member, and then recover or fail the job if it is running."""
         phases = self._phases
         text = f"{member.title} ended: {cause}"
-        self._outbox.log("info" if phases.phase is Phase.FAILED else "warning", text)
-        took_part = member.state in TAKING_PART
-        phases.depart(member, State.LOST, now)
+        self._outbox.log("info" if phases.phase is JobPhase.FAILED else "warning", text)
+        took_part = member.state in PARTICIPATING
+        phases.depart(member, MemberState.LOST, now)
         job = phases.job
-        if phases.phase is not Phase.RUNNING or job is None or not took_part:
+        if phases.phase is not JobPhase.RUNNING or job is None or not took_part:
             return
         self._members.evicted[member.hello.role] += 1
         if member.is_relay:
-            self._lose_relay(job, text, now, awaited=cause != SUCCEEDED)
+            self._lose_relay(job, text, now, awaited=cause != REPLACED)
             return
         hint = "see its output for the cause; start the job again"
         if member.is_worker and self._config.elastic:
-            here, least = len(self._members.ranks(*TAKING_PART)), self._config.min_workers
+            here, least = len(self._members.ranks(*PARTICIPATING)), self._config.min_workers
             text += f"; workers left: {here}, needed: {least} (--min-workers)"
             if here:
                 hint = (
@@ -108,21 +110,21 @@ class Departures:
         if member.is_worker and job.survives:
             self._evict(job, member, now)
         elif not member.is_worker and (not job.left or job.registry.table.running):
-            self._mend(job, member, error, now)
+            self._recover_from_server_loss(job, member, error, now)
         elif not self._done_without(member):
             phases.fail(failed(0, error), now)
 
-    def _lose_relay(self, job: Job, text: str, now: float, *, awaited: bool) -> None:
+    def _lose_relay(self, job: RunningJob, text: str, now: float, *, awaited: bool) -> None:
         """Start the replacement timeout for a lost relay, and notify the workers if ``awaited``."""
         lost = job.plans.lost_relays
-        if lost.look(job.plans.proposal or job.plans.current, now) and awaited:
+        if lost.detect_losses(job.plans.proposal or job.plans.current, now) and awaited:
             self._outbox.workers(lost.waiting(text))
-        self._phases.put_in_force(self._phases.rollout.complete())
+        self._phases.activate_plan(self._phases.rollout.complete())
 
-    def _cut_off(self, job: Job, now: float) -> None:
+    def _evict_workers_without_relay(self, job: RunningJob, now: float) -> None:
         """Evict workers whose relay was not replaced in time, or fail the job if it needs them."""
-        workers, error = job.plans.lost_relays.cut_off(job.plans.current, now)
-        left = len(self._members.ranks(*TAKING_PART)) - len(workers)
+        workers, error = job.plans.lost_relays.take_timed_out(job.plans.current, now)
+        left = len(self._members.ranks(*PARTICIPATING)) - len(workers)
         if error is not None and not (self._config.elastic and left >= self._config.min_workers):
             self._phases.fail(failed(0, error), now)
         elif error is not None:
@@ -131,14 +133,16 @@ class Departures:
 
     def _done_without(self, lost: Member) -> bool:
         """Return whether the rest of an elastic job finished after ``lost`` disconnected."""
-        if not self._config.elastic or lost.closed is None or self._members.ranks(*TAKING_PART):
+        if not self._config.elastic or lost.closed is None or self._members.ranks(*PARTICIPATING):
             return False
         workers = self._members.workers.values()
-        return any(m.state is State.LEFT and m.heard > lost.closed for m in workers)
+        return any(m.state is MemberState.LEFT and m.heard > lost.closed for m in workers)
 
-    def _mend(self, job: Job, server: Member, error: PeerLost, now: float) -> None:
+    def _recover_from_server_loss(
+        self, job: RunningJob, server: Member, error: PeerLost, now: float
+    ) -> None:
         """Reassign a lost server's slices, or wait for a new server if none is left."""
-        if job.plans.mend(now, error):
+        if job.plans.reassign_lost_servers(now, error):
             left = len(self._members.servers)
             self._outbox.log("info", f"the job continues without {server.name}, with {left} left")
         else:
@@ -148,7 +152,7 @@ class Departures:
             self._outbox.workers(Waiting(text))
         self._phases.propose(job, now)
 
-    def _evict(self, job: Job, member: Member, now: float) -> None:
+    def _evict(self, job: RunningJob, member: Member, now: float) -> None:
         """Propose a plan without this worker, superseding any unacknowledged plan."""
         left = len(self._members.active)
         self._outbox.log("info", f"the job continues without {member.name}, with {left} left")

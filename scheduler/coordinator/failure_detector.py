@@ -24,9 +24,9 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import cuts
+from gradsum.scheduler.members.reachability import find_partitions
 
-CAUSE: Final = (
+BUSY_CAUSE: Final = (
     "its process is alive, but a call probably holds Python's interpreter lock "
     "(json.load or pickle.load of a large file, a tokenizer)"
 )
@@ -52,11 +52,11 @@ class FailureDetector:
         self._phases = phases
         self._departures = departures
         self._make_nonce = make_nonce
-        self._asked: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
+        self._probes: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
 
     # -- heartbeats and probes -----------------------------------------------------------------
 
-    def heard(self, member: Member, now: float) -> None:
+    def record_message(self, member: Member, now: float) -> None:
         """Record a message from ``member``, renewing its lease and canceling any liveness probe."""
         silent = now - member.heard
         if member.told == "busy":
@@ -64,20 +64,20 @@ class FailureDetector:
         if silent > self._silence:
             member.back = now
         member.heard, member.alive, member.told = now, -math.inf, ""
-        if member.hello.pulse in self._asked:
-            self._asked[member.hello.pulse] = (member, b"")
+        if member.hello.pulse in self._probes:
+            self._probes[member.hello.pulse] = (member, b"")
 
-    def answered(self, peer: bytes, message: Pulse, now: float) -> None:
+    def record_probe_reply(self, peer: bytes, message: Pulse, now: float) -> None:
         """Mark a process as alive if its reply matches the nonce of the pending liveness probe."""
-        if peer not in self._asked:
-            self._outbox.junk(peer, "unrequested Pulse")
+        if peer not in self._probes:
+            self._outbox.reject_message(peer, "unrequested Pulse")
             return
-        member, nonce = self._asked[peer]
+        member, nonce = self._probes[peer]
         if nonce and message.nonce == nonce:
             member.alive = now
-            self._asked[peer] = (member, b"")
+            self._probes[peer] = (member, b"")
 
-    def _ask(self, member: Member) -> None:
+    def _probe(self, member: Member) -> None:
         """Send a liveness probe.
 
         The nonce is reused until it is answered, so probes that queue up in a stopped process count
@@ -85,20 +85,20 @@ class FailureDetector:
         """
         pulse = member.hello.pulse
         if pulse:
-            _, nonce = self._asked.get(pulse, (member, b""))
-            self._asked[pulse] = (member, nonce or self._make_nonce())
-            self._outbox.peer(pulse, Pulse(self._asked[pulse][1]))
+            _, nonce = self._probes.get(pulse, (member, b""))
+            self._probes[pulse] = (member, nonce or self._make_nonce())
+            self._outbox.peer(pulse, Pulse(self._probes[pulse][1]))
 
     # -- eviction ------------------------------------------------------------------------------
 
-    def look_for_silence(self, due: float | None, now: float) -> None:
+    def check_liveness(self, due: float | None, now: float) -> None:
         """Check the liveness of all members, unless the coordinator itself was paused.
 
         ``due`` is the time at which this check was scheduled.
         """
         away = 0.0 if due is None else now - due
-        self._asked = {pulse: asked for pulse, asked in self._asked.items() if asked[0].present}
-        for member, _ in self._asked.values():
+        self._probes = {pulse: asked for pulse, asked in self._probes.items() if asked[0].present}
+        for member, _ in self._probes.values():
             member.alive += away  # it was not probed in this time
         if away < self._config.lease / 2:
             for member in self._members.everyone():
@@ -113,7 +113,7 @@ class FailureDetector:
         closed = member.closed is not None and now - member.closed >= self._reconnect
         if member.busy and silent > config.busy:
             text = f"it has been silent for {silent:.0f} s, longer than stall_timeout allows: "
-            self._departures.lose(member, text + CAUSE, now)
+            self._departures.lose(member, text + BUSY_CAUSE, now)
         elif closed and now - member.alive >= self._silence:
             away = "it has not reconnected since the coordinator was restarted"
             self._departures.lose(member, "its connection closed" if member.peer else away, now)
@@ -121,30 +121,32 @@ class FailureDetector:
             text = f"no heartbeat for {silent:.1f} s, lease {config.lease:g} s: "
             self._departures.lose(member, text + "it is suspended, hung or unreachable", now)
         elif member.closed is not None or silent > self._silence:
-            self._ask(member)
-            self._tell(member, silent)
+            self._probe(member)
+            self._warn_if_silent(member, silent)
 
-    def _tell(self, member: Member, silent: float) -> None:
+    def _warn_if_silent(self, member: Member, silent: float) -> None:
         """Warn once about a silent member, after its liveness probe has had time to return."""
         config = self._config
         found = "busy" if member.busy else "silent"
-        patience = self._silence + (config.beat if member.hello.pulse else 0.0)
-        if silent <= patience or found == member.told or member.told == "busy":
+        grace = self._silence + (config.beat if member.hello.pulse else 0.0)
+        if silent <= grace or found == member.told or member.told == "busy":
             return
         member.told = found
         text = f"no heartbeat from {member.title} for {silent:.1f} s"
         if member.busy:
-            text += f": {CAUSE}. The job waits for it, up to {config.busy:g} s (stall_timeout)"
+            text += f": {BUSY_CAUSE}. The job waits for it, up to {config.busy:g} s (stall_timeout)"
         self._outbox.log("warning", text)
 
-    def look_for_cuts(self, now: float) -> None:
+    def check_reachability(self, now: float) -> None:
         """Evict either the server or the workers when they cannot reach each other (E9)."""
         members, job = self._members, self._phases.job
-        workers = [members.workers[rank] for rank in sorted(members.at_work)]
+        workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
-        connected = members.relays.speakers(job.plans.current, workers)
-        for server, off, server_goes in cuts(connected, members.servers, self._config.lease, now):
+        connected = members.relays.senders(job.plans.current, workers)
+        for server, off, evict_server in find_partitions(
+            connected, members.servers, self._config.lease, now
+        ):
             info = members.servers[server]
             if info.closed is not None:
                 continue  # the server is down for everyone: its reconnect timeout applies
@@ -154,7 +156,7 @@ class FailureDetector:
                 if any(m is w or (m.is_relay and m.machine == w.machine) for m in off)
             ]
             ranks = format_ranges(worker.rank for worker in cut)
-            if server_goes:
+            if evict_server:
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)
                 return  # other servers may share the cause; check again under the next plan
             text = f"server {server} at {info.hello.data} cannot be reached from worker "

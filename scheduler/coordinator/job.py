@@ -23,18 +23,18 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
-from gradsum.scheduler.changes.reconfiguration import Reconfiguration, closed
+from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import TAKING_PART, Member, State
+from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reply_cache import ReplyCache
 
 
-class Job:
+class RunningJob:
     """The state of a job whose first plan is ``plan``."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Job:
         for taught in durable.taught.values():
             self.hook_reports.restore(*taught)
         for seat in durable.seats.values():
-            if seat.state == State.JOINED.value:
+            if seat.state == MemberState.EXHAUSTED.value:
                 self.joins.add(seat.rank, 0)
         self.plans.resume(durable.fence)
 
@@ -104,7 +104,7 @@ class Job:
     @property
     def survives(self) -> bool:
         """Whether the job is elastic and has at least ``min_workers``, exhausted ones included."""
-        here = self._members.ranks(*TAKING_PART)
+        here = self._members.ranks(*PARTICIPATING)
         return self._config.elastic and len(here) >= self._config.min_workers
 
     def handle(self, member: Member, message: Any) -> bool:
@@ -135,43 +135,49 @@ class Job:
         if error is not None:
             self.fail(error)
         if self.failure is None and self.plans.advance(now):
-            self._settle()
+            self._recheck_pending()
 
     def departed(self, rank: int) -> None:
         """Fail the operations that are waiting for ``rank``, which has left a non-elastic job."""
-        self.plans.give_up(f"rank {rank} has left", "info")
-        self._settle()
+        self.plans.abandon(f"rank {rank} has left", "info")
+        self._recheck_pending()
 
     def evict(self, rank: int) -> None:
         """Remove ``rank`` from the plan and complete the operations that only it was blocking."""
         self.plans.evict(rank)
-        self._settle()
+        self._recheck_pending()
 
-    def replan(self, asker: bytes, message: Replan) -> Registered | Failed:
+    def replan(self, sender: bytes, message: Replan) -> Registered | Failed:
         """Queue a change of slice size or packing, and return the reply to the request."""
-        known: Registered | Failed | None = self._replies.get(asker, message.req)
+        known: Registered | Failed | None = self._replies.get(sender, message.req)
         if known is None:
             error = self.plans.replan(message)
             known = failed(message.req, error) if error else Registered(message.req, ())
-            self._replies.keep(asker, message.req, known)
+            self._replies.keep(sender, message.req, known)
         return known
 
-    def foresee(self, member: Member, message: Register) -> Named | None:
+    def preview_registration(self, member: Member, message: Register) -> Named | None:
         """Return the journal record for a registration, or None for a duplicate or rejected one."""
-        if self._replies.get(member.token, message.req) is not None or self._closed(member):
+        if self._replies.get(member.token, message.req) is not None or self._admission_error(
+            member
+        ):
             return None
-        return self.registry.foresee(member, message)
+        return self.registry.preview_registration(member, message)
 
-    def _closed(self, member: Member) -> UsageError | None:
+    def _admission_error(self, member: Member) -> UsageError | None:
         """Return the error for a late worker that this job cannot admit, or None."""
-        return closed(self.registry.table, ()) if member.state is State.COMING else None
+        return (
+            admission_error(self.registry.table, ())
+            if member.state is MemberState.JOINING
+            else None
+        )
 
     def _register(self, member: Member, message: Register) -> None:
         known = self._replies.get(member.token, message.req)
         if known is not None:
             self._outbox.worker(member.rank, known)
             return
-        if error := self._closed(member):
+        if error := self._admission_error(member):
             self._outbox.worker(member.rank, failed(message.req, error))
             return
         result = self.registry.register(
@@ -187,43 +193,45 @@ class Job:
                 self._outbox.workers(page)
             answer = Registered(message.req, result.keys)
         self._outbox.worker(member.rank, self._replies.keep(member.token, message.req, answer))
-        self._settle_groups()
+        self._check_groups()
 
     def _gather(self, member: Member, message: Gather) -> None:
-        for rank, letter in self.gathers.add(member.rank, message, self._members.active, self.left):
-            self._outbox.worker(rank, letter)
+        for rank, reply in self.gathers.add(member.rank, message, self._members.active, self.left):
+            self._outbox.worker(rank, reply)
 
     def _window(self, member: Member, message: WindowReport) -> None:
         if not self.hook_reports.knows(message):
-            self._outbox.junk(member.peer, f"window report of rank {member.rank} with unknown keys")
+            self._outbox.reject_message(
+                member.peer, f"window report of rank {member.rank} with unknown keys"
+            )
             return
         done = self.hook_reports.add(member.rank, message)
         if done is not None:
             self._outbox.worker(member.rank, done)
-        self._settle_windows()
+        self._merge_hook_reports()
 
     def _joined(self, member: Member, message: Joined) -> None:
-        if member.state is State.HERE:
-            member.state = State.JOINED
+        if member.state is MemberState.ACTIVE:
+            member.state = MemberState.EXHAUSTED
             self._outbox.log("info", f"rank {member.rank} has no more data")
         self.joins.add(member.rank, message.req)
-        self._settle()
+        self._recheck_pending()
 
-    def _settle(self) -> None:
-        for rank, letter in self.gathers.settle(self._members.active, self.left):
-            self._outbox.worker(rank, letter)
-        for rank, answer in self.joins.settle(self._members.at_work):
+    def _recheck_pending(self) -> None:
+        for rank, reply in self.gathers.complete_pending(self._members.active, self.left):
+            self._outbox.worker(rank, reply)
+        for rank, answer in self.joins.complete_pending(self._members.training_ranks):
             self._outbox.worker(rank, answer)
-        self._settle_groups()
-        self._settle_windows()
+        self._check_groups()
+        self._merge_hook_reports()
 
-    def _settle_groups(self) -> None:
+    def _check_groups(self) -> None:
         error = self.registry.groups.compare(self._members.active)
         if error is not None:
             self.fail(error)
 
-    def _settle_windows(self) -> None:
-        for result in self.hook_reports.settle(self._members.active):
+    def _merge_hook_reports(self) -> None:
+        for result in self.hook_reports.merge_complete(self._members.active):
             if isinstance(result, MismatchError):
                 self.fail(result)
                 return

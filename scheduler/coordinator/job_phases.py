@@ -13,18 +13,18 @@ from gradsum.errors import PeerLost
 from gradsum.proto.control import Dump, Failed, JobEnd, Left
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
-from gradsum.scheduler.coordinator.job import Job
+from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.members.durable_state import DurableState
 from gradsum.scheduler.members.events import JobOver
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import TAKING_PART, Member, State
+from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
 
-class Phase(enum.Enum):
+class JobPhase(enum.Enum):
     """The lifecycle phase of the current job."""
 
     IDLE = "idle"
@@ -48,8 +48,8 @@ class JobPhases:
         outbox: Outbox,
         rendezvous: Rendezvous,
     ) -> None:
-        self.phase = Phase.IDLE
-        self.job: Job | None = None
+        self.phase = JobPhase.IDLE
+        self.job: RunningJob | None = None
         self.failure: Failed | None = None
         self.ended = JobEnd("", False)  # the last job
         self.rollout = Rollout(members, outbox, config.resend)
@@ -75,14 +75,14 @@ class JobPhases:
             self._members.restore(seat, closed, now, proven=plan is not None)
         self.rollout.resume(plan, durable.highest.epoch, now)
         if plan is not None:
-            self.job = Job(self._config, plan, self._members, self._outbox, self._fence)
+            self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
             self.job.resume(durable)
             error = PeerLost("no server of the job is left", hint="start another one")
-            self.job.plans.mend(now, error)
+            self.job.plans.reassign_lost_servers(now, error)
             self._members.relays.resume(plan, self._members.workers)
             # a relay may have exited during the downtime
-            self.job.plans.lost_relays.look(plan, now)
-            self._members.sealed, self.phase = True, Phase.RUNNING
+            self.job.plans.lost_relays.detect_losses(plan, now)
+            self._members.sealed, self.phase = True, JobPhase.RUNNING
         elif self._members.workers:
             self._wait(now)
 
@@ -92,19 +92,19 @@ class JobPhases:
         return self._members.job or ""
 
     @property
-    def settled(self) -> bool:
+    def plan_acknowledged(self) -> bool:
         """Whether all servers have acknowledged the current plan (once more after a restart)."""
         return self.job is None or self.job.plans.current is not self.rollout.pending
 
     @property
-    def deserted(self) -> bool:
+    def all_workers_gone(self) -> bool:
         """Whether all workers of a running or failed job are gone."""
-        ongoing = self.phase in (Phase.RUNNING, Phase.FAILED)
-        return ongoing and not self._members.ranks(*TAKING_PART)
+        ongoing = self.phase in (JobPhase.RUNNING, JobPhase.FAILED)
+        return ongoing and not self._members.ranks(*PARTICIPATING)
 
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
-        return self.phase is Phase.FAILED and now >= self._end_by
+        return self.phase is JobPhase.FAILED and now >= self._end_by
 
     def begin(self, now: float) -> None:
         """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
@@ -116,35 +116,35 @@ class JobPhases:
         self._wait(now)
 
     def _wait(self, now: float) -> None:
-        self.phase = Phase.WAITING
+        self.phase = JobPhase.WAITING
         self._rendezvous.open(now)
 
-    def repeat(self, now: float) -> None:
+    def resend_if_due(self, now: float) -> None:
         """Resend an unacknowledged plan or the list of missing members, if that is due."""
-        self.rollout.repeat(now)
-        if self.phase is Phase.WAITING and not self._members.complete:
+        self.rollout.resend_if_due(now)
+        if self.phase is JobPhase.WAITING and not self._members.complete:
             error = self._rendezvous.announce(now)
             if error is not None:
                 self.fail(failed(0, error), now)
 
     def advance(self, now: float) -> None:
         """Move to the next phase or plan if the state allows it; called after every event."""
-        if self.phase is Phase.WAITING and self._members.complete:
-            self.phase = Phase.PLANNING
-            for server in self._members.close_ranks():
+        if self.phase is JobPhase.WAITING and self._members.complete:
+            self.phase = JobPhase.PLANNING
+            for server in self._members.renumber_servers():
                 self._rendezvous.welcome(server)
             self.rollout.start(first_plan(self._config, self._coordinator, self._members), now)
         job = self.job
-        if job is None or self.phase is not Phase.RUNNING:
+        if job is None or self.phase is not JobPhase.RUNNING:
             return
-        if self.settled or job.plans.bereft:
+        if self.plan_acknowledged or job.plans.awaiting_server:
             job.advance(now)
             if job.failure is not None:
                 self.fail(job.failure, now)
             elif self.rollout.pending is None:
                 self.propose(job, now)
 
-    def propose(self, job: Job, now: float) -> None:
+    def propose(self, job: RunningJob, now: float) -> None:
         """Send the job's next plan to the servers, if there is one."""
         if job.plans.proposal is not None:
             self.rollout.start(job.plans.proposal, now)
@@ -152,9 +152,9 @@ class JobPhases:
     def acknowledge(self, member: Member, message: PlanAck) -> None:
         """Record a server's acknowledgment of a plan, and activate the plan if it was the last."""
         if not member.is_worker:
-            self.put_in_force(self.rollout.ack(member.incarnation, message.epoch))
+            self.activate_plan(self.rollout.ack(member.incarnation, message.epoch))
 
-    def put_in_force(self, plan: PlanMessage | None) -> None:
+    def activate_plan(self, plan: PlanMessage | None) -> None:
         """Activate a plan that all servers have acknowledged. The first plan starts the job."""
         if plan is None:
             return
@@ -162,8 +162,8 @@ class JobPhases:
         if self.job is not None:
             self.job.plans.adopt(plan)
             return
-        self.job = Job(self._config, plan, self._members, self._outbox, self._fence)
-        self.phase = Phase.RUNNING
+        self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
+        self.phase = JobPhase.RUNNING
         self._members.sealed = True
         self._outbox.workers(plan)
 
@@ -175,7 +175,7 @@ class JobPhases:
         job = self.job
         if job is None:
             return False
-        if member.state is State.COMING:
+        if member.state is MemberState.JOINING:
             job.registry.groups.admit(member.rank)
             return True
         plan = job.plans.proposal or job.plans.current  # a Hello may be repeated
@@ -183,24 +183,24 @@ class JobPhases:
         if member.is_worker or any(s.incarnation == member.incarnation for s in serving):
             return False
         if member.is_relay:
-            job.plans.take_relay(member)
+            job.plans.add_relay(member)
         else:
-            job.plans.take_server(now)
+            job.plans.add_server(now)
         self.propose(job, now)
         return True
 
-    def depart(self, member: Member, state: State, now: float) -> None:
+    def depart(self, member: Member, state: MemberState, now: float) -> None:
         """Remove a member, and return to the rendezvous if the job has not started yet."""
         self._members.depart(member, state)
-        if self.phase is Phase.PLANNING:
+        if self.phase is JobPhase.PLANNING:
             self.rollout.drop()
             self._wait(now)
-        if self.phase is Phase.WAITING and not self._members.workers:
-            self.phase = Phase.IDLE
+        if self.phase is JobPhase.WAITING and not self._members.workers:
+            self.phase = JobPhase.IDLE
 
     def fail(self, failure: Failed, now: float) -> None:
         """Fail the job: send the error to its workers and start their grace period to exit."""
-        self.phase = Phase.FAILED
+        self.phase = JobPhase.FAILED
         self.failure = failure
         self.rollout.drop()
         self._members.ending = True
@@ -212,12 +212,12 @@ class JobPhases:
         self._outbox.add(dump)
         for member in self._members.everyone():
             if member.is_worker and member.closed is not None:
-                self._members.depart(member, State.LOST)
+                self._members.depart(member, MemberState.LOST)
 
     def finish(self, *, failed: bool) -> None:
         """End the job: servers drop its state, and the next job may begin."""
         name = self.name
-        for rank in self._members.ranks(State.COMING):
+        for rank in self._members.ranks(MemberState.JOINING):
             self._outbox.worker(rank, Left(rank))  # it was never part of the job
         self.ended = JobEnd(name, failed)
         self._outbox.servers(self.ended)
@@ -225,5 +225,5 @@ class JobPhases:
         self._fence = max(self._fence, self.job.plans.fences.last if self.job else 0)
         self._members.reset(failed=failed)
         self.rollout.drop()
-        self.phase, self.job, self.failure = Phase.IDLE, None, None
+        self.phase, self.job, self.failure = JobPhase.IDLE, None, None
         self._outbox.add(JobOver(failed))

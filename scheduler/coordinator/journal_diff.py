@@ -4,7 +4,8 @@
   written before any message of the same event is sent.
 - Requests that clients retry until they are answered are not journaled: open gathers, window
   reports and fences in progress.
-- Registrations are written by ``Registry.foresee``, because their order is the order of the keys.
+- Registrations are written by ``Registry.preview_registration``, because
+  their order is the order of the keys.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from typing import Any
 from gradsum.errors import GradsumError
 from gradsum.proto.control import JobEnd
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.coordinator.job import Job
-from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
+from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.members.durable_state import Answer, DurableState, Equal, Named, Seat, Taught
-from gradsum.scheduler.members.member import WORKER, Member, State
+from gradsum.scheduler.members.member import WORKER, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.table import parse_spec
 
@@ -35,33 +36,33 @@ class JournalDiff:
         Pass ``members=None`` if membership cannot have changed, and ``over=True`` if a job has just
         ended.
         """
-        if phases.phase is Phase.FAILED:  # a restarted coordinator must not resume it
-            self._over(JobEnd(phases.name, True))
+        if phases.phase is JobPhase.FAILED:  # a restarted coordinator must not resume it
+            self._diff_job_end(JobEnd(phases.name, True))
             return self._take()
         if over:
-            self._over(phases.ended)
+            self._diff_job_end(phases.ended)
         if members is not None:
-            self._members(members)
+            self._diff_members(members)
         job = phases.job
-        self._plan(phases.rollout.pending or (job.plans.current if job else None), job)
+        self._diff_plan(phases.rollout.pending or (job.plans.current if job else None), job)
         if members is not None and job is not None:
-            self._answers(job)
+            self._diff_results(job)
         return self._take()
 
     def _take(self) -> list[Any]:
         found, self._found = self._found, []
         return found
 
-    def _enter(self, record: Any) -> None:
-        self._durable.take(record)
+    def _emit(self, record: Any) -> None:
+        self._durable.apply(record)
         self._found.append(record)
 
-    def _over(self, end: JobEnd) -> None:
+    def _diff_job_end(self, end: JobEnd) -> None:
         busy = any(seat.role == WORKER for seat in self._durable.seats.values())
         if busy or self._durable.plan is not None:
-            self._enter(end)
+            self._emit(end)
 
-    def _members(self, members: Membership) -> None:
+    def _diff_members(self, members: Membership) -> None:
         """Emit journal records for members that were added, changed or removed."""
         here = {
             (member.hello.role, rank): member
@@ -70,41 +71,41 @@ class JournalDiff:
         }
         for place, seat in list(self._durable.seats.items()):
             if place not in here:
-                self._enter(seat._replace(state=""))
+                self._emit(seat._replace(state=""))
         for place, member in here.items():
             kept = self._durable.seats.get(place)
             if kept is None or (kept.incarnation, kept.state) != (
                 member.incarnation,
                 member.state.value,
             ):
-                late = member.state is State.COMING
+                late = member.state is MemberState.JOINING
                 if kept is not None and kept.incarnation == member.incarnation:
                     late = kept.late
-                self._enter(_seat(member, late=late))
+                self._emit(_seat(member, late=late))
 
-    def _plan(self, plan: PlanMessage | None, job: Job | None) -> None:
+    def _diff_plan(self, plan: PlanMessage | None, job: RunningJob | None) -> None:
         """Emit journal records for the plan and the open fence if they have changed."""
         kept, fence = self._durable.plan, None if job is None else job.plans.fences.current
         if plan is not None and (kept is None or kept.epoch != plan.epoch):
-            self._enter(plan)
+            self._emit(plan)
         if fence is not None and fence != self._durable.fence:
-            self._enter(fence)
+            self._emit(fence)
 
-    def _answers(self, job: Job) -> None:
+    def _diff_results(self, job: RunningJob) -> None:
         """Emit journal records for results of collectives that ranks may still request."""
         for (tag, turn), values in job.gathers.answers.items():
             kept = self._durable.answers.get(tag)
             if kept is None or kept.turn < turn:
-                self._enter(Answer(tag, turn, values))
+                self._emit(Answer(tag, turn, values))
         for group, turns in job.registry.groups.equal.items():
             if self._durable.equal.get(group) != turns:
-                self._enter(Equal(group, turns))
+                self._emit(Equal(group, turns))
         for group, taught in job.hook_reports.taught.items():
             if group not in self._durable.taught:
-                self._enter(Taught(group, *taught))
+                self._emit(Taught(group, *taught))
 
 
-def unkept(named: Named, cause: str) -> GradsumError:
+def journal_error(named: Named, cause: str) -> GradsumError:
     """Return the error for registering new tensors while the journal cannot be written."""
     name = parse_spec(named.specs[0]).name
     more = f" and {len(named.specs) - 1} more" if len(named.specs) > 1 else ""

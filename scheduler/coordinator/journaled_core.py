@@ -12,11 +12,11 @@ from gradsum.errors import ConfigError
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.durable_state import DurableState, Service
-from gradsum.scheduler.members.events import Action, Event, Keep, Unkept
+from gradsum.scheduler.members.events import Action, Event, JournalStatus, WriteRecord
 from gradsum.scheduler.members.job_settings import Config
 
 
-def require_same(durable: DurableState, config: Config) -> None:
+def require_same_size(durable: DurableState, config: Config) -> None:
     """Raise ConfigError if the journal's job has a different number of workers or servers."""
     service = durable.service
     if service is None or (service.workers, service.servers) == (config.workers, config.servers):
@@ -30,7 +30,7 @@ def require_same(durable: DurableState, config: Config) -> None:
     durable.seats.clear()  # members waiting for a job of another size must register again
 
 
-def id_of(file: JournalFile | None) -> str:
+def read_coordinator_id(file: JournalFile | None) -> str:
     """Return the coordinator ID stored in a journal, or "" if there is none."""
     service = None if file is None else file.durable.service
     return service.coordinator if service is not None else ""
@@ -45,25 +45,25 @@ class JournaledCore:
     def __init__(self, core: CoordinatorCore, file: JournalFile, holder: str, now: float) -> None:
         self._core = core
         self._file = file
-        self._told = ""
+        self._reported_failure = ""
         sizes = core.config.workers, core.config.servers
-        file.durable.take(Service(core.name, *sizes, holder))
-        file.mend(now)
+        file.durable.apply(Service(core.name, *sizes, holder))
+        file.compact_if_due(now)
         core.resume(file.durable, now)
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Process an event, write its journal records to disk, and return the other actions."""
-        self._file.mend(now)
-        named = self._core.foresee(event)
+        self._file.compact_if_due(now)
+        named = self._core.preview_registration(event)
         if named is not None:
-            self._file.secure(named)
+            self._file.write_registration(named)
         actions: list[Action] = []
-        if self._told != self._file.failure:
-            self._told = self._file.failure
-            actions += self._core.step(Unkept(self._told), now)
+        if self._reported_failure != self._file.failure:
+            self._reported_failure = self._file.failure
+            actions += self._core.step(JournalStatus(self._reported_failure), now)
         actions += self._core.step(event, now)
         for action in actions:
-            if isinstance(action, Keep):
-                self._file.keep(action.record)
+            if isinstance(action, WriteRecord):
+                self._file.append(action.record)
         self._file.flush()
-        return [action for action in actions if not isinstance(action, Keep)]
+        return [action for action in actions if not isinstance(action, WriteRecord)]

@@ -16,18 +16,18 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.http.request import PAGE, Answer
 from gradsum.proto.http.server import HttpServer, Route
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
+from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
 from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.step_history import EVERY, Pace, StepHistory
+from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, StepHistory, WorkerTiming
 
-EVENTS: Final = 200  # latest events that are kept
+MAX_EVENTS: Final = 200  # latest events that are kept
 MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
-LONGEST: Final = 500  # maximum characters per entry
+MAX_EVENT_LENGTH: Final = 500  # maximum characters per entry
 
 
-class Happened(NamedTuple):
+class PageEvent(NamedTuple):
     """An entry in the live page's event list, with its Unix timestamp."""
 
     time: float
@@ -35,7 +35,7 @@ class Happened(NamedTuple):
     text: str
 
 
-class Monitoring:
+class CoordinatorMonitoring:
     """Serves the coordinator's monitoring routes, unless ``server`` is None.
 
     Call its methods from the coordinator's event loop.
@@ -44,7 +44,7 @@ class Monitoring:
     def __init__(self, server: HttpServer | None, view: JobView | ServiceView) -> None:
         self._view = view
         self._server = server
-        self._events: deque[Happened] = deque(maxlen=EVENTS)
+        self._events: deque[PageEvent] = deque(maxlen=MAX_EVENTS)
         self._watched: dict[CoordinatorCore, tuple[StepHistory, TensorList]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -58,15 +58,16 @@ class Monitoring:
         self._server.start(
             {
                 PAGE: self._page,
-                "/metrics": self._from(
-                    lambda: self._view.pictures(MAX_DETAILED_MEMBERS), answers.metrics
+                "/metrics": self._make_route(
+                    lambda: self._view.snapshots(MAX_DETAILED_MEMBERS), answers.metrics
                 ),
                 "/healthz": self._alive,
-                "/readyz": self._from(
-                    self._view.status, lambda picture: answers.ready(answers.lack_of(picture))
+                "/readyz": self._make_route(
+                    self._view.status,
+                    lambda snapshot: answers.ready(answers.not_ready_reason(snapshot)),
                 ),
-                "/status.json": self._from(self._view.status, answers.as_json),
-                "/live.json": self._from(self._live, answers.as_json),
+                "/status.json": self._make_route(self._view.status, answers.as_json),
+                "/live.json": self._make_route(self._live, answers.as_json),
             }
         )
         sys.stdout.write(f"monitoring on http://{self._server.address}/\n")
@@ -74,7 +75,7 @@ class Monitoring:
 
     def note(self, level: str, text: str) -> None:
         """Append a log message to the live page's event list."""
-        self._events.append(Happened(time.time(), level, text[:LONGEST]))
+        self._events.append(PageEvent(time.time(), level, text[:MAX_EVENT_LENGTH]))
 
     def close(self) -> None:
         """Stop sampling and close the HTTP server."""
@@ -90,18 +91,18 @@ class Monitoring:
         for core in self._view.cores:
             steps, _ = self._watched[core] = before.get(core) or (StepHistory(), TensorList())
             workers = [w for w in core.members.workers.values() if w.present]
-            paces = [Pace(w.rank, w.step, w.step_time, w.waited, w.heard) for w in workers]
-            steps.take(paces, time.time())
+            paces = [WorkerTiming(w.rank, w.step, w.step_time, w.waited, w.heard) for w in workers]
+            steps.add_sample(paces, time.time())
         if self._loop is not None:
-            self._timer = self._loop.call_later(EVERY, self._sample)
+            self._timer = self._loop.call_later(SAMPLE_INTERVAL, self._sample)
 
     def _live(self) -> dict[str, Any]:
         """Return the data for the live page. An idle service reports its own status instead."""
         jobs = [
             {
                 "status": core.status(MAX_DETAILED_MEMBERS),
-                "steps": steps.picture(),
-                "tensors": tensors.look(core.job),
+                "steps": steps.snapshot(),
+                "tensors": tensors.get_rows(core.job),
             }
             for core, (steps, tensors) in self._watched.items()
         ] or [{"status": self._view.status(), "steps": [], "tensors": []}]
@@ -109,7 +110,7 @@ class Monitoring:
 
     # -- in the thread of the port ----------------------------------------------------------------
 
-    def _from(self, look: Callable[[], Any], answer: Callable[[Any], Answer]) -> Route:
+    def _make_route(self, look: Callable[[], Any], answer: Callable[[Any], Answer]) -> Route:
         """Return a route that calls ``look`` on the coordinator's loop and renders the result."""
 
         async def seen() -> Any:
@@ -147,7 +148,7 @@ class JobView:
         """Return the data for ``gradsum status``."""
         return self._core.status(detailed)
 
-    def pictures(self, detailed: int) -> list[dict[str, Any]]:
+    def snapshots(self, detailed: int) -> list[dict[str, Any]]:
         """Return the status of each job, for metrics."""
         return [self._core.status(detailed)]
 
@@ -163,25 +164,25 @@ class ServiceView:
         self._service = service
 
     @property
-    def _only(self) -> Slot | None:
+    def _only(self) -> HostedJob | None:
         jobs = self._service.active
         return jobs[0] if len(jobs) == 1 else None
 
     @property
     def cores(self) -> list[CoordinatorCore]:
         """The state machines of the active jobs."""
-        return [slot.core for slot in self._service.active]
+        return [hosted.core for hosted in self._service.active]
 
     def status(self, detailed: int = DETAILED) -> dict[str, Any]:
         """Return the service-wide data that ``gradsum status`` shows when no job is named."""
         return self._service.status()
 
-    def pictures(self, detailed: int) -> list[dict[str, Any]]:
+    def snapshots(self, detailed: int) -> list[dict[str, Any]]:
         """Return the status of each job, for metrics."""
         whole = self._service.status()
-        found = [slot.core.status(detailed) for slot in self._service.active] or [whole]
-        for picture in found[1:]:
-            del picture["evicted"]  # this counter is shared by all jobs
+        found = [hosted.core.status(detailed) for hosted in self._service.active] or [whole]
+        for snapshot in found[1:]:
+            del snapshot["evicted"]  # this counter is shared by all jobs
         found[0] |= {"turned_away": whole["turned_away"]}
         return found
 

@@ -17,7 +17,7 @@ from gradsum.tracing.flight import Seen
 if TYPE_CHECKING:
     from gradsum.tracing.recorder import FlightRecorder
 
-HEARD: Final = frozenset(
+RECORDED_INCOMING: Final = frozenset(
     {
         control.Hello,
         plans.PlanAck,
@@ -33,7 +33,7 @@ HEARD: Final = frozenset(
         control.Dump,
     }
 )
-SAID: Final = frozenset(
+RECORDED_OUTGOING: Final = frozenset(
     {
         plans.PlanMessage,
         plans.Fence,
@@ -46,10 +46,10 @@ SAID: Final = frozenset(
         control.Dump,
     }
 )
-LONGEST: Final = 300  # maximum characters per entry
+MAX_ENTRY_LENGTH: Final = 300  # maximum characters per entry
 
 
-class Core(Protocol):
+class RecordedCore(Protocol):
     """The interface that the flight recorder needs from a single-job or multi-job core."""
 
     def who(self, peer: bytes) -> str: ...
@@ -57,30 +57,32 @@ class Core(Protocol):
     def status(self) -> dict[str, Any]: ...
 
 
-def saw(recorder: FlightRecorder, core: Core, event: Event, actions: Sequence[Action]) -> None:
+def record_step(
+    recorder: FlightRecorder, core: RecordedCore, event: Event, actions: Sequence[Action]
+) -> None:
     """Add a processed event and its actions to the flight recorder."""
     if isinstance(event, Received):
-        if type(event.message) in HEARD and (who := core.who(event.peer)):
-            recorder.note("heard", text=f"{who}: {_told(event.message)}")
+        if type(event.message) in RECORDED_INCOMING and (who := core.who(event.peer)):
+            recorder.note("heard", text=f"{who}: {_format_message(event.message)}")
     elif isinstance(event, Disconnected) and (who := core.who(event.peer)):
         recorder.note("disconnect", text=who)
     said: list[Any] = []  # one message may go to many members
     for action in actions:
         if isinstance(action, Log) and not action.key:
-            recorder.note("log", text=action.text[:LONGEST])
-        elif isinstance(action, Send) and type(action.message) in SAID:
+            recorder.note("log", text=action.text[:MAX_ENTRY_LENGTH])
+        elif isinstance(action, Send) and type(action.message) in RECORDED_OUTGOING:
             if not any(message is action.message for message in said):
                 said.append(action.message)
-                recorder.note("say", text=_told(action.message))
+                recorder.note("say", text=_format_message(action.message))
 
 
-def _told(message: Any) -> str:
+def _format_message(message: Any) -> str:
     fields = message._asdict().items()
     parts = [f"{name} {value}" for name, value in fields if isinstance(value, int | str) and value]
-    return f"{type(message).__name__} {', '.join(parts)}"[:LONGEST]
+    return f"{type(message).__name__} {', '.join(parts)}"[:MAX_ENTRY_LENGTH]
 
 
-def picture(core: Core) -> dict[str, Any]:
+def snapshot(core: RecordedCore) -> dict[str, Any]:
     """Return the members and pending operations, for the header of a flight record."""
     status = core.status()
     workers, servers, fence = status["members"], status["servers"], status.get("fence")

@@ -16,10 +16,10 @@ from gradsum.errors import Evicted, ProtocolError
 from gradsum.proto.control import Abort, Heartbeat, HeartbeatReply, Leave, Left, Refusal
 from gradsum.proto.plans import FetchPlan, Go, PlanMessage
 from gradsum.scheduler.changes.registry import pages
-from gradsum.scheduler.coordinator.job import Job
-from gradsum.scheduler.coordinator.job_phases import JobPhases, Phase
+from gradsum.scheduler.coordinator.job import RunningJob
+from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import Member, State
+from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 
@@ -44,7 +44,7 @@ class Resync:
 
     def fetch_plan(self, member: Member, message: FetchPlan) -> None:
         """Send the plan, the tensor table from ``start`` on, and the state of the latest fence."""
-        if member.state is State.COMING:
+        if member.state is MemberState.JOINING:
             return  # it is in no plan yet
         job, plan = self._phases.job, self._plan_for(member)
         if plan is not None:
@@ -53,19 +53,19 @@ class Resync:
             return
         for page in pages(job.registry.table, max(0, message.start)):
             self._outbox.peer(member.peer, page)
-        if not member.is_worker or not self._phases.settled:
+        if not member.is_worker or not self._phases.plan_acknowledged:
             return
         fences = job.plans.fences
         if fences.current is not None:
             self._outbox.peer(member.peer, fences.current)
-        elif fences.given_up is not None:
-            self._outbox.peer(member.peer, Go(fences.given_up.number, job.plans.current))
+        elif fences.abandoned is not None:
+            self._outbox.peer(member.peer, Go(fences.abandoned.number, job.plans.current))
 
     def _plan_for(self, member: Member) -> PlanMessage | None:
         phases = self._phases
         plan = phases.job.plans.current if phases.job else None
         if member.is_worker:
-            return plan if phases.settled else None
+            return plan if phases.plan_acknowledged else None
         plan = phases.rollout.pending or plan
         return phases.rollout.for_server(plan, member) if plan else None
 
@@ -78,8 +78,8 @@ class Resync:
         phases, job = self._phases, self._phases.job
         if phases.failure is not None and member.is_worker:
             self._outbox.peer(member.peer, phases.failure)
-        if job is None or member.state is State.COMING:
-            if phases.phase is Phase.IDLE and message.epoch and not member.is_worker:
+        if job is None or member.state is MemberState.JOINING:
+            if phases.phase is JobPhase.IDLE and message.epoch and not member.is_worker:
                 self._outbox.peer(member.peer, phases.ended)  # the server missed the end of the job
             self._outbox.peer(member.peer, HeartbeatReply(0, 0, 0, ()))
             return
@@ -89,20 +89,20 @@ class Resync:
             return
         plans = job.plans
         if member.is_worker:
-            plans.fences.seen(message.step)
-            if phases.settled:
+            plans.fences.record_step(message.step)
+            if phases.plan_acknowledged:
                 plans.remind(member.rank, message.step)
         level = (plans.current.epoch, len(job.registry.table), plans.fences.number)
         self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left))))
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:
         """Tell a former member that it has left or was evicted. Return whether a reply was sent."""
-        left = gone is not None and gone.state is State.LEFT
+        left = gone is not None and gone.state is MemberState.LEFT
         if gone is not None and not gone.is_worker and not left:
             self.refuse(peer)  # an evicted server may register again
         elif gone is not None and (left or isinstance(message, Leave | Abort)):
             self._outbox.peer(peer, Left(gone.rank))
-        elif gone is not None and self._phases.phase is Phase.RUNNING:
+        elif gone is not None and self._phases.phase is JobPhase.RUNNING:
             error = Evicted(
                 f"this process, {gone.name}, was evicted; the job continues without it",
                 hint="it was unresponsive or unreachable for too long; see the coordinator's log",
@@ -125,7 +125,7 @@ class Resync:
 
 
 def _contradiction(
-    member: Member, message: Heartbeat, job: Job, epoch: int
+    member: Member, message: Heartbeat, job: RunningJob, epoch: int
 ) -> ProtocolError | None:
     """Return an error if a member's epoch or tensor table contradicts the coordinator's."""
     if message.epoch > epoch:

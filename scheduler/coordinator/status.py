@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from typing import Any, Final
 
-from gradsum.scheduler.coordinator.job import Job
+from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
@@ -17,7 +17,7 @@ DETAILED: Final = 256  # maximum members for which all counters are included
 BRIEF: Final = ("passed", "pushed", "pulled", "bytes_in", "bytes_out", "waited")
 """Counters included for jobs of any size, because ``gradsum top`` computes rates from them."""
 
-SHOWN: Final = 100
+SHOWN_TENSORS: Final = 100
 
 
 def headline(phase: str, members: Membership) -> str:
@@ -37,7 +37,7 @@ def describe(
     With more than ``detailed`` members, only their main counters are included.
     """
     job = phases.job
-    picture: dict[str, Any] = {
+    snapshot: dict[str, Any] = {
         "state": phases.phase.value,
         "failure": phases.failure.message if phases.failure else "",
         "job": members.job,
@@ -50,17 +50,17 @@ def describe(
         "epoch": 0,
         "evicted": dict(members.evicted),
     }
-    everyone = picture["members"] + picture["servers"] + picture["relays"]
+    everyone = snapshot["members"] + snapshot["servers"] + snapshot["relays"]
     if len(everyone) > detailed:
         for entry in everyone:
             entry["info"] = _brief(entry["info"])
-    picture["tunes"] = config.tune
+    snapshot["tunes"] = config.tune
     if job is None:
-        return picture
+        return snapshot
     plan, table = job.plans.current, job.registry.table
     fences, tuning = job.plans.fences, job.plans.auto_replan.tuning
-    at_work, fence = members.at_work, fences.current
-    picture |= {
+    training_ranks, fence = members.training_ranks, fences.current
+    snapshot |= {
         "epoch": plan.epoch,
         "slice_bytes": plan.slice_bytes,
         "pack_bytes": plan.pack_bytes,
@@ -68,13 +68,15 @@ def describe(
         "tensors": len(table),
         "bytes": job.registry.nbytes,
         "packing": len(plan.packing),
-        "tune": None if tuning is None else tuning.picture(),
-        "fence": None if fence is None else {**fence._asdict(), "awaited": fences.awaited(at_work)},
-        "gathers": job.gathers.waiting(at_work),
-        "waits": waits(members.workers[rank] for rank in sorted(at_work)),
-        "unnamed": job.registry.unnamed(at_work, SHOWN_NAMES),
+        "tune": None if tuning is None else tuning.snapshot(),
+        "fence": None
+        if fence is None
+        else {**fence._asdict(), "awaited": fences.awaited(training_ranks)},
+        "gathers": job.gathers.waiting(training_ranks),
+        "waits": waits(members.workers[rank] for rank in sorted(training_ranks)),
+        "unnamed": job.registry.unnamed(training_ranks, SHOWN_NAMES),
     }
-    return picture
+    return snapshot
 
 
 def _brief(info: dict[str, Any]) -> dict[str, Any]:
@@ -115,7 +117,7 @@ def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
     }
 
 
-def _relay(member: Member, job: Job | None, now: float) -> dict[str, Any]:
+def _relay(member: Member, job: RunningJob | None, now: float) -> dict[str, Any]:
     """Return a relay's status entry, including the ranks that it serves."""
     machines = () if job is None else job.plans.current.machines
     ranks = [rank for m in machines if m.number == member.rank for rank in m.ranks]
@@ -127,7 +129,7 @@ def _relay(member: Member, job: Job | None, now: float) -> dict[str, Any]:
     }
 
 
-def _server(member: Member, job: Job | None, now: float) -> dict[str, Any]:
+def _server(member: Member, job: RunningJob | None, now: float) -> dict[str, Any]:
     weights = {s.number: s.weight for s in job.plans.current.servers} if job else {}
     return {
         "index": member.rank,
@@ -145,26 +147,26 @@ class TensorList:
     """
 
     def __init__(self) -> None:
-        self._made: tuple[Any, ...] = ()
+        self._cache_key: tuple[Any, ...] = ()
         self._rows: list[dict[str, Any]] = []
 
-    def look(self, job: Job | None) -> list[dict[str, Any]]:
+    def get_rows(self, job: RunningJob | None) -> list[dict[str, Any]]:
         """Return one row per tensor, largest first.
 
         ``priority`` is 1 for the gradient that the next forward pass needs first, and None if the
         order is unknown.
         """
         if job is None:
-            self._made, self._rows = (), []
+            self._cache_key, self._rows = (), []
             return []
         plan, table, order = job.plans.current, job.registry.table, job.hook_reports.order
-        made = (plan.coordinator, plan.job, plan.epoch, len(table), len(order))
-        if made == self._made:
+        cache_key = (plan.coordinator, plan.job, plan.epoch, len(table), len(order))
+        if cache_key == self._cache_key:
             return self._rows
         places = {key: place for place, key in enumerate(reversed(order), 1)}
         packed = frozenset(plan.packing)
         largest = heapq.nlargest(
-            SHOWN, enumerate(table.since(0)), key=lambda entry: (entry[1].nbytes, -entry[0])
+            SHOWN_TENSORS, enumerate(table.since(0)), key=lambda entry: (entry[1].nbytes, -entry[0])
         )
         self._rows = [
             {
@@ -177,5 +179,5 @@ class TensorList:
             }
             for key, spec in largest
         ]
-        self._made = made
+        self._cache_key = cache_key
         return self._rows

@@ -27,7 +27,7 @@ _LARGEST: Final = 1 << 30  # bytes of a frame's body
 HINT: Final = "move the file away to start afresh: members of a running job must then be restarted"
 
 
-class Found(NamedTuple):
+class JournalContents(NamedTuple):
     """The valid records of a journal. Any bytes after offset ``end`` are a truncated write."""
 
     records: tuple[Any, ...]
@@ -41,22 +41,22 @@ def frame(records: Iterable[tuple[Any, ...]]) -> bytes:
     return MARK + length + zlib.crc32(length + body).to_bytes(4, "big") + body
 
 
-def read(data: bytes) -> Found:
+def read(data: bytes) -> JournalContents:
     """Decode a journal, ignoring a truncated last frame. Raise ConfigError if it is corrupt."""
     if not data.startswith(HEAD):
         if HEAD.startswith(data):  # the very first write was cut off
-            return Found((), 0)
+            return JournalContents((), 0)
         raise ConfigError("it is not a journal of this gradsum release", hint=HINT)
     records: list[Any] = []
     at = len(HEAD)
     while at < len(data):
         body = _body(data, at)
         if body is None:
-            _require_cut(data, at)
+            _require_truncation(data, at)
             break
         records += _records(body, at)
         at += _PREFIX + len(body)
-    return Found(tuple(records), at)
+    return JournalContents(tuple(records), at)
 
 
 def _body(data: bytes, at: int) -> bytes | None:
@@ -70,7 +70,7 @@ def _body(data: bytes, at: int) -> bytes | None:
     return body if whole and zlib.crc32(length + body).to_bytes(4, "big") == checksum else None
 
 
-def _require_cut(data: bytes, at: int) -> None:
+def _require_truncation(data: bytes, at: int) -> None:
     """Raise ConfigError if a valid frame follows a bad one: that is corruption, not truncation."""
     later = data.find(MARK, at + 1)
     while later >= 0:

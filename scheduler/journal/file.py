@@ -21,7 +21,7 @@ from gradsum.scheduler.members.durable_state import DurableState, Named
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
-RETRY: Final = 1.0  # s between two attempts to rewrite the file after a failure
+RETRY: Final = 1.0  # seconds between two attempts to rewrite the file after a failure
 
 SLACK: Final = 1 << 20  # bytes that the file may exceed twice its compacted length
 
@@ -53,7 +53,7 @@ class JournalFile:
         except ConfigError as error:
             raise ConfigError(f"journal {path}: {error.message}", hint=error.hint) from None
         for record in found.records:
-            self.durable.take(record)
+            self.durable.apply(record)
         if found.end < len(data):
             _LOG.warning(
                 "journal %s: ignoring the last %d bytes, left by a truncated write",
@@ -65,11 +65,11 @@ class JournalFile:
         """Release the file for another coordinator."""
         os.close(self._file)
 
-    def keep(self, record: Any) -> None:
+    def append(self, record: Any) -> None:
         """Queue a record that ``durable`` includes already; ``flush`` writes it."""
         self._waiting.append(record)
 
-    def secure(self, named: Named) -> None:
+    def write_registration(self, named: Named) -> None:
         """Write a tensor registration to disk before the core applies it.
 
         If the write fails, the registration is applied only if it adds no new tensors.
@@ -77,7 +77,7 @@ class JournalFile:
         self._waiting.append(named)
         self.flush()
         if not self.failure or not named.specs:
-            self.durable.take(named)
+            self.durable.apply(named)
 
     def flush(self) -> None:
         """Write the queued records. Afterwards they are on disk, or ``failure`` says why not."""
@@ -89,7 +89,7 @@ class JournalFile:
         except OSError as error:
             self._failed(error)
 
-    def mend(self, now: float) -> None:
+    def compact_if_due(self, now: float) -> None:
         """Compact the journal if needed: at startup, after a write error, or when it has grown."""
         if now < self._retry or (self._size < self._limit and not self.failure):
             return
@@ -130,7 +130,7 @@ class JournalFile:
         os.close(self._file)
         self._file = file
         self._size, self._limit = size, 2 * size + SLACK
-        _sync_folder(self._path.parent)
+        _sync_directory(self._path.parent)
 
 
 def _open(path: Path) -> int:
@@ -146,9 +146,9 @@ def _write(file: int, data: bytes) -> int:
     return len(data)
 
 
-def _sync_folder(folder: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     """Fsync a directory to make a rename in it durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
@@ -180,7 +180,7 @@ def _holder(path: Path) -> str:
     durable = DurableState()
     try:
         for record in read(path.read_bytes()).records:
-            durable.take(record)
+            durable.apply(record)
     except (OSError, ConfigError):
         return "another process"
     return durable.service.holder if durable.service else "another coordinator that is starting"

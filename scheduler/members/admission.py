@@ -2,7 +2,7 @@
 
 - A refusal names the cause and the remedy and, for a taken rank, the process that holds it.
 - None defers the decision: the rank's holder may be dead, or the previous job may be ending.
-- A conflict first yields a ``Doubt``, because a killed process's disconnect may arrive a few
+- A conflict first yields a ``DelayedRefusal``, as a killed process's disconnect may arrive a few
   milliseconds after its replacement's Hello.
 - A running elastic job admits workers to free ranks. A worker without a rank gets any of them.
 - All workers that start a job have the same run ID, or none. A worker with a different run ID never
@@ -20,14 +20,21 @@ from gradsum.proto.codec import unpack
 from gradsum.proto.control import CONTROL, Hello, Left, Refusal, StatusQuery, StopJob
 from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
-from gradsum.scheduler.members.member import RELAY, SERVER, TAKING_PART, WORKER, Member, State
+from gradsum.scheduler.members.member import (
+    PARTICIPATING,
+    RELAY,
+    SERVER,
+    WORKER,
+    Member,
+    MemberState,
+)
 from gradsum.scheduler.members.membership import Membership
 
 OWN_RANK: Final = "every process its own RANK"
 IN_ALL: Final = "processes in all"
 """Fragments of hints, which workers replace with the options that the user actually set."""
 
-CHILD: Final = (
+CHILD_HINT: Final = (
     "that process started this one, and only one of the two may join; to run standalone, "
     "for example for evaluation, start this one with GRADSUM_COORDINATOR= GRADSUM_RANK=0 "
     "GRADSUM_WORLD_SIZE=1"
@@ -38,7 +45,7 @@ MAX_TEXT: Final = 512  # maximum length of a string in Hello, which is forwarded
 _AUTO: Final = "auto (the default)"
 
 
-class Doubt(NamedTuple):
+class DelayedRefusal(NamedTuple):
     """A refusal that is delayed by one heartbeat in case the conflicting member is dead.
 
     With ``waits``, the process instead waits until the conflict is gone.
@@ -48,7 +55,7 @@ class Doubt(NamedTuple):
     waits: bool = False
 
 
-Place = int | Refusal | Doubt | Left | None
+Decision = int | Refusal | DelayedRefusal | Left | None
 
 
 def decode(data: bytes | memoryview) -> Any:
@@ -83,22 +90,22 @@ def require_role(role: str, message: Any, *, several: bool = False) -> None:
         )
 
 
-def place_for(members: Membership, hello: Hello) -> Place:
+def decide_admission(members: Membership, hello: Hello) -> Decision:
     """Return the rank or index for a new process, a refusal, or None to decide later."""
-    wrong = malformed(hello)
+    wrong = refuse_malformed(hello)
     if wrong is not None:
         return wrong
     if old := members.outdated:  # they may finish their job, but cannot exchange data with this one
         text = f"{old[0].title} speaks protocol version {old[0].hello.protocol}"
         running = any(member.is_worker and member.closed is None for member in old)
         refusal = Refusal(f"{text}, this process {PROTOCOL}", UPGRADE)
-        return Doubt(refusal, waits=not (running and hello.role == WORKER))
+        return DelayedRefusal(refusal, waits=not (running and hello.role == WORKER))
     if hello.role == RELAY:
-        return _relay(members, hello)
-    return members.server_place if hello.role == SERVER else _worker(members, hello)
+        return _admit_relay(members, hello)
+    return members.next_server_index if hello.role == SERVER else _admit_worker(members, hello)
 
 
-def _relay(members: Membership, hello: Hello) -> Place:
+def _admit_relay(members: Membership, hello: Hello) -> Decision:
     """Return the number for a new relay shard, or refuse or defer it if that is taken.
 
     Each launcher on a machine starts a relay. The extra ones stand by until the first exits.
@@ -108,7 +115,7 @@ def _relay(members: Membership, hello: Hello) -> Place:
         if same and other.closed is None and (there.world or 1) != (hello.world or 1):
             text = f"{there.host} has a relay already, pid {there.pid}, with --shards "
             hint = "give all relay processes of a machine the same number of shards"
-            return Doubt(Refusal(f"{text}{there.world or 1}", hint), bool(hello.launcher))
+            return DelayedRefusal(Refusal(f"{text}{there.world or 1}", hint), bool(hello.launcher))
     number = members.relays.number(hello)
     holder = members.relays.members.get(number)
     if holder is None:
@@ -116,7 +123,7 @@ def _relay(members: Membership, hello: Hello) -> Place:
     there = holder.hello
     text = f"{there.host} has a relay already, pid {there.pid}"
     refusal = Refusal(text, "one relay serves all workers of a machine: stop one of the two")
-    return Doubt(refusal, bool(hello.launcher)) if holder.closed is None else None
+    return DelayedRefusal(refusal, bool(hello.launcher)) if holder.closed is None else None
 
 
 def refuse_protocol(hello: Hello) -> Refusal | None:
@@ -127,7 +134,7 @@ def refuse_protocol(hello: Hello) -> Refusal | None:
     return Refusal(text, UPGRADE)
 
 
-def malformed(hello: Hello) -> Refusal | None:
+def refuse_malformed(hello: Hello) -> Refusal | None:
     """Return a refusal if a Hello has the wrong protocol version or invalid fields, else None."""
     if refusal := refuse_protocol(hello):
         return refusal
@@ -159,26 +166,26 @@ def malformed(hello: Hello) -> Refusal | None:
     return None
 
 
-def _worker(members: Membership, hello: Hello) -> Place:
-    if comes_back(members, hello):
+def _admit_worker(members: Membership, hello: Hello) -> Decision:
+    if is_late_restart(members, hello):
         hint = "start it again"
         text = f"job {hello.job!r} has failed, and some of its workers have ended"
         return Refusal(text, hint) if members.over[hello.launcher] else Left(hello.rank or 0)
-    wrong = _wrong(members, hello)
+    wrong = _refuse_mismatch(members, hello)
     if wrong is not None:
         return wrong
     foreign = members.job not in (None, hello.job) or _is_other_run(members, hello)
     if members.sealed or members.ending or foreign:
-        return _closed_to(members, hello)
+        return _admit_during_job(members, hello)
     if hello.rank is None:
         if members.places and hello.world is None:
             return None  # it waits to join the job once that is running
         free = set(range(members.size)) - members.workers.keys()
-        return min(free) if free else _full(members)
+        return min(free) if free else _refuse_full(members)
     holder = members.workers.get(hello.rank)
     if holder is None:
         return hello.rank
-    return _taken(holder, hello) if holder.closed is None else None
+    return _refuse_taken(holder, hello) if holder.closed is None else None
 
 
 def _is_other_run(members: Membership, hello: Hello) -> bool:
@@ -187,7 +194,7 @@ def _is_other_run(members: Membership, hello: Hello) -> bool:
     return hello.job == members.job and hello.run != members.run and bool(hello.run or not joins)
 
 
-def comes_back(members: Membership, hello: Hello) -> bool:
+def is_late_restart(members: Membership, hello: Hello) -> bool:
     """Return whether a worker was restarted for an elastic job that has already ended.
 
     That is the case if it is a restart or has no rank, and its launcher had workers in the previous
@@ -198,7 +205,7 @@ def comes_back(members: Membership, hello: Hello) -> bool:
     return members.places > 0 and back and hello.launcher in members.over.keys() - others
 
 
-def _wrong(members: Membership, hello: Hello) -> Refusal | None:
+def _refuse_mismatch(members: Membership, hello: Hello) -> Refusal | None:
     size = members.size
     for other in members.workers.values():
         there = other.hello
@@ -234,7 +241,7 @@ def _agree(one: str, other: str) -> bool:
     return one == other or ("" in (one, other) and "group" not in (one, other))
 
 
-def _closed_to(members: Membership, hello: Hello) -> Place:
+def _admit_during_job(members: Membership, hello: Hello) -> Decision:
     """Decide on a worker that arrives during a job: a rank, a refusal, or None to defer."""
     alive = any(m.present and m.closed is None for m in members.workers.values())
     if members.ending or not alive:
@@ -242,12 +249,12 @@ def _closed_to(members: Membership, hello: Hello) -> Place:
     if _is_other_run(members, hello):
         return None if _has_left(members, hello) else _refuse_other_run(members)
     if members.places and hello.job == members.job:
-        return _free_place(members, hello)
+        return _find_free_rank(members, hello)
     if _has_left(members, hello):
         return None  # the other members are about to leave, too
     if hello.job != members.job:
-        here = len(members.ranks(*TAKING_PART))
-        return Doubt(
+        here = len(members.ranks(*PARTICIPATING))
+        return DelayedRefusal(
             Refusal(
                 f"busy with job {members.job!r}, {here} of {members.size} workers",
                 "wait for it to finish, or start another coordinator",
@@ -255,16 +262,16 @@ def _closed_to(members: Membership, hello: Hello) -> Place:
         )
     holder = None if hello.rank is None else members.workers.get(hello.rank)
     if holder is None:
-        return _full(members)
-    if holder.state is State.LEFT:
+        return _refuse_full(members)
+    if holder.state is MemberState.LEFT:
         return Refusal(
             f"rank {holder.rank} has left job {members.job!r}, whose members are fixed",
             "start all ranks again",
         )
-    return _taken(holder, hello) if holder.closed is None else None
+    return _refuse_taken(holder, hello) if holder.closed is None else None
 
 
-def _refuse_other_run(members: Membership) -> Doubt:
+def _refuse_other_run(members: Membership) -> DelayedRefusal:
     first = next(member for member in members.workers.values() if member.present)
     text = (
         f"job {members.job!r} was started by another launch: "
@@ -272,38 +279,38 @@ def _refuse_other_run(members: Membership) -> Doubt:
     )
     join = ", add workers to it with gradsum launch --join" if members.places else ""
     hint = f"wait for it to finish{join}, or run both jobs on a coordinator with --jobs"
-    return Doubt(Refusal(text, hint))
+    return DelayedRefusal(Refusal(text, hint))
 
 
 def _has_left(members: Membership, hello: Hello) -> bool:
     """Return whether this same process was a worker of the current job and has left it."""
     process = (hello.host, hello.machine, hello.pid)
-    left = (m.hello for m in members.workers.values() if m.state is State.LEFT)
+    left = (m.hello for m in members.workers.values() if m.state is MemberState.LEFT)
     return any((before.host, before.machine, before.pid) == process for before in left)
 
 
-def _free_place(members: Membership, hello: Hello) -> Place:
+def _find_free_rank(members: Membership, hello: Hello) -> Decision:
     """Return a free rank in a running elastic job, a refusal, or None to decide later."""
     taken = {rank for rank, member in members.workers.items() if member.present}
     if hello.rank is None:
         free = set(range(members.places)) - taken
-        return min(free) if free else _full(members)
+        return min(free) if free else _refuse_full(members)
     if hello.rank not in taken:
         return hello.rank
     holder = members.workers[hello.rank]
-    return _taken(holder, hello) if holder.closed is None else None
+    return _refuse_taken(holder, hello) if holder.closed is None else None
 
 
-def _full(members: Membership) -> Doubt:
+def _refuse_full(members: Membership) -> DelayedRefusal:
     here = sum(member.present for member in members.workers.values())
     text = f"job {members.job!r} already has {here} workers"
     option = "--max-workers" if members.places else "--workers"
-    return Doubt(Refusal(text, f"start the coordinator with a larger {option}"))
+    return DelayedRefusal(Refusal(text, f"start the coordinator with a larger {option}"))
 
 
-def _taken(holder: Member, hello: Hello) -> Doubt:
+def _refuse_taken(holder: Member, hello: Hello) -> DelayedRefusal:
     there = holder.hello
     text = f"rank {holder.rank} is taken by pid {there.pid} on {there.host}"
     if hello.launcher and hello.launcher == there.launcher:  # it assigns each rank once
-        return Doubt(Refusal(text, CHILD))
-    return Doubt(Refusal(text, f"give {OWN_RANK}"))
+        return DelayedRefusal(Refusal(text, CHILD_HINT))
+    return DelayedRefusal(Refusal(text, f"give {OWN_RANK}"))

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.codec import Codec
 from gradsum.proto.control import Hello, JobEnd
 from gradsum.proto.plans import Fence, PlanMessage
-from gradsum.scheduler.members.gather import KEEP
+from gradsum.scheduler.members.gather import MAX_RESULTS
 from gradsum.scheduler.members.member import SERVER
 
 
@@ -117,7 +117,7 @@ class DurableState:
     taught: dict[str, Taught] = field(default_factory=dict)
     answers: dict[str, Answer] = field(default_factory=dict)
 
-    def take(self, record: Any) -> None:
+    def apply(self, record: Any) -> None:
         """Apply one journal record to the state."""
         match record:
             case Service():
@@ -144,7 +144,7 @@ class DurableState:
             case Answer():
                 self.answers.pop(record.tag, None)
                 self.answers[record.tag] = record
-                if len(self.answers) > KEEP:
+                if len(self.answers) > MAX_RESULTS:
                     del self.answers[next(iter(self.answers))]
             case JobEnd():
                 self.ended = record

@@ -35,19 +35,19 @@ class Stop(NamedTuple):
     reason: str
 
 
-class Unkept(NamedTuple):
+class JournalStatus(NamedTuple):
     """Event: writing the journal failed with ``cause``, or works again if that is empty."""
 
     cause: str
 
 
-class TurnedAway(NamedTuple):
+class ConnectionsRefused(NamedTuple):
     """Event: the total number of connections refused for an invalid key has changed."""
 
     connections: int
 
 
-class Keep(NamedTuple):
+class WriteRecord(NamedTuple):
     """Write a record to the journal before any action that follows."""
 
     record: Any
@@ -69,7 +69,7 @@ class Log(NamedTuple):
     key: str = ""
 
 
-class Junk(NamedTuple):
+class InvalidMessage(NamedTuple):
     """An invalid or unexpected message: counted, logged at a limited rate, not answered."""
 
     peer: bytes
@@ -82,14 +82,14 @@ class JobOver(NamedTuple):
     failed: bool
 
 
-class Learnt(NamedTuple):
+class SaveTuning(NamedTuple):
     """Store a tuning result, which the next job of this kind tries first."""
 
     record: TuneRecord
 
 
-Event = Received | Disconnected | Tick | Stop | Dump | Unkept | TurnedAway
+Event = Received | Disconnected | Tick | Stop | Dump | JournalStatus | ConnectionsRefused
 """A Dump asks all processes to write their flight records."""
 
-Action = Keep | Send | Log | Junk | JobOver | Learnt | Dump
+Action = WriteRecord | Send | Log | InvalidMessage | JobOver | SaveTuning | Dump
 """A Dump asks this process to write its flight record."""

@@ -18,11 +18,11 @@ from gradsum.proto.control import Failed, Gather, Gathered
 from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER
 from gradsum.ranges import format_ranges
 
-KEEP: Final = 64  # results kept over all tags; each is at most one control message
+MAX_RESULTS: Final = 64  # results kept over all tags; each is at most one control message
 
 MAX_ERROR: Final = 8192  # maximum characters per field of an error
 
-Letters = list[tuple[int, Gathered | Failed]]
+Replies = list[tuple[int, Gathered | Failed]]
 
 
 def failed(req: int, error: GradsumError) -> Failed:
@@ -35,7 +35,7 @@ def failed(req: int, error: GradsumError) -> Failed:
     return Failed(req, type(error).__name__, *(text[:MAX_ERROR] for text in texts))
 
 
-def who_left(left: Set[int], doing: str) -> PeerLost:
+def ranks_left_error(left: Set[int], doing: str) -> PeerLost:
     """Return the error of an operation that cannot complete because these ranks have left."""
     ranks = f"rank{'s' if len(left) > 1 else ''} {format_ranges(left)}"
     return PeerLost(
@@ -54,11 +54,11 @@ class Gathers:
         self._done: dict[str, int] = {}
         self._answers: OrderedDict[tuple[str, int], dict[int, bytes]] = OrderedDict()
 
-    def add(self, rank: int, message: Gather, needed: Set[int], left: Set[int]) -> Letters:
+    def add(self, rank: int, message: Gather, needed: Set[int], left: Set[int]) -> Replies:
         """Add a rank's value to a gather, and return the replies once all ``needed`` have sent."""
-        place = (message.tag, message.turn)
-        if place in self._answers:
-            return [(rank, Gathered(message.req, self._answers[place]))]
+        key = (message.tag, message.turn)
+        if key in self._answers:
+            return [(rank, Gathered(message.req, self._answers[key]))]
         if message.turn <= self._done.get(message.tag, -1):
             return []
         if len(message.value) > MAX_GATHER:
@@ -68,15 +68,15 @@ class Gathers:
             )
             hint = "broadcast large objects as tensors"
             return [(rank, failed(message.req, ProtocolError(text, hint=hint)))]
-        self._open.setdefault(place, {})[rank] = message
-        return self._settle(place, needed, left)
+        self._open.setdefault(key, {})[rank] = message
+        return self._try_complete(key, needed, left)
 
-    def settle(self, needed: Set[int], left: Set[int]) -> Letters:
+    def complete_pending(self, needed: Set[int], left: Set[int]) -> Replies:
         """Return replies for the gathers that a membership change has completed or failed."""
-        letters: Letters = []
-        for place in list(self._open):
-            letters += self._settle(place, needed, left)
-        return letters
+        replies: Replies = []
+        for key in list(self._open):
+            replies += self._try_complete(key, needed, left)
+        return replies
 
     @property
     def answers(self) -> Mapping[tuple[str, int], dict[int, bytes]]:
@@ -93,45 +93,45 @@ class Gathers:
 
         Call this on every event: it also starts the timers.
         """
-        self._due = {place: self._due.get(place, now + every) for place in self._open}
+        self._due = {key: self._due.get(key, now + every) for key in self._open}
         found = []
-        for place, due in self._due.items():
-            awaited = needed - self._open[place].keys()
+        for key, due in self._due.items():
+            awaited = needed - self._open[key].keys()
             if now >= due and awaited:
-                self._due[place] = now + every
+                self._due[key] = now + every
                 ranks = f"rank{'s' if len(awaited) > 1 else ''} {format_ranges(awaited)}"
-                found.append((sorted(self._open[place]), f"gather {place[0]!r} waits for {ranks}"))
+                found.append((sorted(self._open[key]), f"gather {key[0]!r} waits for {ranks}"))
         return found
 
     def waiting(self, needed: Set[int]) -> dict[str, list[int]]:
         """Return the missing ranks of each pending gather, by tag."""
         return {tag: sorted(needed - sent.keys()) for (tag, _), sent in self._open.items()}
 
-    def _settle(self, place: tuple[str, int], needed: Set[int], left: Set[int]) -> Letters:
-        sent = self._open[place]
+    def _try_complete(self, key: tuple[str, int], needed: Set[int], left: Set[int]) -> Replies:
+        sent = self._open[key]
         if left - sent.keys():
-            del self._open[place]
-            lost = who_left(left - sent.keys(), f"gather {place[0]!r}")
+            del self._open[key]
+            lost = ranks_left_error(left - sent.keys(), f"gather {key[0]!r}")
             return [(rank, failed(gather.req, lost)) for rank, gather in sent.items()]
         if needed - sent.keys():
             return []
-        del self._open[place]
-        self._done[place[0]] = place[1]
+        del self._open[key]
+        self._done[key[0]] = key[1]
         values = {rank: gather.value for rank, gather in sorted(sent.items())}
         if sum(map(len, values.values())) + 16 * len(values) > MAX_CONTROL - 1024:
             total = sum(map(len, values.values()))
             error = ProtocolError(
-                f"gather {place[0]!r}: {total} bytes over all ranks, limit {MAX_CONTROL}",
+                f"gather {key[0]!r}: {total} bytes over all ranks, limit {MAX_CONTROL}",
                 hint="send less from each rank",
             )
             return [(rank, failed(gather.req, error)) for rank, gather in sent.items()]
-        self._keep(place, values)
+        self._keep(key, values)
         return [(rank, Gathered(gather.req, values)) for rank, gather in sent.items()]
 
-    def _keep(self, place: tuple[str, int], values: dict[int, bytes]) -> None:
-        self._answers.pop((place[0], place[1] - 1), None)
-        self._answers[place] = values
-        if len(self._answers) > KEEP:
+    def _keep(self, key: tuple[str, int], values: dict[int, bytes]) -> None:
+        self._answers.pop((key[0], key[1] - 1), None)
+        self._answers[key] = values
+        if len(self._answers) > MAX_RESULTS:
             self._answers.popitem(last=False)
 
 
@@ -145,7 +145,7 @@ class Joins:
         """Record a rank's ``join()`` call. A retry keeps its original position."""
         self._requests[rank] = req
 
-    def settle(self, needed: Set[int]) -> list[tuple[int, Gathered]]:
+    def complete_pending(self, needed: Set[int]) -> list[tuple[int, Gathered]]:
         """Return the replies to ``join()``, naming its last caller, once all have called it."""
         if needed or not self._requests:
             return []

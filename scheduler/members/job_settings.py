@@ -18,7 +18,9 @@ from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import Setting
 from gradsum.settings.table import Settings
 
-BEATS: Final = 600  # target for total heartbeats per second, which costs under 10% of a core
+HEARTBEATS_PER_SECOND: Final = (
+    600  # target for total heartbeats per second, which costs under 10% of a core
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +46,11 @@ class Config:
     stall_timeout: float = 1800.0
     max_tensors: int = 1_000_000
     max_job_bytes: int = 0
-    waiting_every: float = 2.0  # s between two reports to members that wait for others
-    resend: float = 1.0  # s until an unacknowledged plan is sent again
-    end_grace: float = 5.0  # s for the workers of a failed job to exit
-    fence_limit: float = 30.0  # s that ranks at a fence wait for the others
-    replacement: float = 30.0  # s that a job without servers waits for a new one
+    waiting_every: float = 2.0  # seconds between two reports to members that wait for others
+    resend: float = 1.0  # seconds until an unacknowledged plan is sent again
+    end_grace: float = 5.0  # seconds for the workers of a failed job to exit
+    fence_limit: float = 30.0  # seconds that ranks at a fence wait for the others
+    replacement: float = 30.0  # seconds that a job without servers waits for a new one
     share: float = 1.0  # weight of the job on links that its servers share with those of other jobs
     one_job: bool = False  # the core serves only one job, as part of a multi-job service
 
@@ -65,7 +67,7 @@ class Config:
     @property
     def beat(self) -> float:
         """The heartbeat interval in seconds, which is longer in large jobs."""
-        many = (self.places + self.servers) / BEATS
+        many = (self.places + self.servers) / HEARTBEATS_PER_SECOND
         return max(self.heartbeat, min(many, self.lease / 3))
 
     @property

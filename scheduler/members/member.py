@@ -1,6 +1,6 @@
 """One process of a job: identity, state, and the counters of its heartbeats.
 
-- Identity is role, rank, incarnation and token; a routing id only says where to send (I2).
+- Identity is role, rank, incarnation and token; a routing ID only says where to send (I2).
 - Counters come from another process: too large, deep or infinite ones are ignored.
 """
 
@@ -22,17 +22,17 @@ ROLES: Final = (WORKER, SERVER, RELAY)
 MAX_INFO: Final = 2048  # bytes of a member's counters
 
 
-class State(enum.Enum):
+class MemberState(enum.Enum):
     """The membership state of a process in its job."""
 
-    COMING = "coming"  # registered with a running job, but not in its plan yet
-    HERE = "here"
-    JOINED = "joined"  # has no more data (E7); still a member
+    JOINING = "coming"  # registered with a running job, but not in its plan yet
+    ACTIVE = "here"
+    EXHAUSTED = "joined"  # has no more data (E7); still a member
     LEFT = "left"
     LOST = "lost"
 
 
-TAKING_PART: Final = (State.HERE, State.JOINED)
+PARTICIPATING: Final = (MemberState.ACTIVE, MemberState.EXHAUSTED)
 
 
 @dataclass(slots=True)
@@ -48,13 +48,13 @@ class Member:
     token: bytes
     peer: bytes
     heard: float
-    state: State = State.HERE
+    state: MemberState = MemberState.ACTIVE
     closed: float | None = None  # when its connection closed; None: it is open
     alive: float = -math.inf  # last reply to a liveness probe during its current silence
     back: float = -math.inf  # when it last resumed after a silence
     told: str = ""  # the last warning logged about it: "silent" or "busy"
     proven: bool = False  # it has its token: a Hello without the token comes from another process
-    ready: bool = False  # COMING, and waits for the next fence
+    ready: bool = False  # JOINING, and waits for the next fence
     step: int = 0
     epoch: int = 0
     table: int = 0
@@ -136,7 +136,7 @@ class Member:
     @property
     def present(self) -> bool:
         """Whether the member is still in the job, having neither left nor been lost."""
-        return self.state not in (State.LEFT, State.LOST)
+        return self.state not in (MemberState.LEFT, MemberState.LOST)
 
     @property
     def name(self) -> str:

@@ -1,6 +1,6 @@
 """Membership: ranks, reconnects, departures, and the list of missing members.
 
-- A member is bound to its routing id at Hello, and after a reconnect by its token.
+- A member is bound to its routing ID at Hello, and after a reconnect by its token.
 - Incarnations always increase (I2).
 - The job id of the first worker opens a job. Until the first plan is active (``sealed``), ranks can
   be freed and taken again.
@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Final
 from gradsum.proto.control import Hello
 from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.member import ROLES, WORKER, Member, State
+from gradsum.scheduler.members.member import ROLES, WORKER, Member, MemberState
 from gradsum.scheduler.members.relays import Relays
 
 if TYPE_CHECKING:
     from gradsum.scheduler.members.durable_state import Seat
 
-FEW: Final = 64
+SMALL_JOB_WORKERS: Final = 64
 """Maximum workers for which the job is reevaluated after every heartbeat.
 
 In larger jobs that would saturate the coordinator.
@@ -62,7 +62,7 @@ class Membership:
         self._tokens: dict[bytes, Member] = {}
 
     def by_peer(self, peer: bytes) -> Member | None:
-        """Return the member that is bound to a routing id."""
+        """Return the member that is bound to a routing ID."""
         return self._peers.get(peer)
 
     def holds(self, token: bytes) -> bool:
@@ -84,14 +84,14 @@ class Membership:
             if member.closed is not None and member.present
         ]
 
-    def ranks(self, *states: State) -> set[int]:
+    def ranks(self, *states: MemberState) -> set[int]:
         """Return the ranks of the workers that are in any of ``states``."""
         return {rank for rank, member in self.workers.items() if member.state in states}
 
     @property
-    def at_work(self) -> set[int]:
+    def training_ranks(self) -> set[int]:
         """The ranks that are still training: in the plan and not out of data."""
-        return self.ranks(State.HERE)
+        return self.ranks(MemberState.ACTIVE)
 
     @property
     def active(self) -> set[int]:
@@ -100,14 +100,17 @@ class Membership:
         These are the ranks still training or, once all have exhausted their data, all of them: what
         follows ``join()``, such as broadcasting the final weights, needs every rank.
         """
-        return self.at_work or self.ranks(State.JOINED)
+        return self.training_ranks or self.ranks(MemberState.EXHAUSTED)
 
     @property
     def complete(self) -> bool:
         """Whether all workers, servers and relays needed to start the job are connected."""
         if len(self.workers) != self.size or len(self.servers) < self.server_count:
             return False
-        return not self._closed() and next(self.relays.lacking(self.workers.values()), None) is None
+        return (
+            not self._closed()
+            and next(self.relays.describe_missing(self.workers.values()), None) is None
+        )
 
     @property
     def together(self) -> bool:
@@ -167,7 +170,7 @@ class Membership:
             self.workers[place] = member
             self.left.discard(place)
             if self.sealed:
-                member.state = State.COMING
+                member.state = MemberState.JOINING
         elif member.is_relay:
             self.relays.members[place] = member
         else:
@@ -177,13 +180,13 @@ class Membership:
         return member
 
     @property
-    def server_place(self) -> int:
+    def next_server_index(self) -> int:
         """The index for the next server. Indices are not reused while a job runs."""
         if self.sealed:
             return self._next_server
         return next(place for place in range(len(self.servers) + 1) if place not in self.servers)
 
-    def close_ranks(self) -> list[Member]:
+    def renumber_servers(self) -> list[Member]:
         """Renumber the servers consecutively from 0, and return those whose index changed."""
         standing = [server for _, server in sorted(self.servers.items())]
         moved = [server for place, server in enumerate(standing) if server.rank != place]
@@ -193,12 +196,12 @@ class Membership:
         self._next_server = len(standing)
         return moved
 
-    def let_in(self) -> list[tuple[int, int]]:
+    def admit_ready_workers(self) -> list[tuple[int, int]]:
         """Admit the workers that are ready to join, and return their ranks and incarnations."""
         found = []
         for rank, member in sorted(self.workers.items()):
-            if member.state is State.COMING and member.ready:
-                member.state = State.HERE
+            if member.state is MemberState.JOINING and member.ready:
+                member.state = MemberState.ACTIVE
                 found.append((rank, member.incarnation))
         return found
 
@@ -215,12 +218,12 @@ class Membership:
             member.closed, member.alive = now, -math.inf
         return member
 
-    def depart(self, member: Member, state: State) -> None:
+    def depart(self, member: Member, state: MemberState) -> None:
         """Mark a member as left or lost. Workers of a running job stay in the member list."""
         member.state = state
         self._tokens.pop(member.token, None)
         if member.is_worker and self.sealed:
-            if state is State.LEFT:
+            if state is MemberState.LEFT:
                 self.left.add(member.rank)
             return
         group = self._group(member)
@@ -241,7 +244,7 @@ class Membership:
 
         ``proven`` means that its job is running, so it must have received its token.
         """
-        state = State(seat.state)
+        state = MemberState(seat.state)
         member = Member(
             seat.hello,
             seat.rank,
@@ -256,7 +259,7 @@ class Membership:
         if member.is_worker:
             self.job, self.run = seat.hello.job, seat.hello.run
             self.workers[seat.rank] = member
-            if state is State.LEFT:
+            if state is MemberState.LEFT:
                 self.left.add(seat.rank)
         elif member.is_relay:
             self.relays.restore(member)
@@ -287,7 +290,7 @@ class Membership:
         self.departed = {
             member.peer: rank
             for rank, member in self.workers.items()
-            if not member.present or (member.state is State.COMING and not failed)
+            if not member.present or (member.state is MemberState.JOINING and not failed)
         }
         launchers = {member.hello.launcher for member in self.workers.values()} - {""}
         restartable = failed and not self.left
@@ -308,7 +311,7 @@ class Membership:
         ranks = set(range(self.size)) - self.workers.keys()
         if ranks:
             parts.append(f"worker rank{'s' if len(ranks) > 1 else ''} {format_ranges(ranks)}")
-        parts += self.relays.lacking(self.workers.values())
+        parts += self.relays.describe_missing(self.workers.values())
         parts += [f"{member.title} to reconnect" for member in self._closed()[:5]]
         return f"{' and for '.join(parts) or 'none'}; here: {self._here()}"
 

@@ -1,12 +1,12 @@
-"""Outbox: collects outgoing messages and log lines of one step, addressed by rank or routing id."""
+"""Outbox: collects outgoing messages and log lines of one step, addressed by rank or routing ID."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
 from typing import Any
 
-from gradsum.scheduler.members.events import Action, Junk, Log, Send
-from gradsum.scheduler.members.member import Member, State
+from gradsum.scheduler.members.events import Action, InvalidMessage, Log, Send
+from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 
 
@@ -38,7 +38,7 @@ class Outbox:
     def workers(self, message: Any, but: Container[int] = ()) -> None:
         """Queue a message for all workers in the plan, exhausted or not, except ``but``."""
         group = self._members.workers.items()
-        here = (m for r, m in group if r not in but and m.state is not State.COMING)
+        here = (m for r, m in group if r not in but and m.state is not MemberState.JOINING)
         self._present(here, message)
 
     def servers(self, message: Any) -> None:
@@ -49,9 +49,9 @@ class Outbox:
         """Log a line; lines with a key are logged at a limited rate."""
         self._actions.append(Log(level, text, key))
 
-    def junk(self, peer: bytes, text: str) -> None:
+    def reject_message(self, peer: bytes, text: str) -> None:
         """Count and log an invalid message."""
-        self._actions.append(Junk(peer, text))
+        self._actions.append(InvalidMessage(peer, text))
 
     def _present(self, members: Iterable[Member], message: Any) -> None:
         self._actions += [Send(m.peer, message) for m in members if m.present and m.peer]

@@ -15,18 +15,20 @@ LOOPS: Final = "loops"  # counter: whether its training loop can hand over its s
 LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so at the next fence
 
 
-class Cut(NamedTuple):
+class Partition(NamedTuple):
     """A network partition between a server and some workers or relays.
 
-    If ``server_goes``, the server is evicted instead of them.
+    If ``evict_server``, the server is evicted instead of them.
     """
 
     server: int
     members: tuple[Member, ...]
-    server_goes: bool
+    evict_server: bool
 
 
-def cuts(members: list[Member], servers: dict[int, Member], limit: float, now: float) -> list[Cut]:
+def find_partitions(
+    members: list[Member], servers: dict[int, Member], limit: float, now: float
+) -> list[Partition]:
     """Return the servers that a worker or relay has not heard from for ``limit`` seconds.
 
     A member that has been cut off for half of ``limit`` counts too, because reports arrive one
@@ -41,7 +43,7 @@ def cuts(members: list[Member], servers: dict[int, Member], limit: float, now: f
         silent = [min(_silence(member, number), most) for member in members]
         off = tuple(m for m, seconds in zip(members, silent, strict=True) if seconds >= limit / 2)
         if any(seconds >= limit for seconds in silent):
-            found.append(Cut(number, off, 2 * len(off) > len(members) and len(servers) > 1))
+            found.append(Partition(number, off, 2 * len(off) > len(members) and len(servers) > 1))
     return found
 
 

@@ -12,7 +12,7 @@ from itertools import chain, count
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.member import RELAY, TAKING_PART, Member
+from gradsum.scheduler.members.member import PARTICIPATING, RELAY, Member
 from gradsum.scheduler.plan.levels import after_fence
 
 RELAYED = "relay"
@@ -29,7 +29,7 @@ class Relays:
 
     def number(self, hello: Hello) -> int:
         """Return a relay shard's number, assigning one if needed. It is stable for the job."""
-        machine, _ = seat = _seat(hello)
+        machine, _ = seat = _shard_id(hello)
         if seat not in self._numbers:
             taken = {*self._numbers.values(), *self._vacant}
             vacant = (number for number, where in self._vacant.items() if where == machine)
@@ -40,7 +40,7 @@ class Relays:
     def restore(self, relay: Member) -> None:
         """Add a relay from the journal."""
         self.members[relay.rank] = relay
-        self._numbers[_seat(relay.hello)] = relay.rank
+        self._numbers[_shard_id(relay.hello)] = relay.rank
 
     def resume(self, plan: PlanMessage, workers: Mapping[int, Member]) -> None:
         """After a coordinator restart, reserve lost shards' numbers for their replacements."""
@@ -51,10 +51,10 @@ class Relays:
 
     def reset(self) -> None:
         """Release the numbers of all relays that are gone, in preparation for the next job."""
-        self._numbers = {_seat(relay.hello): number for number, relay in self.members.items()}
+        self._numbers = {_shard_id(relay.hello): number for number, relay in self.members.items()}
         self._vacant.clear()
 
-    def lacking(self, workers: Iterable[Member]) -> Iterator[str]:
+    def describe_missing(self, workers: Iterable[Member]) -> Iterator[str]:
         """Describe each relay that workers wait for, because it or a shard of it is missing."""
         there: dict[str, list[Hello]] = {}
         for relay in self.members.values():
@@ -76,13 +76,13 @@ class Relays:
         """
         if hello.role != RELAY or hello.token:
             return None
-        relay = self.members.get(self._numbers.get(_seat(hello), -1))
+        relay = self.members.get(self._numbers.get(_shard_id(hello), -1))
         if relay is None or relay.closed is None or not relay.peer:
             return None
         same = (relay.hello.pid, relay.hello.data) == (hello.pid, hello.data)
         return None if same else relay
 
-    def speakers(self, plan: PlanMessage, workers: Iterable[Member]) -> list[Member]:
+    def senders(self, plan: PlanMessage, workers: Iterable[Member]) -> list[Member]:
         """Return the members that push directly to servers: relays, and workers without one."""
         if not plan.machines:
             return list(workers)
@@ -100,9 +100,9 @@ class Relays:
         Only relays can push stripes, so each machine uses one shard if a worker has no relay.
         """
         known = {machine.number: machine for machine in before}
-        there = [worker for worker in workers if worker.state in TAKING_PART]
+        there = [worker for worker in workers if worker.state in PARTICIPATING]
         groups: dict[str, tuple[list[int], list[Member]]] = {}
-        for relay in sorted(self.members.values(), key=lambda relay: _seat(relay.hello)):
+        for relay in sorted(self.members.values(), key=lambda relay: _shard_id(relay.hello)):
             if relay.machine not in groups:
                 ranks = [worker.rank for worker in there if _serves(relay, worker)]
                 groups[relay.machine] = (ranks, [])
@@ -112,12 +112,12 @@ class Relays:
         for ranks, relays in groups.values():
             used = relays if all_relayed else relays[:1]
             for shard, relay in enumerate(used if ranks else ()):
-                entry = after_fence(relay.rank, ranks, information(relay), known.get(relay.rank))
+                entry = after_fence(relay.rank, ranks, relay_info(relay), known.get(relay.rank))
                 found.append(entry._replace(shard=shard, shards=len(used)))
         return tuple(sorted(found))
 
 
-def _seat(hello: Hello) -> tuple[str, int]:
+def _shard_id(hello: Hello) -> tuple[str, int]:
     """Return the machine and the shard that a relay process was started for."""
     return hello.machine or hello.host, hello.rank or 0
 
@@ -132,7 +132,7 @@ def _serves(relay: Member, worker: Member) -> bool:
     return worker.machine == relay.machine and worker.hello.local in asks
 
 
-def information(relay: Member) -> ServerInfo:
+def relay_info(relay: Member) -> ServerInfo:
     """Return a relay's plan entry, with a placeholder index."""
     hello = relay.hello
     return ServerInfo(0, relay.incarnation, hello.data, hello.control, 0.0)

@@ -13,13 +13,13 @@ from typing import Final
 
 from gradsum.errors import StallTimeout
 from gradsum.proto.control import Hello, Left, Refusal, Waiting, Welcome
-from gradsum.scheduler.members.admission import Doubt, place_for
+from gradsum.scheduler.members.admission import DelayedRefusal, decide_admission
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import RELAY, SERVER, Member, State
-from gradsum.scheduler.members.membership import FEW, Membership
+from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
+from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
 
-MAX_LATER: Final = 4096  # maximum processes awaiting admission
+MAX_DEFERRED: Final = 4096  # maximum processes awaiting admission
 
 
 class Rendezvous:
@@ -32,9 +32,9 @@ class Rendezvous:
         self._coordinator = coordinator
         self._members = members
         self._outbox = outbox
-        self._later: dict[bytes, tuple[Hello, float, float]] = {}  # with arrival, last answer
+        self._deferred: dict[bytes, tuple[Hello, float, float]] = {}  # with arrival, last answer
         self._last = ""
-        self._said = (0.0, "")
+        self._cached_text = (0.0, "")
         self._repeat = 0.0
         self._deadline = 0.0
 
@@ -51,9 +51,9 @@ class Rendezvous:
 
     def _recent_text(self, now: float) -> str:
         """Return the list of missing members, cached for a second in large jobs."""
-        if len(self._members.workers) <= FEW or now >= self._said[0] + 1.0:
-            self._said = (now, self.text)
-        return self._said[1]
+        if len(self._members.workers) <= SMALL_JOB_WORKERS or now >= self._cached_text[0] + 1.0:
+            self._cached_text = (now, self.text)
+        return self._cached_text[1]
 
     def announce(self, now: float) -> StallTimeout | None:
         """Periodically tell all members who is missing. Return an error after ``start_timeout``."""
@@ -84,19 +84,19 @@ class Rendezvous:
         member = self._members.known(peer, hello)
         if member is not None:
             return self._members.rebind(member.token, peer)
-        place = place_for(self._members, hello)
-        since = self._later[peer][1] if peer in self._later else now
+        place = decide_admission(self._members, hello)
+        since = self._deferred[peer][1] if peer in self._deferred else now
         late = now - since >= self._config.reconnect
-        if isinstance(place, Doubt) and late and not place.waits:
+        if isinstance(place, DelayedRefusal) and late and not place.waits:
             place = place.refusal
-        if place is None or isinstance(place, Doubt):
+        if place is None or isinstance(place, DelayedRefusal):
             self._postpone(peer, hello, since, now, place)
             return None
         self.forget(peer)
         who = f"{hello.role[:40]} ({hello.host[:200]}:pid {hello.pid})"
         if isinstance(place, Left):
             self._outbox.log("info", f"{who} joined too late: job {hello.job!r} is over")
-            self.welcome(Member(hello, place.rank, 0, b"", peer, now, State.COMING))
+            self.welcome(Member(hello, place.rank, 0, b"", peer, now, MemberState.JOINING))
             self._outbox.peer(peer, place)
             self._members.departed[peer] = place.rank
             return None
@@ -112,17 +112,17 @@ class Rendezvous:
 
     def welcome(self, member: Member) -> None:
         """Send a member its rank, its token and the job's parameters."""
-        config, late = self._config, member.state is State.COMING
+        config, late = self._config, member.state is MemberState.JOINING
         size = config.workers
         if late:
             size = sum(other.present for other in self._members.workers.values())
-        born = (member.incarnation, member.token)
+        identity = (member.incarnation, member.token)
         shares = member.hello.role == SERVER and member.hello.launcher  # an agent has started it
         welcome = Welcome(
             self._coordinator,
             member.rank,
             size,
-            *born,
+            *identity,
             config.beat,
             config.lease,
             config.min_workers,
@@ -132,15 +132,15 @@ class Rendezvous:
         self._outbox.peer(member.peer, welcome)
 
     def _postpone(
-        self, peer: bytes, hello: Hello, since: float, now: float, doubt: Doubt | None
+        self, peer: bytes, hello: Hello, since: float, now: float, doubt: DelayedRefusal | None
     ) -> None:
         """Defer a process's admission, and periodically tell it why it is waiting."""
-        if peer not in self._later and len(self._later) >= MAX_LATER:
+        if peer not in self._deferred and len(self._deferred) >= MAX_DEFERRED:
             self._outbox.peer(
                 peer, Refusal("too many processes are waiting for a job", "try later")
             )
             return
-        told = self._later[peer][2] if peer in self._later else -math.inf
+        told = self._deferred[peer][2] if peer in self._deferred else -math.inf
         if now - told >= self._config.waiting_every:
             told = now
             text = f"job {self._members.job!r} is ending; waiting for the next one to begin"
@@ -151,13 +151,13 @@ class Rendezvous:
             if doubt is not None:
                 text = f"{doubt.refusal.message}; waiting to see whether that changes"
             self._outbox.peer(peer, Waiting(text))
-        self._later[peer] = (hello, since, told)
+        self._deferred[peer] = (hello, since, told)
 
     def forget(self, peer: bytes) -> None:
         """Remove a process from the list of those awaiting admission."""
-        self._later.pop(peer, None)
+        self._deferred.pop(peer, None)
 
     @property
-    def later(self) -> list[tuple[bytes, Hello]]:
+    def deferred(self) -> list[tuple[bytes, Hello]]:
         """The routing IDs and Hello messages of processes whose admission is deferred."""
-        return [(peer, hello) for peer, (hello, *_) in self._later.items()]
+        return [(peer, hello) for peer, (hello, *_) in self._deferred.items()]

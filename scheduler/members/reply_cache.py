@@ -8,28 +8,28 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any, Final
 
-KEEP: Final = 16  # replies kept per sender, which has one or two requests open at a time
+MAX_REPLIES: Final = 16  # replies kept per sender, which has one or two requests open at a time
 
 
 class ReplyCache:
     """Recent replies by sender, identified by token or, for non-members, by routing ID."""
 
     def __init__(self, limit: int = 4096) -> None:
-        self._askers: OrderedDict[bytes, OrderedDict[int, Any]] = OrderedDict()
+        self._senders: OrderedDict[bytes, OrderedDict[int, Any]] = OrderedDict()
         self._limit = limit
 
-    def get(self, asker: bytes, req: int) -> Any | None:
+    def get(self, sender: bytes, req: int) -> Any | None:
         """Return the reply to this request, or None."""
-        mine = self._askers.get(asker)
+        mine = self._senders.get(sender)
         return None if mine is None else mine.get(req)
 
-    def keep(self, asker: bytes, req: int, answer: Any) -> Any:
+    def keep(self, sender: bytes, req: int, answer: Any) -> Any:
         """Store and return a reply; the oldest ones are dropped beyond the limits."""
-        mine = self._askers.setdefault(asker, OrderedDict())
-        self._askers.move_to_end(asker)
+        mine = self._senders.setdefault(sender, OrderedDict())
+        self._senders.move_to_end(sender)
         mine[req] = answer
-        if len(mine) > KEEP:
+        if len(mine) > MAX_REPLIES:
             mine.popitem(last=False)
-        if len(self._askers) > self._limit:
-            self._askers.popitem(last=False)
+        if len(self._senders) > self._limit:
+            self._senders.popitem(last=False)
         return answer

@@ -24,17 +24,17 @@ def alive() -> Answer:
     return say(HTTPStatus.OK, "ok")
 
 
-def ready(lack: str) -> Answer:
+def ready(reason: str) -> Answer:
     """Return the response to ``/readyz``: 200 if ``reason`` is empty, else 503 with the reason."""
-    return say(HTTPStatus.SERVICE_UNAVAILABLE if lack else HTTPStatus.OK, lack or "ready")
+    return say(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, reason or "ready")
 
 
-def metrics(pictures: Sequence[Mapping[str, Any]]) -> Answer:
+def metrics(snapshots: Sequence[Mapping[str, Any]]) -> Answer:
     """Return the response to ``/metrics``. Samples without a job label are summed over all jobs."""
-    if len(pictures) == 1:
-        return Answer(HTTPStatus.OK, render(families(pictures[0])), CONTENT_TYPE)
+    if len(snapshots) == 1:
+        return Answer(HTTPStatus.OK, render(families(snapshots[0])), CONTENT_TYPE)
     whole: dict[str, tuple[Family, dict[Any, Sample]]] = {}
-    for family in chain.from_iterable(map(families, pictures)):
+    for family in chain.from_iterable(map(families, snapshots)):
         _, found = whole.setdefault(family.name, (family, {}))
         for sample in family.samples:
             place = (sample.suffix, *sample.labels.items())
@@ -59,13 +59,13 @@ def _strict(value: Any) -> Any:
     return [_strict(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-def lack_of(picture: Mapping[str, Any]) -> str:
+def not_ready_reason(snapshot: Mapping[str, Any]) -> str:
     """Return why the job is not running, or an empty string if it is."""
-    if picture["state"] == "running":
+    if snapshot["state"] == "running":
         return ""
-    if picture["failure"]:
-        return f"the job has failed: {picture['failure']}"
-    return f"{picture['state']}, waiting for {picture['missing'] or 'the first plan'}"
+    if snapshot["failure"]:
+        return f"the job has failed: {snapshot['failure']}"
+    return f"{snapshot['state']}, waiting for {snapshot['missing'] or 'the first plan'}"
 
 
 @cache

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
 
-Picture = Mapping[str, Any]
+Snapshot = Mapping[str, Any]
 
 JOB: Final = "job_name"
 """The label with the name of the job; Prometheus itself uses ``job``."""
@@ -33,14 +33,14 @@ class Metric(NamedTuple):
     name: str
     kind: str
     doc: str
-    read: Callable[[Picture], Any]
+    read: Callable[[Snapshot], Any]
     roles: tuple[str, ...] = ()  # roles that report it; empty for a job-level metric
 
 
-def _info(*names: str) -> Callable[[Picture], Any]:
+def _info(*names: str) -> Callable[[Snapshot], Any]:
     """Return a function that sums the named counters of a member, skipping missing ones."""
 
-    def read(member: Picture) -> Any:
+    def read(member: Snapshot) -> Any:
         info = member.get("info") or {}
         found = [n for name in names if (n := _number(info.get(name))) is not None]
         return sum(found) if found else None
@@ -48,12 +48,12 @@ def _info(*names: str) -> Callable[[Picture], Any]:
     return read
 
 
-def _told(name: str) -> Callable[[Picture], Any]:
+def _reported(name: str) -> Callable[[Snapshot], Any]:
     """Return a function that reads a member's field, or gives None before its first heartbeat."""
     return lambda member: member.get(name) if member.get("info") else None
 
 
-def _present(member: Picture) -> int:
+def _present(member: Snapshot) -> int:
     return int(member["state"] in ("here", "joined"))
 
 
@@ -120,7 +120,7 @@ METRICS: Final = (
         "gradsum_member_epoch",
         "gauge",
         "Plan version that the member is using.",
-        _told("epoch"),
+        _reported("epoch"),
         EVERYONE,
     ),
     Metric(
@@ -179,7 +179,7 @@ METRICS: Final = (
         _info("resends"),
         ("worker", "relay"),
     ),
-    Metric("gradsum_steps_total", "counter", "Training steps.", _told("step"), WORKER),
+    Metric("gradsum_steps_total", "counter", "Training steps.", _reported("step"), WORKER),
     Metric(
         "gradsum_step_seconds",
         "gauge",
@@ -198,7 +198,7 @@ METRICS: Final = (
         "gradsum_idle_seconds",
         "gauge",
         "Time since the script last called gradsum.",
-        _told("idle"),
+        _reported("idle"),
         WORKER,
     ),
     Metric(
@@ -271,28 +271,28 @@ MISSING: Final = Metric(
 ALL: Final = (STATE, EPOCH, EVICTIONS, REFUSED, *METRICS, AWAITED, MISSING)
 
 
-def families(picture: Picture) -> Iterator[Family]:
+def families(snapshot: Snapshot) -> Iterator[Family]:
     """Yield the metric families for a status. A server's own status has no job-level metrics."""
-    job = {JOB: picture.get("job") or ""}
+    job = {JOB: snapshot.get("job") or ""}
     members = [
         (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)
         for role, key in ROLES.items()
-        for m in picture.get(key, ())
+        for m in snapshot.get(key, ())
     ]
-    whole = "state" in picture
+    whole = "state" in snapshot
     if whole:
-        yield _family(STATE, [({**job, "state": s}, int(s == picture["state"])) for s in STATES])
-        yield _family(EPOCH, [(job, EPOCH.read(picture))])
-        lost = EVICTIONS.read(picture) or {}
+        yield _family(STATE, [({**job, "state": s}, int(s == snapshot["state"])) for s in STATES])
+        yield _family(EPOCH, [(job, EPOCH.read(snapshot))])
+        lost = EVICTIONS.read(snapshot) or {}
         yield _family(EVICTIONS, [({"role": role}, lost.get(role)) for role in ROLES])
-        yield _family(REFUSED, [({}, REFUSED.read(picture))])
+        yield _family(REFUSED, [({}, REFUSED.read(snapshot))])
     for metric in METRICS:
         if metric.roles:
             having = [(labels, m) for role, labels, m in members if role in metric.roles]
             yield _family(metric, [(labels, metric.read(m)) for labels, m in having])
         elif whole:
-            yield _family(metric, [(job, metric.read(picture))])
-    yield _family(AWAITED, _awaited(job, picture))
+            yield _family(metric, [(job, metric.read(snapshot))])
+    yield _family(AWAITED, _awaited(job, snapshot))
     yield Family(
         *MISSING[:3],
         [
@@ -316,17 +316,17 @@ def _number(raw: Any) -> float | None:
     return raw if raw >= 0 else None
 
 
-def _awaited(job: Mapping[str, str], picture: Picture) -> Iterator[tuple[Mapping[str, str], int]]:
+def _awaited(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[tuple[Mapping[str, str], int]]:
     """Yield the number of sums waiting for each worker or relay, totaled over all servers."""
-    known = [("worker", m["rank"]) for m in picture.get("members", ())]
-    known += [("relay", m["index"]) for m in picture.get("relays", ())]
+    known = [("worker", m["rank"]) for m in snapshot.get("members", ())]
+    known += [("relay", m["index"]) for m in snapshot.get("relays", ())]
     waits = dict.fromkeys(known, 0)
-    for member in (*picture.get("servers", ()), *picture.get("relays", ())):
+    for member in (*snapshot.get("servers", ()), *snapshot.get("relays", ())):
         awaited = (member.get("info") or {}).get("awaited")
         for text, rounds in awaited.items() if isinstance(awaited, Mapping) else ():
             number = int(text) if str(text).isdecimal() else -1
             who = ("worker", number) if number < MAX_RANKS else ("relay", number - MAX_RANKS)
-            if (who in waits or "state" not in picture) and _number(rounds) is not None:
+            if (who in waits or "state" not in snapshot) and _number(rounds) is not None:
                 waits[who] = waits.get(who, 0) + rounds
     for (role, number), rounds in waits.items():
         yield {**job, "role": role, "number": str(number)}, rounds

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-EVERY: Final = 1.0  # seconds between points
-KEPT: Final = 300  # points
+SAMPLE_INTERVAL: Final = 1.0  # seconds between points
+MAX_POINTS: Final = 300  # points
 
 
-class Pace(NamedTuple):
+class WorkerTiming(NamedTuple):
     """A worker's recent step time and cumulative waiting time, as received at time ``heard``."""
 
     rank: int
@@ -39,10 +39,10 @@ class StepHistory:
     """A bounded time series of a job's step times, oldest first."""
 
     def __init__(self) -> None:
-        self.points: deque[Point] = deque(maxlen=KEPT)
-        self._before: dict[int, Pace] = {}
+        self.points: deque[Point] = deque(maxlen=MAX_POINTS)
+        self._before: dict[int, WorkerTiming] = {}
 
-    def take(self, workers: Iterable[Pace], time: float) -> None:
+    def add_sample(self, workers: Iterable[WorkerTiming], time: float) -> None:
         """Append a point to the series, unless no worker has reported a step time."""
         paces = [pace for pace in workers if pace.step_time > 0]
         before, self._before = self._before, {pace.rank: pace for pace in paces}
@@ -59,6 +59,6 @@ class StepHistory:
         step = max(pace.step for pace in paces)
         self.points.append(Point(time, step, median(times), max(times), waiting))
 
-    def picture(self) -> list[tuple[Any, ...]]:
+    def snapshot(self) -> list[tuple[Any, ...]]:
         """Return the points as JSON-serializable tuples."""
         return [tuple(point) for point in self.points]

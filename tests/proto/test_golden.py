@@ -75,7 +75,7 @@ def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
     for text, frame in hellos:
         hello = CONTROL.decode(frame)
         assert type(hello) is Hello and repr(hello) == text
-        refusal = admission.malformed(hello)
+        refusal = admission.refuse_malformed(hello)
         assert type(refusal) is Refusal
         assert f"version 1, the coordinator {PROTOCOL}" in refusal.message
         ours = CONTROL.encode(hello._replace(protocol=PROTOCOL))

@@ -21,9 +21,13 @@ from gradsum.proto.control import Gather, Gathered, Heartbeat
 from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker, adopt
-from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
+from gradsum.scheduler.coordinator.journaled_core import (
+    JournaledCore,
+    read_coordinator_id,
+    require_same_size,
+)
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.events import Action, Event
 from gradsum.scheduler.members.job_settings import Config
@@ -56,11 +60,13 @@ class Successor(Cast):
     def __init__(self, journal: Path) -> None:
         super().__init__(workers=2, servers=1)
         file = JournalFile(journal)
-        require_same(file.durable, self.config)
+        require_same_size(file.durable, self.config)
         for (role, rank), seat in file.durable.seats.items():
             self.tokens[f"{role[0]}{rank}".encode()] = seat.token
         counter = itertools.count()
-        self.core = CoordinatorCore(self.config, id_of(file), lambda: b"later%011d" % next(counter))
+        self.core = CoordinatorCore(
+            self.config, read_coordinator_id(file), lambda: b"later%011d" % next(counter)
+        )
         self._journaled = JournaledCore(self.core, file, "the next one", self.now)
 
     def take(self, event: Event) -> list[Action]:
@@ -71,7 +77,7 @@ def test_a_coordinator_goes_on_with_the_job_of_a_journal(tmp_path: Path) -> None
     journal = tmp_path / "journal"
     shutil.copy(SAMPLES / "journal", journal)
     cast = Successor(journal)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     for peer in (b"s0", b"w0", b"w1"):
         cast.send(peer, Heartbeat(cast.tokens[peer], 12, 2, 0, b"", 0.0, {}))
     plan = cast.last(b"s0", PlanMessage)
@@ -92,7 +98,7 @@ def test_a_coordinator_goes_on_with_the_job_of_a_journal(tmp_path: Path) -> None
 
 def resume_job(cast: Cast, job: str) -> PlanMessage:
     """Reconnect all members, check the job's tensors and barrier, and return its plan."""
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     for peer in cast.tokens:
         cast.beat(peer)
     for peer in cast.worker_peers:
@@ -128,9 +134,9 @@ def test_a_service_resumes_all_jobs_of_its_journals(tmp_path: Path) -> None:
             }
     journal = Path(shutil.copy(SAMPLES / "c19011c/journal-jobs", tmp_path))
     with closing(JournalFile(journal)) as file:
-        name = adopt(file, 1, "the next one", "a fresh id", 100.0)
+        name = claim_journal(file, 1, "the next one", "a fresh id", 100.0)
     assert name == "f25441c578bcb57f"
-    maker = SlotMaker(
+    maker = JobFactory(
         name, "the next one", lambda n: Config(workers=n, servers=1), lambda: bytes(16), journal
     )
     members = {}

@@ -22,8 +22,8 @@ from gradsum.scheduler.members.events import (
     Action,
     Disconnected,
     Event,
+    InvalidMessage,
     JobOver,
-    Junk,
     Log,
     Received,
     Send,
@@ -148,9 +148,9 @@ class Cast:
         """Log lines, of one level or all."""
         return [a.text for a in self.actions if isinstance(a, Log) and level in ("", a.level)]
 
-    def junk(self) -> list[Junk]:
+    def junk(self) -> list[InvalidMessage]:
         """What was ignored."""
-        return [a for a in self.actions if isinstance(a, Junk)]
+        return [a for a in self.actions if isinstance(a, InvalidMessage)]
 
     def over(self) -> list[bool]:
         """For each job that ended: whether it failed."""

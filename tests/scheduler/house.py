@@ -8,9 +8,9 @@ from typing import Any
 
 from gradsum.proto.control import Hello
 from gradsum.proto.plans import PlanAck, PlanMessage
-from gradsum.scheduler.coordinator.jobs.hosted_job import SlotMaker
+from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
-from gradsum.scheduler.coordinator.jobs.service_limits import Terms
+from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
 from gradsum.scheduler.members.job_settings import Config
 
 from .cast import Cast, hello
@@ -36,8 +36,8 @@ class House(Cast):
         **config: Any,
     ) -> None:
         super().__init__(2, servers, **config)
-        self.terms = Terms(jobs, servers, workers, bool(config.get("min_workers")))
-        self.maker = SlotMaker(
+        self.terms = ServiceLimits(jobs, servers, workers, bool(config.get("min_workers")))
+        self.maker = JobFactory(
             "c0ffee",
             "the test",
             lambda size: Config(workers=size, servers=servers, **config),

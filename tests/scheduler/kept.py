@@ -6,7 +6,7 @@ from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
 from gradsum.scheduler.members.durable_state import DurableState
-from gradsum.scheduler.members.events import Action, Event, Keep
+from gradsum.scheduler.members.events import Action, Event, WriteRecord
 
 from .cast import Cast
 
@@ -21,13 +21,15 @@ class Kept(Cast):
         self.core.resume(self.durable, self.now)
 
     def take(self, event: Event) -> list[Action]:
-        named = self.core.foresee(event)
+        named = self.core.preview_registration(event)
         if named is not None:
             self.disk += frame([named])
-            self.durable.take(named)
+            self.durable.apply(named)
         actions = super().take(event)
-        kept = [action.record for action in actions if isinstance(action, Keep)]
-        assert actions[: len(kept)] == [Keep(record) for record in kept], "before any message"
+        kept = [action.record for action in actions if isinstance(action, WriteRecord)]
+        assert actions[: len(kept)] == [WriteRecord(record) for record in kept], (
+            "before any message"
+        )
         self.disk += frame(kept) if kept else b""
         return actions
 
@@ -37,7 +39,7 @@ class Kept(Cast):
         self.now += after
         self.durable = DurableState()
         for record in read(self.disk).records:
-            self.durable.take(record)
+            self.durable.apply(record)
         self.core = CoordinatorCore(self.config, "c0ffee", lambda: b"new%013d" % int(self.now))
         self.core.resume(self.durable, self.now)
 

@@ -19,9 +19,9 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Log
-from gradsum.scheduler.members.member import State
+from gradsum.scheduler.members.member import MemberState
 from gradsum.scheduler.members.membership import Membership
 
 from .cast import Cast, hello
@@ -151,7 +151,7 @@ def test_a_hello_that_comes_again_gets_the_same_welcome() -> None:
     assert cast.last(b"new", Welcome) == one, "a reconnect with its token"
     cast.close(b"w0")
     cast.wait(5.0, beat=(b"new",))
-    assert cast.core.phase is Phase.WAITING, "the old connection's end means nothing"
+    assert cast.core.phase is JobPhase.WAITING, "the old connection's end means nothing"
 
 
 def test_a_process_whose_welcome_was_lost_is_recognised() -> None:
@@ -171,7 +171,7 @@ def test_an_unnoticed_reconnect_is_healed_by_the_heartbeat() -> None:
     assert cast.last(b"new", PlanMessage).epoch == 1
     cast.tokens[b"new"] = cast.tokens[b"w0"]
     cast.wait(3.0, beat=(b"new", b"s0"))
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 @pytest.mark.parametrize("token", [b"", b"guess"])
@@ -190,11 +190,11 @@ def test_places_are_freed_before_the_job_runs_and_taken_again() -> None:
     cast.send(b"w0", hello("worker", 0))
     cast.send(b"w0", Leave("changed its mind"))
     assert cast.last(b"w0", Left) == Left(0)
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     cast.send(b"x", hello("worker", 0, job="another", pid=7))
     cast.close(b"x")
     cast.wait(1.0)
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     assert any("worker rank 0 (host:pid 7) ended" in text for text in cast.logs("warning"))
     cast.gather_members()
     cast.acknowledge()
@@ -207,7 +207,7 @@ def test_a_member_lost_before_the_servers_acknowledged_takes_the_plan_back() -> 
     cast.gather_members()
     cast.close(b"w1")
     cast.wait(1.0, beat=(b"w0", b"s0"))
-    assert cast.core.phase is Phase.WAITING
+    assert cast.core.phase is JobPhase.WAITING
     cast.acknowledge()
     assert not cast.got(b"w0", PlanMessage)
     cast.send(b"y", hello("worker", 1, pid=77))
@@ -236,7 +236,7 @@ def test_late_messages_of_a_dead_process_do_not_revive_it() -> None:
         cast.send(peer, Heartbeat(first.token, 0, 1, 0, b"", 0.0, {}))
         assert {type(m) for m in cast.inbox[peer]} == {Refusal}
     assert len(cast.junk()) >= 2
-    assert cast.core.phase is Phase.WAITING, "rank 0 is still missing"
+    assert cast.core.phase is JobPhase.WAITING, "rank 0 is still missing"
     cast.send(b"w0", hello("worker", 0))
     cast.acknowledge()
     assert dict(cast.last(b"new", PlanMessage).members)[1] == second.incarnation
@@ -288,6 +288,6 @@ def test_who_left_before_the_start_keeps_no_launcher_from_starting_the_job_again
     members = Membership(2, 1, lambda: b"token")
     for rank in (0, 1):
         members.enter(rank, b"w%d" % rank, hello("worker", rank, launcher="one"), 0.0)
-    members.depart(members.workers[0], State.LEFT)
+    members.depart(members.workers[0], MemberState.LEFT)
     members.reset(failed=True)
     assert members.over == {}

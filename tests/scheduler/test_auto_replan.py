@@ -9,8 +9,13 @@ import pytest
 
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.plans import Fence, PlanMessage
-from gradsum.scheduler.changes.auto_replan import LASTING, REST
-from gradsum.scheduler.changes.processor_load import EVERY, RETRY_AFTER, SAMPLES, ProcessorLoad
+from gradsum.scheduler.changes.auto_replan import MIN_GAIN_SECONDS, REBALANCE_COOLDOWN
+from gradsum.scheduler.changes.processor_load import (
+    RETRY_AFTER,
+    SAMPLE_INTERVAL,
+    SAMPLES,
+    ProcessorLoad,
+)
 from gradsum.scheduler.plan.placement import shares, weights
 
 from .cast import Cast, hello, spec
@@ -71,7 +76,7 @@ EQUAL = dict.fromkeys("abcxy", 50 * MB)
 def test_shares_follow_the_links_that_were_measured(name: str) -> None:
     """Machines that were made from one image may all have the same name."""
     job = Job(name)
-    job.last(LASTING, **EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB})
+    job.last(MIN_GAIN_SECONDS, **EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB})
     assert any("rebalancing servers by bandwidth" in text for text in job.cast.logs("info"))
     plan = job.plan()
     own, cpu = shares([50.0] * 3, [12.5, 12.5])
@@ -82,11 +87,11 @@ def test_shares_follow_the_links_that_were_measured(name: str) -> None:
 
 def test_a_link_that_changes_moves_them_again_after_a_rest() -> None:
     job = Job()
-    job.last(LASTING, **EQUAL | {"x": 2 * MB, "y": 2 * MB})
+    job.last(MIN_GAIN_SECONDS, **EQUAL | {"x": 2 * MB, "y": 2 * MB})
     assert job.plan().servers[0].weight > 0.3
-    job.last(REST - 1, **EQUAL)
+    job.last(REBALANCE_COOLDOWN - 1, **EQUAL)
     assert job.fences() == 0
-    job.last(LASTING + 1, **EQUAL)
+    job.last(MIN_GAIN_SECONDS + 1, **EQUAL)
     assert job.fences() >= 1
     assert tuple(s.weight for s in job.plan().servers) == pytest.approx(weights("abc", "abcxy"))
 
@@ -105,16 +110,16 @@ def test_nothing_moves_before_everybody_who_carries_bytes_has_measured() -> None
     slow = EQUAL | {"x": 12.5 * MB, "y": 12.5 * MB}
     for host in "abcxy":
         job = Job()
-        job.last(LASTING + 1, **slow | {host: 0.0})
+        job.last(MIN_GAIN_SECONDS + 1, **slow | {host: 0.0})
         assert job.fences() == 0
-        job.last(LASTING, **slow)
+        job.last(MIN_GAIN_SECONDS, **slow)
         assert job.fences() >= 1
 
 
 @pytest.mark.parametrize("capacity", [math.nan, math.inf, -1.0, "fast", 7])
 def test_a_capacity_that_is_none_counts_as_not_measured(capacity: Any) -> None:
     job = Job()
-    job.last(LASTING + 1, **EQUAL | {"y": 2 * MB, "x": capacity})
+    job.last(MIN_GAIN_SECONDS + 1, **EQUAL | {"y": 2 * MB, "x": capacity})
     assert job.fences() == 0
 
 
@@ -123,7 +128,7 @@ def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay
     sizes = []
     for load in (0.5, 1.0, 1.0, 1.0, 0.1):
         job.load = load
-        job.last(SAMPLES * EVERY, **slow)
+        job.last(SAMPLES * SAMPLE_INTERVAL, **slow)
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
     assert sizes == [64 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
 
@@ -140,10 +145,10 @@ def test_smaller_slices_are_tried_again_less_and_less_often():
     load, now, waits = ProcessorLoad(), 0.0, []
     for _ in range(3):
         for _ in range(SAMPLES):
-            load.add_sample(1.0, MB, now := now + EVERY)
+            load.add_sample(1.0, MB, now := now + SAMPLE_INTERVAL)
         start = now
         while load.busy and now < start + 10 * RETRY_AFTER:
-            load.add_sample(0.1, MB, now := now + EVERY)
+            load.add_sample(0.1, MB, now := now + SAMPLE_INTERVAL)
         waits.append(round((now - start) / RETRY_AFTER))
     assert waits == [1, 2, 4]
 
@@ -152,7 +157,7 @@ def test_slices_stop_growing_once_processors_have_idle_time():
     job, sizes = Job(auto_slices=True), []
     for load in (0.5, 1.0, 0.8, 0.8):
         job.load = load
-        job.last(SAMPLES * EVERY, **dict.fromkeys("abcxy", 20 * MB))
+        job.last(SAMPLES * SAMPLE_INTERVAL, **dict.fromkeys("abcxy", 20 * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
     assert sizes == [64 << 10, 128 << 10, 128 << 10, 128 << 10]
 
@@ -163,5 +168,5 @@ def test_slices_grow_again_only_if_that_has_raised_the_rate(rate, limit):
     load.add_sample(1.0, 100 * MB, 0.0)
     load.restart(grown=True)
     for sample in range(1, SAMPLES):
-        load.add_sample(1.0, rate * MB, sample * EVERY)
+        load.add_sample(1.0, rate * MB, sample * SAMPLE_INTERVAL)
     assert load.limit_growth(1 << 20) == limit

@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.proto.control import Failed, Heartbeat, Pulse
 from gradsum.proto.plans import PlanAck, PlanMessage
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Action, Event, Received, Send
 from gradsum.scheduler.members.reachability import SILENT
 
@@ -40,7 +40,7 @@ class Living(Kept):
 
     def wait_for(self, seconds: float, beat: tuple[bytes, ...] = OTHERS) -> None:
         self.wait(seconds, beat=beat)
-        assert self.core.phase is Phase.RUNNING, self.logs("warning")
+        assert self.core.phase is JobPhase.RUNNING, self.logs("warning")
 
     def end(self) -> str:
         """Why the job has failed."""
@@ -172,7 +172,7 @@ def reports(cast: Living, seconds: float, silent: float) -> None:
 
 def test_workers_that_do_not_hear_a_busy_server_have_nobody_evicted(cast: Living) -> None:
     reports(cast, 30.0, 0.0)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     cast.beat(b"s1")
     for _ in range(2):  # the word of it is still on its way to them
         reports(cast, 1.0, 30.0)

@@ -39,7 +39,7 @@ from gradsum.proto.plans import (
     PlanAck,
     PlanMessage,
 )
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Received, Send, Tick
 
 from .cast import hello, spec
@@ -230,4 +230,4 @@ def test_f6_killed_at_any_event_it_loses_nothing(first: int) -> None:
         assert one.answers[5].keys == two.answers[5].keys
         used = [peer.welcome.incarnation for peer in world.peers if peer.welcome]
         assert len(set(used)) == 4
-        assert world.cast.core.phase is Phase.IDLE, seed
+        assert world.cast.core.phase is JobPhase.IDLE, seed

@@ -33,7 +33,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.limits import MAX_CONTROL
 from gradsum.proto.plans import AtFence, FenceAck, FetchPlan, PlanAck, PlanMessage, Replan
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Disconnected, Received, Send, Stop, Tick
 
 from .cast import Cast, digest, hello, spec
@@ -104,7 +104,7 @@ def test_silence_is_suspected_at_two_seconds_and_ends_at_the_lease() -> None:
     [warning] = cast.logs("warning")
     assert "no heartbeat from worker rank 1 (host:pid 101) for 2." in warning
     cast.wait(7.0, beat=others)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     cast.wait(1.0, beat=others)
     assert "no heartbeat for 10." in failure(cast, b"w0").message
 
@@ -115,7 +115,7 @@ def test_a_suspect_that_is_heard_of_again_is_none() -> None:
     cast.wait(9.0, beat=(b"w0", b"s0"))
     cast.beat(b"w1")
     cast.wait(9.0, beat=(b"w0", b"s0"))
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     assert len(cast.logs("warning")) == 2
 
 
@@ -126,7 +126,7 @@ def test_a_coordinator_that_was_stopped_itself_judges_nobody_before_it_has_liste
     cast.step(Tick())  # its I/O thread has just been woken, too: what came is not yet here
     cast.wait(0.2)
     cast.wait(9.0, beat=(b"w0", b"w1", b"s0"))
-    assert (cast.core.phase, cast.logs("warning")) == (Phase.RUNNING, [])
+    assert (cast.core.phase, cast.logs("warning")) == (JobPhase.RUNNING, [])
     cast.wait(11.0, beat=(b"w0", b"s0"))
     assert "rank 1 (host:pid 101) ended: no heartbeat for 10." in failure(cast, b"w0").message
 
@@ -175,7 +175,7 @@ def test_a_mismatch_reaches_every_rank_that_named_the_tensor_and_the_job_goes_on
     assert cast.last(b"w1", Failed) == asker, "asked again, told again"
     assert cast.register(b"w1", 6, spec("y", 4)) == (1,)
     assert cast.register(b"w0", 7, spec("y", 4)) == (1,)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 def test_different_sets_of_parameters_end_the_job_by_name() -> None:
@@ -187,7 +187,7 @@ def test_different_sets_of_parameters_end_the_job_by_name() -> None:
         error = failure(cast, peer)
         assert error.kind == "MismatchError"
         assert "rank 0 is missing 'c'; rank 1 is missing 'b'" in error.message
-    assert cast.core.phase is Phase.FAILED
+    assert cast.core.phase is JobPhase.FAILED
 
 
 def test_different_numbers_of_backward_passes_end_the_job() -> None:
@@ -213,7 +213,7 @@ def test_gathers_after_somebody_left_fail_and_joins_do_not() -> None:
     error = cast.last(b"w0", Failed)
     assert (error.req, error.kind, error.peer) == (2, "PeerLost", "worker 1")
     assert "join()" in error.hint
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 def test_e7_join_ends_when_all_have_joined_and_then_gathers_are_everybodys_again() -> None:
@@ -294,7 +294,7 @@ def test_messages_of_strangers_and_of_the_wrong_kind_are_junk() -> None:
     cast.send(b"s0", Gather(1, "t", 1, b""), Register(1, "", (spec("x"),)))
     assert len(cast.junk()) == 7
     assert cast.inbox == {}
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 def test_counters_that_are_too_large_or_too_deep_are_left_out_of_the_status() -> None:
@@ -392,7 +392,7 @@ def test_whatever_comes_the_coordinator_lives_and_all_it_sends_can_be_read(
                 data = CONTROL.encode(action.message)
                 assert type(CONTROL.decode(data)) is type(action.message)
     cast.step(Stop("SIGTERM"))
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     cast.send(b"new server", hello("server", 700))
     for rank, peer in enumerate((b"y0", b"y1")):
         cast.send(peer, hello("worker", rank, job="after", pid=800 + rank))

@@ -24,7 +24,7 @@ from gradsum.proto.plans import (
     PlanMessage,
     Replan,
 )
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 
 from .cast import Cast, spec
 
@@ -248,7 +248,7 @@ def test_replan_refuses_nonsense_and_jobs_that_do_not_run() -> None:
         cast.send(b"tuner", bad)
         assert cast.last(b"tuner", Failed).req == bad.req
     assert not cast.got(b"w0", Fence)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 def test_nothing_worth_packing_makes_no_fence() -> None:

@@ -22,7 +22,7 @@ from gradsum.proto.control import (
     Welcome,
 )
 from gradsum.proto.plans import PlanAck, PlanMessage
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 
 from .cast import Cast, digest, hello, spec
 
@@ -53,7 +53,7 @@ def test_plan_goes_to_servers_first_and_to_workers_without_tokens() -> None:
         (0, "tcp://127.0.0.1:5200", 0.5),
         (1, "tcp://127.0.0.1:5201", 0.5),
     ]
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 @pytest.mark.parametrize(("servers", "mebibytes"), [(1, 4), (2, 2), (4, 1), (9, 1)])
@@ -106,7 +106,7 @@ def test_register_gather_heartbeat_leave() -> None:
     cast.send(b"w0", Leave("done"))
     assert cast.last(b"s0", JobEnd) == JobEnd("job", False)
     assert cast.over() == [False]
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
 
 
 def test_next_job_gets_a_clean_table_and_higher_epoch_and_incarnations() -> None:
@@ -195,7 +195,7 @@ def test_a_request_that_comes_again_is_answered_again_and_executed_once() -> Non
     assert len(cast.got(b"s0", TableMessage)) == 1
     cast.register(b"w1", 1, spec("a", 2), group="opt0")
     assert cast.over() == []
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
 
 
 def test_a_job_may_take_what_its_servers_have_said_whatever_the_coordinator_has() -> None:

@@ -17,7 +17,7 @@ from gradsum.proto.control import (
     WindowReport,
 )
 from gradsum.proto.plans import AtFence, Fence, FenceAck, Go, PlanAck, PlanMessage
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS, SILENT
 
 from .cast import Cast, hello, spec
@@ -134,7 +134,7 @@ def ended(last: Leave | Abort) -> Cast:
 def test_who_is_started_again_when_its_job_is_over_is_let_go_and_opens_no_other() -> None:
     cast = ended(Leave("done"))
     cast.send(b"new", hello("worker", 1, pid=999, restart=1, launcher="B"))
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     assert cast.last(b"new", Welcome).late, "it hears what it would have heard in time"
     assert cast.last(b"new", Left) == Left(1)
     cast.clear()
@@ -147,7 +147,7 @@ def test_who_is_started_again_when_its_job_is_over_is_let_go_and_opens_no_other(
 def test_others_open_the_next_job_though_they_were_started_again() -> None:
     cast = ended(Leave("done"))
     cast.send(b"w0", hello("worker", 0, pid=997, restart=1, launcher="C"))
-    assert cast.core.phase is Phase.WAITING, "of a launcher that was not there"
+    assert cast.core.phase is JobPhase.WAITING, "of a launcher that was not there"
     cast.send(b"late", hello("worker", 1, pid=998, restart=1, launcher="A"))
     assert cast.got(b"late", Left), "and takes no place in a job that is not its own"
     cast.send(b"w1", hello("worker", 1, pid=999, launcher="B"))
@@ -161,7 +161,7 @@ def test_others_open_the_next_job_though_they_were_started_again() -> None:
 def test_a_job_that_failed_may_be_begun_anew_unless_somebody_had_left_it() -> None:
     cast = ended(Abort("MemoryError"))
     cast.send(b"w0", hello("worker", 0, pid=997, restart=1, launcher="A"))
-    assert cast.core.phase is Phase.WAITING
+    assert cast.core.phase is JobPhase.WAITING
     cast = started()
     cast.send(b"w0", Leave("done"))
     acknowledge(cast, b"s0", b"s1")
@@ -218,7 +218,7 @@ def test_e9_a_server_that_most_cannot_reach_goes_else_who_cannot_reach_it() -> N
     assert [place for place, *_ in plan.lost] == [0]
     beat(cast, b"w0", b"w2", **{SILENT: {"1": 10.5}})
     cast.wait(0.3, beat=(b"s1",))
-    assert cast.core.phase is not Phase.RUNNING or not cast.got(b"s1", Refusal)
+    assert cast.core.phase is not JobPhase.RUNNING or not cast.got(b"s1", Refusal)
 
 
 def test_e9_in_a_fixed_job_a_cut_ends_it_by_name() -> None:

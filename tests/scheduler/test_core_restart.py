@@ -36,8 +36,8 @@ from gradsum.proto.plans import (
     PlanMessage,
     Replan,
 )
-from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.members.events import Unkept
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.members.events import JournalStatus
 from gradsum.scheduler.members.reachability import LOOPS, SILENT
 from gradsum.scheduler.transfer.slice_size import START
 
@@ -55,7 +55,7 @@ def test_a_restarted_coordinator_goes_on_with_the_same_plan_and_everybody_stays(
     cast = running(workers=3, servers=2)
     plan = cast.durable.plan
     cast.restart()
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     cast.back(*cast.everybody)
     for peer in cast.server_peers:
         told = cast.last(peer, PlanMessage)
@@ -65,7 +65,7 @@ def test_a_restarted_coordinator_goes_on_with_the_same_plan_and_everybody_stays(
     cast.acknowledge()
     assert cast.last(b"w0", Go).plan == plan
     cast.wait(20.0, beat=cast.everybody)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     assert not any(cast.got(peer, Failed) or cast.got(peer, Refusal) for peer in cast.everybody)
 
 
@@ -102,7 +102,7 @@ def test_i2_e1_numbers_are_never_used_again() -> None:
     for peer in cast.worker_peers:
         cast.send(peer, Leave("done"))
     cast.restart()
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     cast.back(b"s0")
     for rank, peer in enumerate((b"x0", b"x1")):
         cast.send(peer, hello("worker", rank, pid=900 + rank))
@@ -117,7 +117,7 @@ def test_who_does_not_come_back_within_the_lease_is_lost_by_name(gone: bytes) ->
     others = tuple(peer for peer in cast.everybody if peer != gone)
     cast.back(*others)
     cast.wait(cast.config.lease - 0.5, beat=others)
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     cast.wait(1.0 + (gone == b"s0") * cast.config.replacement, beat=others)
     failed = cast.last(b"w0", Failed)
     assert failed.peer == {b"w1": "worker 1", b"s0": "server 0"}[gone]
@@ -141,7 +141,7 @@ def test_members_that_wait_for_others_wait_on() -> None:
     cast.send(b"s0", hello("server", 0))
     cast.send(b"w0", hello("worker", 0))
     cast.restart()
-    assert cast.core.phase is Phase.WAITING
+    assert cast.core.phase is JobPhase.WAITING
     cast.send(b"w1", hello("worker", 1))
     assert not cast.got(b"s0", PlanMessage), "nobody knows yet whether it lives"
     cast.back(b"s0", b"w0")
@@ -272,9 +272,9 @@ def test_a_failed_job_does_not_come_back() -> None:
     cast = running()
     cast.close(b"w1")
     cast.wait(1.0, beat=(b"s0", b"w0"))
-    assert cast.core.phase is Phase.FAILED
+    assert cast.core.phase is JobPhase.FAILED
     cast.restart()
-    assert cast.core.phase is Phase.IDLE
+    assert cast.core.phase is JobPhase.IDLE
     cast.back(b"s0", b"w0")
     assert "does not know this process" in cast.last(b"w0", Refusal).message
 
@@ -282,7 +282,7 @@ def test_a_failed_job_does_not_come_back() -> None:
 def test_i1_new_names_are_refused_while_the_journal_fails_and_old_ones_are_not() -> None:
     cast = running()
     cast.register(b"w0", 1, spec("a", 2))
-    cast.step(Unkept("No space left on device"))
+    cast.step(JournalStatus("No space left on device"))
     assert cast.register(b"w1", 1, spec("a", 2)) == (0,)
     cast.send(b"w0", Register(2, "", (spec("a", 2), spec("b", 2), spec("c", 2))))
     failed = cast.last(b"w0", Failed)
@@ -291,7 +291,7 @@ def test_i1_new_names_are_refused_while_the_journal_fails_and_old_ones_are_not()
     assert "No space left on device" in failed.message
     cast.send(b"operator", StatusQuery(1))
     assert cast.last(b"operator", StatusReply).status["unkept"] == "No space left on device"
-    cast.step(Unkept(""))
+    cast.step(JournalStatus(""))
     assert cast.register(b"w0", 3, spec("b", 2)) == (1,)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from gradsum.proto.control import Heartbeat, StatusQuery, StatusReply
 from gradsum.proto.plans import AtFence, Fence, FenceAck, Go, PlanMessage
-from gradsum.scheduler.members.events import Learnt
+from gradsum.scheduler.members.events import SaveTuning
 from gradsum.scheduler.tuning.tune_record import TuneRecord, fingerprint
 from gradsum.scheduler.tuning.tuner import Setting
 
@@ -66,7 +66,7 @@ class Job:
         self.plans.append(self.cast.pass_fence(self.step))
         self.step = fence.step
         self.clock += 5.0  # whatever they do there is no step time
-        self.told += [a.record for a in self.cast.actions if isinstance(a, Learnt)]
+        self.told += [a.record for a in self.cast.actions if isinstance(a, SaveTuning)]
         self.cast.clear()
         self.beat()
 
@@ -94,7 +94,7 @@ def test_a_tuned_job_changes_its_plan_by_epochs_until_it_has_settled() -> None:
 def test_what_was_found_is_told_once_with_the_jobs_fingerprint() -> None:
     job = Job(**CONFIG)
     job.run(210)
-    told = job.told + [a.record for a in job.cast.actions if isinstance(a, Learnt)]
+    told = job.told + [a.record for a in job.cast.actions if isinstance(a, SaveTuning)]
     assert [(it.fingerprint, it.setting, it.state) for it in told] == [
         (KEY, job.setting, "settled")
     ]

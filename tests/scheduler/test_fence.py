@@ -23,7 +23,7 @@ def table() -> Table:
 def opened(*steps: int) -> Fences:
     fences = Fences()
     for step in steps:
-        fences.seen(step)
+        fences.record_step(step)
     fences.request(Change(slice_bytes=4096))
     assert fences.open(3) is not None
     return fences
@@ -67,18 +67,18 @@ def test_a_refusal_gives_a_new_number_and_a_later_step_and_forgets_all_answers()
     assert fences.ack(1, FenceAck(1, False, 8)) is None, "an old refusal"
     fences.arrive(0, AtFence(1, {}))
     fences.arrive(1, AtFence(2, {}))
-    assert fences.aim({0, 1}, Table(), ()) is None, "rank 0 was at the old fence"
+    assert fences.compute_target({0, 1}, Table(), ()) is None, "rank 0 was at the old fence"
     fences.arrive(0, AtFence(2, {}))
-    assert fences.aim({0, 1}, Table(), ()) == Consume(2, {})
+    assert fences.compute_target({0, 1}, Table(), ()) == Consume(2, {})
 
 
 def test_complete_needs_every_active_rank_and_at_least_one() -> None:
     fences = opened(0)
     fences.ack(0, FenceAck(1, True, 0))
-    assert fences.aim({0}, Table(), ()) is None
+    assert fences.compute_target({0}, Table(), ()) is None
     fences.arrive(0, AtFence(1, {}))
-    assert fences.aim(set(), Table(), ()) is None
-    assert fences.aim({0}, Table(), ()) == Consume(1, {})
+    assert fences.compute_target(set(), Table(), ()) is None
+    assert fences.compute_target({0}, Table(), ()) == Consume(1, {})
     assert not fences.complete({0})
     fences.consumed(0, Consumed(1))
     assert fences.complete({0})
@@ -95,10 +95,10 @@ def come(fences: Fences, rank: int, versions: dict[int, int]) -> None:
 def test_e1_the_target_is_what_all_ranks_have_submitted(table: Table) -> None:
     fences = opened(0)
     come(fences, 0, {0: 7, 1: 3})
-    assert fences.aim({0, 1}, table, ()) is None, "rank 1 is not there"
+    assert fences.compute_target({0, 1}, table, ()) is None, "rank 1 is not there"
     come(fences, 1, {0: 8, 2: 9})
-    assert fences.aim({0, 1}, table, ((1, 2),)) == Consume(1, {0: 7, 1: 2, 2: 5})
-    assert fences.aim({0, 1}, table, ()) is None, "said once"
+    assert fences.compute_target({0, 1}, table, ((1, 2),)) == Consume(1, {0: 7, 1: 2, 2: 5})
+    assert fences.compute_target({0, 1}, table, ()) is None, "said once"
     assert fences.arrive(1, AtFence(1, {0: 9})) == Consume(1, {0: 7, 1: 2, 2: 5}), "it was lost"
     fences.consumed(0, Consumed(1))
     fences.consumed(1, Consumed(9))
@@ -113,11 +113,11 @@ def test_abort_before_the_commit_only() -> None:
     fences = opened(0)
     fences.request(Change(pack_bytes=1))
     assert fences.abort() == 1
-    assert fences.given_up == Fence(1, 3, 1)
+    assert fences.abandoned == Fence(1, 3, 1)
     assert fences.open(3) is None, "what waited is given up too"
     fences.request(Change())
     assert fences.open(3) == Fence(2, 3, 1), "numbers are never used again"
-    assert fences.given_up is None
+    assert fences.abandoned is None
     fences.commit()
     assert fences.abort() == 0
     assert fences.current == Fence(2, 3, 1)
@@ -126,12 +126,12 @@ def test_abort_before_the_commit_only() -> None:
 
 def test_a_rank_that_missed_the_fence_is_told_again() -> None:
     fences = opened(0)
-    assert fences.unheard(0, 0) == Fence(1, 3, 1)
+    assert fences.fence_to_resend(0, 0) == Fence(1, 3, 1)
     fences.ack(0, FenceAck(1, True, 0))
-    assert fences.unheard(0, 0) is None
-    assert fences.unheard(0, 1) == Fence(1, 3, 1), "it is there, yet we have not heard so"
+    assert fences.fence_to_resend(0, 0) is None
+    assert fences.fence_to_resend(0, 1) == Fence(1, 3, 1), "it is there, yet we have not heard so"
     fences.arrive(0, AtFence(1, {}))
-    assert fences.unheard(0, 2) is None
+    assert fences.fence_to_resend(0, 2) is None
 
 
 def test_ranks_at_a_fence_wait_for_the_others_a_limited_time() -> None:
@@ -153,7 +153,7 @@ def test_ranks_at_a_fence_wait_for_the_others_a_limited_time() -> None:
 def test_nonsense_steps_do_not_move_the_fence() -> None:
     fences = Fences()
     for step in (-5, 1 << 63, (1 << 64) - 1):
-        fences.seen(step)
+        fences.record_step(step)
     fences.request(Change())
     assert fences.open(1) == Fence(1, 1, 1)
 
@@ -165,4 +165,4 @@ def test_a_tensor_of_some_ranks_is_consumed_as_far_as_these_have_begun_it() -> N
     fences = opened()
     for rank, versions in enumerate(({0: 5, 1: 9}, {0: 6}, {0: 5, 1: 8})):
         fences.arrive(rank, AtFence(1, versions))
-    assert fences.aim({0, 1, 2}, table, ((2, 7),)) == Consume(1, {0: 5, 1: 8, 2: 7})
+    assert fences.compute_target({0, 1, 2}, table, ((2, 7),)) == Consume(1, {0: 5, 1: 8, 2: 7})

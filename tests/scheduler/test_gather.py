@@ -55,7 +55,7 @@ def test_a_rank_that_left_fails_the_gather_and_is_named() -> None:
     gathers = Gathers()
     gathers.add(0, value(0), {0, 1, 2}, NOBODY)
     gathers.add(2, value(2), {0, 1, 2}, NOBODY)
-    letters = gathers.settle({0, 2}, {1})
+    letters = gathers.complete_pending({0, 2}, {1})
     assert [rank for rank, _ in letters] == [0, 2]
     failure = letters[0][1]
     assert isinstance(failure, Failed)
@@ -69,7 +69,7 @@ def test_a_rank_that_left_fails_the_gather_and_is_named() -> None:
 def test_a_rank_that_sent_and_left_is_counted() -> None:
     gathers = Gathers()
     gathers.add(1, value(1), {0, 1}, NOBODY)
-    assert gathers.settle({0}, {1}) == []
+    assert gathers.complete_pending({0}, {1}) == []
     letters = gathers.add(0, value(0), {0}, {1})
     assert (0, Gathered(10, {0: b"v0.1", 1: b"v1.1"})) in letters
 
@@ -77,7 +77,7 @@ def test_a_rank_that_sent_and_left_is_counted() -> None:
 def test_ranks_that_joined_are_left_out() -> None:
     gathers = Gathers()
     gathers.add(0, value(0), {0, 1}, NOBODY)
-    assert gathers.settle({0}, NOBODY) == [(0, Gathered(10, {0: b"v0.1"}))]
+    assert gathers.complete_pending({0}, NOBODY) == [(0, Gathered(10, {0: b"v0.1"}))]
 
 
 def test_values_beyond_the_limits_fail_for_those_who_sent_them() -> None:
@@ -123,13 +123,13 @@ def test_any_arrival_order_with_repeats_gives_each_rank_the_same(
 def test_joins_name_the_last_to_join() -> None:
     joins = Joins()
     joins.add(2, 7)
-    assert joins.settle({0, 1}) == []
+    assert joins.complete_pending({0, 1}) == []
     joins.add(0, 8)
     joins.add(2, 7)
-    assert joins.settle({1}) == []
+    assert joins.complete_pending({1}) == []
     joins.add(1, 9)
     last = {1: b"last"}
-    assert joins.settle(NOBODY) == [
+    assert joins.complete_pending(NOBODY) == [
         (2, Gathered(7, last)),
         (0, Gathered(8, last)),
         (1, Gathered(9, last)),

@@ -28,7 +28,7 @@ def table() -> Table:
 def test_nothing_is_known_before_all_have_reported(table: Table) -> None:
     windows = HookReports(table)
     assert windows.add(1, WindowReport("opt0", {0: 1}, (0,))) is None
-    assert windows.settle({0, 1}) == []
+    assert windows.merge_complete({0, 1}) == []
     assert windows.order == ()
 
 
@@ -36,8 +36,8 @@ def test_none_against_some_is_legal_and_merged(table: Table) -> None:
     windows = HookReports(table)
     windows.add(0, WindowReport("opt0", {0: 2, 1: 0}, (0,)))
     windows.add(1, WindowReport("opt0", {1: 2, 2: 0}, (1,)))
-    assert windows.settle({0, 1}) == [Firings("opt0", {0: 2, 1: 2, 2: 0})]
-    assert windows.settle({0, 1}) == []
+    assert windows.merge_complete({0, 1}) == [Firings("opt0", {0: 2, 1: 2, 2: 0})]
+    assert windows.merge_complete({0, 1}) == []
     again = windows.add(1, WindowReport("opt0", {1: 2, 2: 0}, (1,)))
     assert again == Firings("opt0", {0: 2, 1: 2, 2: 0})
 
@@ -47,7 +47,7 @@ def test_two_different_counts_are_an_error_with_the_numbers_of_each_rank(table: 
     windows.add(0, WindowReport("opt0", {0: 2, 1: 1}, (0, 1)))
     windows.add(1, WindowReport("opt0", {0: 2, 1: 3}, (0, 1)))
     windows.add(2, WindowReport("opt0", {0: 2, 1: 0}, (0, 1)))
-    [error] = windows.settle({0, 1, 2})
+    [error] = windows.merge_complete({0, 1, 2})
     assert isinstance(error, MismatchError)
     assert error.tensor == "b"
     assert "1 on rank 0, 3 on rank 1, 0 on rank 2" in error.message
@@ -58,7 +58,7 @@ def test_order_is_the_lowest_ranks_then_missing_keys_and_never_unpacked_ones(tab
     windows = HookReports(table)
     windows.add(2, WindowReport("opt0", {0: 1, 2: 1}, (0, 2)))
     windows.add(1, WindowReport("opt0", {3: 1, 2: 1, 4: 1}, (3, 4, 2, 3)))
-    windows.settle({1, 2})
+    windows.merge_complete({1, 2})
     assert windows.order == (3, 2, 0, 1)
 
 
@@ -68,18 +68,18 @@ def test_orders_of_groups_follow_one_another_as_they_complete() -> None:
     windows.add(0, WindowReport("opt0", {0: 1}, (0,)))
     windows.add(0, WindowReport("opt1", {1: 1, 2: 1}, (2, 1)))
     windows.add(1, WindowReport("opt1", {1: 1, 2: 1}, (1, 2)))
-    windows.settle({0, 1})
+    windows.merge_complete({0, 1})
     assert list(windows.order) == [2, 1]
     windows.add(1, WindowReport("opt0", {0: 1}, (0,)))
-    windows.settle({0, 1})
+    windows.merge_complete({0, 1})
     assert list(windows.order) == [2, 1, 0]
 
 
 def test_a_rank_that_goes_is_waited_for_no_longer(table: Table) -> None:
     windows = HookReports(table)
     windows.add(0, WindowReport("opt0", {0: 1}, (0,)))
-    assert windows.settle({0, 1}) == []
-    assert windows.settle({0}) == [Firings("opt0", {0: 1})]
+    assert windows.merge_complete({0, 1}) == []
+    assert windows.merge_complete({0}) == [Firings("opt0", {0: 1})]
 
 
 def test_reports_with_unknown_keys_are_recognised(table: Table) -> None:

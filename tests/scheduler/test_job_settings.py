@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gradsum.scheduler.members.job_settings import BEATS, Config
+from gradsum.scheduler.members.job_settings import HEARTBEATS_PER_SECOND, Config
 
 
 def times(**given: float) -> tuple[float, float, float]:
@@ -14,7 +14,7 @@ def times(**given: float) -> tuple[float, float, float]:
 
 def test_members_of_large_jobs_beat_less_often_and_are_suspected_later() -> None:
     assert times(workers=4, servers=4) == (0.5, 2.0, 0.25)
-    assert times(workers=1_150, servers=50) == (1_200 / BEATS, 4.0, 1.0)
+    assert times(workers=1_150, servers=50) == (1_200 / HEARTBEATS_PER_SECOND, 4.0, 1.0)
     assert times(workers=5_000, servers=500) == pytest.approx((10 / 3, 20 / 3, 5 / 3))
 
 

@@ -30,7 +30,7 @@ def lived() -> Kept:
 def state_of(records: Any) -> DurableState:
     durable = DurableState()
     for record in records:
-        durable.take(record)
+        durable.apply(record)
     return durable
 
 
@@ -91,7 +91,7 @@ def test_a_record_of_another_release_is_refused_with_its_place() -> None:
 
 def test_a_compacted_journal_gives_the_same_state() -> None:
     durable = lived().durable
-    durable.take(Service("c0ffee", 2, 2, "pid 1"))
+    durable.apply(Service("c0ffee", 2, 2, "pid 1"))
     again = state_of(read(HEAD + frame(durable.records())).records)
     assert again == durable
     assert list(again.seats) == list(durable.seats), "the order of joining"

@@ -14,8 +14,12 @@ from gradsum.errors import ConfigError
 from gradsum.proto.control import Failed, Leave, Register, StatusQuery, StatusReply
 from gradsum.proto.plans import Go
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.journaled_core import JournaledCore, id_of, require_same
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.journaled_core import (
+    JournaledCore,
+    read_coordinator_id,
+    require_same_size,
+)
 from gradsum.scheduler.journal import file
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.events import Action, Event
@@ -34,8 +38,8 @@ class OnDisk(Cast):
     def open(self) -> None:
         """A coordinator process on this journal starts."""
         self.file = JournalFile(self.path)
-        require_same(self.file.durable, self.config)
-        name = id_of(self.file) or "c0ffee"
+        require_same_size(self.file.durable, self.config)
+        name = read_coordinator_id(self.file) or "c0ffee"
         self.core = CoordinatorCore(self.config, name, lambda: os.urandom(16))
         self.scribe = JournaledCore(self.core, self.file, "pid 77 on node-3", self.now)
 
@@ -80,7 +84,7 @@ def test_a_job_goes_on_from_the_file(tmp_path: Path) -> None:
     cast.start()
     assert cast.register(b"w0", 1, spec("a", 2)) == (0,)
     cast.restart()
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     assert cast.core.name == "c0ffee"
     cast.wait(1.0, beat=cast.everybody)
     cast.acknowledge()
@@ -188,7 +192,7 @@ def test_an_idle_service_may_change_its_numbers(tmp_path: Path) -> None:
     cast.file.close()
     other = OnDisk(cast.path, workers=1, servers=1)
     other.start()
-    assert other.core.phase is Phase.RUNNING
+    assert other.core.phase is JobPhase.RUNNING
 
 
 def test_a_file_that_is_no_journal_is_named(tmp_path: Path) -> None:

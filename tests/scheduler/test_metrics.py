@@ -146,12 +146,12 @@ def test_the_lost_members_of_several_jobs_are_counted_once_and_for_good() -> Non
         house.run(job)
     view = ServiceView(house.core)
     house.wait(60.0, beat=(b"a0", b"b0", b"b1", b"s0", b"s1"))
-    found = scrape(*view.pictures(1000))
+    found = scrape(*view.snapshots(1000))
     assert found["gradsum_evictions_total", "role=worker"] == 1
     assert [found["gradsum_workers", f"job_name={job}"] for job in "ab"] == [1, 2]
     house.send(b"a0", Leave("shutdown"))
     assert [core.status()["job"] for core in view.cores] == ["b"]
-    assert scrape(*view.pictures(1000))["gradsum_evictions_total", "role=worker"] == 1
+    assert scrape(*view.snapshots(1000))["gradsum_evictions_total", "role=worker"] == 1
 
 
 def test_names_of_jobs_are_escaped() -> None:

@@ -59,7 +59,7 @@ class Recorded(Cast):
 
     def step(self, event: Event) -> list[Action]:
         actions = super().step(event)
-        recorder.saw(self.flight, self.core, event, actions)
+        recorder.record_step(self.flight, self.core, event, actions)
         return actions
 
 
@@ -77,7 +77,7 @@ def test_decisions_are_kept_and_neither_tokens_nor_chatter(tmp_path: Path) -> No
         )
     assert len(cast.flight._events) == before
     cast.send(b"w0", Gather(7, "barrier", 1, b"secret value"))
-    cast.flight.write("why", None, lambda: recorder.picture(cast.core), str)
+    cast.flight.write("why", None, lambda: recorder.snapshot(cast.core), str)
     (path,) = tmp_path.iterdir()
     text = path.read_text()
     head, *events = map(json.loads, text.splitlines())

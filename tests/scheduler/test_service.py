@@ -29,7 +29,7 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import PlanMessage, Replan
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.rate_limits import BURST, RATE, ConnectionLimits
 from gradsum.scheduler.members.admission import require_role
 from gradsum.scheduler.members.events import Stop
@@ -302,7 +302,7 @@ def test_a_worker_that_begins_the_next_job_of_this_name_waits_for_the_end() -> N
     assert not house.got(b"n0", Welcome)
     house.send(b"a1", Leave("done"))
     assert house.got(b"n0", Welcome)
-    assert [slot.core.phase for slot in house.core.active] == [Phase.RUNNING, Phase.WAITING]
+    assert [slot.core.phase for slot in house.core.active] == [JobPhase.RUNNING, JobPhase.WAITING]
 
 
 def test_a_relay_waits_for_its_job() -> None:
@@ -319,7 +319,7 @@ def test_a_signal_ends_all_jobs() -> None:
     house = busy()
     house.step(Stop("SIGINT"))
     assert [bool(house.got(peer, Failed)) for peer in (b"a0", b"b0")] == [True, True]
-    assert house.core.phase is Phase.IDLE
+    assert house.core.phase is JobPhase.IDLE
 
 
 def test_every_job_has_a_journal_and_is_resumed(tmp_path: Path) -> None:

@@ -7,19 +7,27 @@ import re
 from gradsum.proto.control import Register
 from gradsum.scheduler.coordinator.status import TensorList
 from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.step_history import KEPT, Pace, Point, StepHistory
+from gradsum.scheduler.monitoring.step_history import MAX_POINTS, Point, StepHistory, WorkerTiming
 
 from .cast import Cast, spec
 
 
 def test_a_point_has_the_usual_and_the_slowest_worker_and_the_part_that_is_waiting() -> None:
     history = StepHistory()
-    history.take([Pace(0, 0, 0.0, 0.0, 9.0)], 9.0)
-    assert history.picture() == []
-    first = [Pace(0, 5, 0.2, 1.0, 7.0), Pace(1, 5, 0.4, 2.0, 7.5), Pace(2, 4, 0.3, 0.0, 7.0)]
-    history.take(first, 10.0)
-    then = [Pace(0, 9, 0.2, 1.5, 8.0), Pace(1, 9, 0.4, 2.05, 8.0), Pace(3, 8, 0.3, 9.0, 8.0)]
-    history.take(then, 11.0)
+    history.add_sample([WorkerTiming(0, 0, 0.0, 0.0, 9.0)], 9.0)
+    assert history.snapshot() == []
+    first = [
+        WorkerTiming(0, 5, 0.2, 1.0, 7.0),
+        WorkerTiming(1, 5, 0.4, 2.0, 7.5),
+        WorkerTiming(2, 4, 0.3, 0.0, 7.0),
+    ]
+    history.add_sample(first, 10.0)
+    then = [
+        WorkerTiming(0, 9, 0.2, 1.5, 8.0),
+        WorkerTiming(1, 9, 0.4, 2.05, 8.0),
+        WorkerTiming(3, 8, 0.3, 9.0, 8.0),
+    ]
+    history.add_sample(then, 11.0)
     before, second = history.points
     assert before == Point(10.0, 5, 0.3, 0.4, None)
     assert second[:4] == (11.0, 9, 0.3, 0.4)
@@ -29,27 +37,27 @@ def test_a_point_has_the_usual_and_the_slowest_worker_and_the_part_that_is_waiti
 
 def test_a_worker_that_was_replaced_begins_anew_and_old_points_go() -> None:
     history = StepHistory()
-    for second in range(KEPT + 5):
-        history.take([Pace(0, second, 0.1, 500.0 - second, second)], float(second))
-    assert len(history.points) == KEPT
+    for second in range(MAX_POINTS + 5):
+        history.add_sample([WorkerTiming(0, second, 0.1, 500.0 - second, second)], float(second))
+    assert len(history.points) == MAX_POINTS
     assert history.points[-1].waiting is None
 
 
 def test_the_largest_tensors_come_first() -> None:
     cast, tensors = Cast(pack_bytes=1000, slice_bytes=1 << 20), TensorList()
-    assert tensors.look(cast.core.job) == []
+    assert tensors.get_rows(cast.core.job) == []
     cast.start()
     names = [spec("small", 10, pack="opt"), spec("large", 1 << 20), spec("other", 11, pack="opt")]
     for rank in (b"w0", b"w1"):
         cast.send(rank, Register(1, "", tuple(names), True))
-    rows = tensors.look(cast.core.job)
+    rows = tensors.get_rows(cast.core.job)
     assert [(row["name"], row["bytes"], row["slices"]) for row in rows] == [
         ("large", 4 << 20, 4),
         ("other", 44, 1),
         ("small", 40, 1),
     ]
     assert rows[0]["type"] == "float32[1048576]"
-    assert tensors.look(cast.core.job) is rows, "made once"
+    assert tensors.get_rows(cast.core.job) is rows, "made once"
 
 
 def test_the_page_loads_nothing_from_elsewhere() -> None:

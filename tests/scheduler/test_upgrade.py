@@ -2,7 +2,7 @@
 
 from gradsum.proto.control import Leave, Refusal, Waiting, Welcome
 from gradsum.proto.limits import UPGRADE
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.journal.encoding import frame
 
 from .cast import hello
@@ -29,7 +29,7 @@ def test_the_old_job_finishes_alone_and_its_server_is_refused_afterwards():
     cast.acknowledge()
     greet(cast)
     cast.wait(5.0, beat=(b"s0", b"w0"))
-    assert cast.core.phase is Phase.RUNNING
+    assert cast.core.phase is JobPhase.RUNNING
     refusal = cast.last(b"new worker", Refusal)
     assert "speaks protocol version 1" in refusal.message and refusal.hint == UPGRADE
     assert "speaks protocol version 1" in cast.last(b"new server", Waiting).text

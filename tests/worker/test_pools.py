@@ -25,7 +25,9 @@ class Job:
             incarnation = 1
 
             def register(self, specs, group="", pool=("", 0)):
-                job.journal.append(job.registry.foresee(self, Register(0, "", specs, True, pool)))
+                job.journal.append(
+                    job.registry.preview_registration(self, Register(0, "", specs, True, pool))
+                )
                 result = job.registry.register(self.rank, group, specs, True, pool)
                 if isinstance(result, Rejected):
                     raise result.error

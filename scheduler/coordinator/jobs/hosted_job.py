@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from gradsum.errors import ConfigError
 from gradsum.proto.control import Dump
 from gradsum.scheduler.coordinator.core import CoordinatorCore
-from gradsum.scheduler.coordinator.job_phases import Phase
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.journaled_core import JournaledCore
 from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.durable_state import DurableState, Service
@@ -33,17 +33,17 @@ from gradsum.scheduler.members.member import WORKER
 
 Step = Callable[[Event, float], list[Action]]
 
-REST: Final = 1.0  # seconds until a core that raised gets its next Tick
+ERROR_BACKOFF: Final = 1.0  # seconds until a core that raised gets its next Tick
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. This is the cleanup callback of a job without a journal."""
 
 
 @dataclass(slots=True, eq=False)
-class Slot:
+class HostedJob:
     """A job in a multi-job service.
 
     ``step`` passes an event to its core, through the journal if there is one. ``close`` releases
@@ -53,12 +53,14 @@ class Slot:
     job: str
     core: CoordinatorCore
     step: Step
-    close: Callable[[], None] = _nothing
-    drop: Callable[[], None] = _nothing
-    peers: dict[bytes, str] = field(default_factory=dict)  # roles, by routing id
-    pulses: set[bytes] = field(default_factory=set)  # routing ids of pulse connections
+    close: Callable[[], None] = _noop
+    drop: Callable[[], None] = _noop
+    peers: dict[bytes, str] = field(default_factory=dict)  # roles, by routing ID
+    pulses: set[bytes] = field(default_factory=set)  # routing IDs of pulse connections
     over: bool = False  # finished: the core only replies to remaining workers
-    rest: float = 0.0  # no Tick before this time, so that a faulty core cannot starve others
+    backoff_until: float = (
+        0.0  # no Tick before this time, so that a faulty core cannot starve others
+    )
     run: str = ""  # the job's run ID
 
     def take(self, event: Event, now: float) -> list[Action]:
@@ -66,7 +68,7 @@ class Slot:
         try:
             return self.step(event, now)
         except Exception:
-            self.rest = now + REST
+            self.backoff_until = now + ERROR_BACKOFF
             what = type(event.message if isinstance(event, Received) else event).__name__
             text = f"job {self.job!r}: {what} was skipped; this is a bug in gradsum, please report"
             return [
@@ -78,12 +80,12 @@ class Slot:
     def deadline(self) -> float:
         """The time of the job's next Tick, or infinity if none is scheduled."""
         due = None if self.over else self.core.next_deadline()
-        return math.inf if due is None else max(due, self.rest)
+        return math.inf if due is None else max(due, self.backoff_until)
 
     @property
-    def lacking(self) -> int:
+    def missing_servers(self) -> int:
         """How many servers the job still needs."""
-        if self.over or self.core.phase in (Phase.IDLE, Phase.FAILED):
+        if self.over or self.core.phase in (JobPhase.IDLE, JobPhase.FAILED):
             return 0
         return max(0, self.core.config.servers - len(self.core.members.servers))
 
@@ -92,12 +94,12 @@ class Slot:
         """The IDs of the agents (``gradsum server --jobs``) that started this job's servers."""
         return {server.hello.launcher for server in self.core.members.servers.values()} - {""}
 
-    def others(self) -> Iterator[bytes]:
+    def server_peers(self) -> Iterator[bytes]:
         """Yield the routing IDs of the job's servers and relays."""
         yield from [peer for peer, role in self.peers.items() if role != WORKER]
 
 
-class SlotMaker(NamedTuple):
+class JobFactory(NamedTuple):
     """Creates and resumes the jobs of a multi-job service.
 
     Attributes:
@@ -116,19 +118,19 @@ class SlotMaker(NamedTuple):
     evicted: dict[str, int] | None = None
     shares: Sequence[tuple[str, float]] = ()
 
-    def begin(self, job: str, workers: int, now: float) -> Slot:
+    def begin(self, job: str, workers: int, now: float) -> HostedJob:
         """Create a new job.
 
         Raise ConfigError if it has too many workers or its journal cannot be written.
         """
         config = self._config(job, workers)
         if self.journal is None:
-            return self._slot(job, config, None, now)
+            return self._create(job, config, None, now)
         path = self.journal.with_name(f"{self.journal.name}.{_hash(job)}")
         path.unlink(missing_ok=True)
-        return self._slot(job, config, path, now)
+        return self._create(job, config, path, now)
 
-    def resume(self, now: float) -> Iterator[Slot]:
+    def resume(self, now: float) -> Iterator[HostedJob]:
         """Yield the jobs found in the journals, logging and skipping corrupt files."""
         if self.journal is None:
             return
@@ -147,25 +149,25 @@ class SlotMaker(NamedTuple):
                 continue
             config = replace(self._config(job, service.workers), servers=service.servers)
             _LOG.info("job %r is resumed", job)
-            yield self._slot(job, config, path, now, file)
+            yield self._create(job, config, path, now, file)
 
     def _config(self, job: str, workers: int) -> Config:
         fitting = (share for pattern, share in self.shares if fnmatchcase(job, pattern))
         return replace(self.configure(workers), one_job=True, share=next(fitting, 1.0))
 
-    def _slot(
+    def _create(
         self,
         job: str,
         config: Config,
         path: Path | None,
         now: float,
         file: JournalFile | None = None,
-    ) -> Slot:
+    ) -> HostedJob:
         core = CoordinatorCore(config, self.name, self.make_token)
         if self.evicted is not None:
             core.members.evicted = self.evicted
         if path is None:
-            return Slot(job, core, core.step)
+            return HostedJob(job, core, core.step)
         journal = file or JournalFile(path)
 
         def drop() -> None:
@@ -173,10 +175,10 @@ class SlotMaker(NamedTuple):
             path.unlink(missing_ok=True)
 
         step = JournaledCore(core, journal, self.holder, now).step
-        return Slot(job, core, step, journal.close, drop, run=core.members.run)
+        return HostedJob(job, core, step, journal.close, drop, run=core.members.run)
 
 
-def adopt(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:
+def claim_journal(file: JournalFile, servers: int, holder: str, fresh: str, now: float) -> str:
     """Claim a journal for a multi-job service and return its ID (``fresh`` if it is new).
 
     Raise ConfigError if it holds a job of a single-job coordinator.
@@ -188,8 +190,8 @@ def adopt(file: JournalFile, servers: int, holder: str, fresh: str, now: float) 
             hint="start it without --jobs; or, to abandon that job, with another --journal",
         )
     name = durable.service.coordinator if durable.service else fresh
-    durable.take(Service(name, 0, servers, holder))
-    file.mend(now)
+    durable.apply(Service(name, 0, servers, holder))
+    file.compact_if_due(now)
     return name
 
 

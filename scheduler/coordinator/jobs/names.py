@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from gradsum.proto.control import Hello, Refusal
-from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
-from gradsum.scheduler.members.admission import comes_back
+from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
+from gradsum.scheduler.members.admission import is_late_restart
 from gradsum.scheduler.members.member import WORKER
 from gradsum.settings.runs import DEFAULT_JOB, make_id
 
@@ -29,7 +29,7 @@ def identify_run(hello: Hello) -> Hello:
     return hello
 
 
-def resolve_name(hello: Hello, jobs: Mapping[str, Slot]) -> str | None:
+def resolve_name(hello: Hello, jobs: Mapping[str, HostedJob]) -> str | None:
     """Return the name of the job that a process joins or begins, or None if that is ambiguous."""
     if not hello.unnamed:
         return hello.job
@@ -39,12 +39,12 @@ def resolve_name(hello: Hello, jobs: Mapping[str, Slot]) -> str | None:
     long = short + make_suffix(hello.run)
     own = [name for name in (short, long) if name in jobs and jobs[name].run == hello.run]
     for name in sorted(own, key=lambda name: jobs[name].over):
-        if not jobs[name].over or comes_back(jobs[name].core.members, hello):
+        if not jobs[name].over or is_late_restart(jobs[name].core.members, hello):
             return name
     return long if short in jobs and not jobs[short].over else short
 
 
-def _is_ambiguous(hello: Hello, jobs: Mapping[str, Slot]) -> bool:
+def _is_ambiguous(hello: Hello, jobs: Mapping[str, HostedJob]) -> bool:
     """Return whether a fallback name without a run ID may mean several jobs."""
     if hello.role != WORKER:  # a relay without a launcher serves whichever job has the name
         return hello.job == DEFAULT_JOB and bool(hello.launcher)

@@ -27,8 +27,8 @@ from gradsum.proto.control import (
     Waiting,
 )
 from gradsum.proto.plans import Replan
-from gradsum.scheduler.coordinator.job_phases import Phase
-from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
+from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.names import (
     NEEDS_NAME,
     identify_run,
@@ -36,32 +36,32 @@ from gradsum.scheduler.coordinator.jobs.names import (
     resolve_name,
 )
 from gradsum.scheduler.coordinator.jobs.service_limits import (
-    NAMES,
-    Terms,
-    mismatch,
+    UNIQUE_NAME_HINT,
+    ServiceLimits,
     refuse_name,
-    unknown,
+    refuse_world_size,
+    unknown_job_error,
 )
 from gradsum.scheduler.coordinator.jobs.service_status import overview
 from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
-from gradsum.scheduler.members.admission import comes_back, malformed
+from gradsum.scheduler.members.admission import is_late_restart, refuse_malformed
 from gradsum.scheduler.members.events import (
     Action,
+    ConnectionsRefused,
     Disconnected,
     Event,
-    Junk,
+    InvalidMessage,
     Log,
     Received,
     Send,
     Tick,
-    TurnedAway,
 )
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.member import SERVER, WORKER
 
-PULSE: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
-REMEMBERED: Final = 64  # finished jobs whose outcome can still be queried
-SURE: Final = 0.9
+PULSE_PREFIX: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
+MAX_FINISHED_JOBS: Final = 64  # finished jobs whose outcome can still be queried
+REFUSAL_DELAY: Final = 0.9
 """Seconds to delay a refusal in case a job is about to end. Hello is retried every second."""
 
 
@@ -74,38 +74,38 @@ class ServiceCore:
 
     def __init__(
         self,
-        terms: Terms,
+        terms: ServiceLimits,
         name: str,
-        begin: Callable[[str, int, float], Slot],
-        slots: Iterable[Slot] = (),
+        begin: Callable[[str, int, float], HostedJob],
+        slots: Iterable[HostedJob] = (),
     ) -> None:
         self.terms = terms
         self.name = name
         self._begin = begin
-        self._jobs = {slot.job: slot for slot in slots}
-        self._owners: dict[bytes, Slot] = {}
+        self._jobs = {hosted.job: hosted for hosted in slots}
+        self._owners: dict[bytes, HostedJob] = {}
         self._room = WaitingRoom()
         self._turned_away = 0
 
     @property
-    def active(self) -> list[Slot]:
+    def active(self) -> list[HostedJob]:
         """The unfinished jobs, oldest first."""
-        return [slot for slot in self._jobs.values() if not slot.over]
+        return [hosted for hosted in self._jobs.values() if not hosted.over]
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> JobPhase:
         """RUNNING if any job is active, else IDLE."""
-        return Phase.RUNNING if self.active else Phase.IDLE
+        return JobPhase.RUNNING if self.active else JobPhase.IDLE
 
     def who(self, peer: bytes) -> str:
         """Return "job: member" for this routing ID, or "" for an unknown process."""
-        slot = self._owners.get(peer)
-        name = slot.core.who(peer) if slot else ""
-        return f"{slot.job}: {name}" if slot and name else ""
+        hosted = self._owners.get(peer)
+        name = hosted.core.who(peer) if hosted else ""
+        return f"{hosted.job}: {name}" if hosted and name else ""
 
     def next_deadline(self) -> float | None:
         """Return when the next Tick is due, or None if none is scheduled."""
-        due = min((slot.deadline for slot in self.active), default=math.inf)
+        due = min((hosted.deadline for hosted in self.active), default=math.inf)
         return None if due == math.inf else due
 
     def status(self) -> dict[str, Any]:
@@ -120,64 +120,64 @@ class ServiceCore:
                 return list(self._received(peer, message, now))
             case Disconnected(peer):
                 self._room.leave(peer)
-                slot = self._owners.get(peer)
-                if slot is None:
+                hosted = self._owners.get(peer)
+                if hosted is None:
                     return []
                 self._unbind(peer)
-                return list(self._feed(slot, event, now))
-            case TurnedAway(connections):
+                return list(self._step_job(hosted, event, now))
+            case ConnectionsRefused(connections):
                 self._turned_away = connections
                 return []
             case Tick():  # one core at a time, so that a failure in one does not delay the others
-                late = min(self.active, key=lambda slot: slot.deadline, default=None)
-                return [] if late is None else list(self._feed(late, event, now))
-        return [action for slot in self.active for action in self._feed(slot, event, now)]
+                late = min(self.active, key=lambda hosted: hosted.deadline, default=None)
+                return [] if late is None else list(self._step_job(late, event, now))
+        return [action for hosted in self.active for action in self._step_job(hosted, event, now)]
 
     def _received(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
-        slot = self._owners.get(peer)
+        hosted = self._owners.get(peer)
         match message:
             case StatusQuery() | StopJob() | Replan():
-                yield from self._asked(peer, message, now)
+                yield from self._on_command(peer, message, now)
                 return
             case Pulse():
-                slot = next((each for each in self.active if peer in each.pulses), None)
-            case Hello() if slot is None or slot.over:
+                hosted = next((each for each in self.active if peer in each.pulses), None)
+            case Hello() if hosted is None or hosted.over:
                 self._unbind(peer)
-                yield from self._greet(peer, message, now)
+                yield from self._on_hello(peer, message, now)
                 return
-            case Heartbeat() if slot is None:
+            case Heartbeat() if hosted is None:
                 holders = (s for s in self.active if s.core.members.holds(message.token))
-                slot = next(holders, None)
-                if slot is None:
-                    yield self._unknown(peer)
+                hosted = next(holders, None)
+                if hosted is None:
+                    yield self._refuse_unknown(peer)
                     return
                 role = next(
-                    m.hello.role for m in slot.core.members.everyone() if m.token == message.token
+                    m.hello.role for m in hosted.core.members.everyone() if m.token == message.token
                 )
-                self._bind(slot, peer, role)
-        if slot is None and isinstance(message, Leave):
-            yield self._unknown(peer)  # its job is over
+                self._bind(hosted, peer, role)
+        if hosted is None and isinstance(message, Leave):
+            yield self._refuse_unknown(peer)  # its job is over
             return
-        if slot is None:
-            yield Junk(peer, f"{type(message).__name__} from an unknown process")
+        if hosted is None:
+            yield InvalidMessage(peer, f"{type(message).__name__} from an unknown process")
             return
         if isinstance(message, Hello):
-            message = self._own(slot, message)
-        yield from self._feed(slot, Received(peer, message), now)
+            message = self._scope_hello(hosted, message)
+        yield from self._step_job(hosted, Received(peer, message), now)
 
-    def _asked(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
+    def _on_command(self, peer: bytes, message: Any, now: float) -> Iterator[Action]:
         """Route a status, stop or replan request to its job, or reply on behalf of the service."""
-        active = {slot.job: slot for slot in self.active}
+        active = {hosted.job: hosted for hosted in self.active}
         if isinstance(message, Replan):
-            slot = next(iter(active.values())) if len(active) == 1 else None
+            hosted = next(iter(active.values())) if len(active) == 1 else None
             error = UsageError(
                 f"{len(active)} jobs are running",
                 hint="a plan can be changed only while exactly one job is running",
             )
         else:
-            slot, error = active.get(message.job), unknown(message.job)
-        if slot is not None:
-            yield from self._feed(slot, Received(peer, message), now)
+            hosted, error = active.get(message.job), unknown_job_error(message.job)
+        if hosted is not None:
+            yield from self._step_job(hosted, Received(peer, message), now)
         elif isinstance(message, StatusQuery) and not message.job:
             yield Send(peer, StatusReply(message.req, self.status()))
         else:
@@ -185,8 +185,8 @@ class ServiceCore:
 
     # -- processes that say hello --------------------------------------------------------------
 
-    def _greet(self, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
-        refusal = malformed(hello) or (None if hello.role == SERVER else refuse_name(hello))
+    def _on_hello(self, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
+        refusal = refuse_malformed(hello) or (None if hello.role == SERVER else refuse_name(hello))
         if refusal is not None:
             yield from self._refuse(peer, hello, refusal)
             return
@@ -195,48 +195,48 @@ class ServiceCore:
         if name is None and hello.role == WORKER:
             yield from self._refuse(peer, hello, NEEDS_NAME)
             return
-        guest = self._room.enter(peer, hello, now)
-        if guest is None:
+        entry = self._room.enter(peer, hello, now)
+        if entry is None:
             yield Send(peer, Refusal("too many processes are waiting for a job", "try later"))
             return
         if hello.role == SERVER:  # the reply tells the server that this is a multi-job service
             yield Send(peer, Waiting("this server waits for a job"))
             for needy in self.active:
-                yield from self._supply(needy, now)
+                yield from self._assign_servers(needy, now)
             return
         if name is None:  # a relay: its launcher ends it once the workers have been refused
             yield Send(peer, Waiting(NEEDS_NAME.message))
             return
         hello = hello._replace(job=name)
-        slot = self._slot_for(hello)
+        hosted = self._find_job(hello)
         late = hello.rank is None and hello.world is None and self.terms.elastic
-        if slot is None and (hello.role != WORKER or late):
+        if hosted is None and (hello.role != WORKER or late):
             text = f"job {hello.job!r} is not running yet; this {hello.role} waits for it"
             yield Send(peer, Waiting(text))
             return
-        doubt = self._doubt(slot, hello)
-        if doubt is not None and now - guest.since < SURE:
-            yield Send(peer, Waiting(f"{doubt.message}; waiting to see whether that changes"))
-        elif doubt is not None:
-            yield from self._refuse(peer, hello, doubt)
+        conflict = self._check_admission(hosted, hello)
+        if conflict is not None and now - entry.since < REFUSAL_DELAY:
+            yield Send(peer, Waiting(f"{conflict.message}; waiting to see whether that changes"))
+        elif conflict is not None:
+            yield from self._refuse(peer, hello, conflict)
         else:
-            yield from self._join(slot, peer, hello, now)
+            yield from self._join(hosted, peer, hello, now)
 
-    def _slot_for(self, hello: Hello) -> Slot | None:
+    def _find_job(self, hello: Hello) -> HostedJob | None:
         """Return the job that a Hello names. A finished job matches only its restarted workers."""
-        slot = self._jobs.get(hello.job)
-        if slot is not None and slot.over and not comes_back(slot.core.members, hello):
+        hosted = self._jobs.get(hello.job)
+        if hosted is not None and hosted.over and not is_late_restart(hosted.core.members, hello):
             return None
-        return slot
+        return hosted
 
-    def _doubt(self, slot: Slot | None, hello: Hello) -> Refusal | None:
+    def _check_admission(self, hosted: HostedJob | None, hello: Hello) -> Refusal | None:
         """Return why a worker cannot join or start its job right now, or None if it can."""
-        if slot is None:
+        if hosted is None:
             full = self.terms.full() if len(self.active) >= self.terms.jobs else None
             return self.terms.refusal(hello) or full
-        if slot.over or hello.role != WORKER or slot.core.config.elastic:
+        if hosted.over or hello.role != WORKER or hosted.core.config.elastic:
             return None
-        return mismatch(hello, slot.core.config.workers)
+        return refuse_world_size(hello, hosted.core.config.workers)
 
     def _refuse(self, peer: bytes, hello: Hello, refusal: Refusal) -> Iterator[Action]:
         self._room.leave(peer)
@@ -244,92 +244,101 @@ class ServiceCore:
         yield Log("warning", f"{who} refused: {refusal.message}", "refused")
         yield Send(peer, refusal)
 
-    def _join(self, slot: Slot | None, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
-        """Forward a Hello to its job's core, creating the job first if ``slot`` is None."""
-        if slot is None:
+    def _join(
+        self, hosted: HostedJob | None, peer: bytes, hello: Hello, now: float
+    ) -> Iterator[Action]:
+        """Forward a Hello to its job's core, creating the job first if ``hosted`` is None."""
+        if hosted is None:
             try:
-                slot = self._begin(hello.job, self.terms.size(hello), now)
+                hosted = self._begin(hello.job, self.terms.size(hello), now)
             except GradsumError as error:
                 yield from self._refuse(peer, hello, Refusal(error.message, error.hint or ""))
                 return
-            slot.run = hello.run
+            hosted.run = hello.run
             past = self._jobs.pop(hello.job, None)
-            if past is not None and past.run not in ("", slot.run):  # its workers may be restarted
+            if past is not None and past.run not in (
+                "",
+                hosted.run,
+            ):  # its workers may be restarted
                 self._jobs.setdefault(past.job + make_suffix(past.run), past)
-            self._jobs[hello.job] = slot
-        yield from self._hand_over(slot, peer, hello, now)
+            self._jobs[hello.job] = hosted
+        yield from self._hand_over(hosted, peer, hello, now)
         for other, waiting in self._room.awaiting():
-            if not slot.over and resolve_name(waiting, self._jobs) == slot.job:
-                yield from self._hand_over(slot, other, waiting, now)
+            if not hosted.over and resolve_name(waiting, self._jobs) == hosted.job:
+                yield from self._hand_over(hosted, other, waiting, now)
 
-    def _hand_over(self, slot: Slot, peer: bytes, hello: Hello, now: float) -> Iterator[Action]:
+    def _hand_over(
+        self, hosted: HostedJob, peer: bytes, hello: Hello, now: float
+    ) -> Iterator[Action]:
         self._room.leave(peer)
-        self._bind(slot, peer, hello.role)
-        yield from self._feed(slot, Received(peer, self._own(slot, hello)), now)
+        self._bind(hosted, peer, hello.role)
+        yield from self._step_job(hosted, Received(peer, self._scope_hello(hosted, hello)), now)
 
-    def _own(self, slot: Slot, hello: Hello) -> Hello:
+    def _scope_hello(self, hosted: HostedJob, hello: Hello) -> Hello:
         """Return a Hello adjusted for one job of the service.
 
         A server's memory is divided by the job limit, and a probe connection that could belong to
         another job is removed.
         """
-        taken = any(hello.pulse in other.pulses for other in self.active if other is not slot)
-        pulse = b"" if taken or not hello.pulse.startswith(PULSE) else hello.pulse
-        slot.pulses.add(pulse)
+        taken = any(hello.pulse in other.pulses for other in self.active if other is not hosted)
+        pulse = b"" if taken or not hello.pulse.startswith(PULSE_PREFIX) else hello.pulse
+        hosted.pulses.add(pulse)
         if hello.role != SERVER:
-            hello = identify_run(hello)._replace(job=slot.job)
+            hello = identify_run(hello)._replace(job=hosted.job)
         return hello._replace(pulse=pulse, memory=hello.memory // self.terms.jobs)
 
     # -- the jobs ------------------------------------------------------------------------------
 
-    def _feed(self, slot: Slot, event: Event, now: float) -> Iterator[Action]:
+    def _step_job(self, hosted: HostedJob, event: Event, now: float) -> Iterator[Action]:
         """Pass an event to a job's core, then assign missing servers or clean up if it ended."""
-        for action in slot.take(event, now):
+        for action in hosted.take(event, now):
             if isinstance(action, Send) and isinstance(action.message, Refusal):
                 refusal = action.message
                 if not refusal.coordinator:
-                    action = Send(action.peer, refusal._replace(hint=f"{refusal.hint}; {NAMES}"))
+                    action = Send(
+                        action.peer, refusal._replace(hint=f"{refusal.hint}; {UNIQUE_NAME_HINT}")
+                    )
             if isinstance(action, Log) and not action.text.startswith("job "):
-                action = action._replace(text=f"job {slot.job!r}: {action.text}")
+                action = action._replace(text=f"job {hosted.job!r}: {action.text}")
             yield action
-        if slot.over:
+        if hosted.over:
             return
-        if slot.core.phase is Phase.IDLE:
-            yield from self._end(slot, now)
+        if hosted.core.phase is JobPhase.IDLE:
+            yield from self._finish_job(hosted, now)
         else:
-            yield from self._supply(slot, now)
+            yield from self._assign_servers(hosted, now)
 
-    def _supply(self, slot: Slot, now: float) -> Iterator[Action]:
+    def _assign_servers(self, hosted: HostedJob, now: float) -> Iterator[Action]:
         """Assign idle servers to a job until it has enough or none is available."""
-        found = self._room.server(slot.agents, now) if slot.lacking else None
+        found = self._room.server(hosted.agents, now) if hosted.missing_servers else None
         if found is not None:
-            yield from self._hand_over(slot, *found, now)  # recurses for the next server
+            yield from self._hand_over(hosted, *found, now)  # recurses for the next server
 
-    def _end(self, slot: Slot, now: float) -> Iterator[Action]:
+    def _finish_job(self, hosted: HostedJob, now: float) -> Iterator[Action]:
         """Release a finished job's servers and journal, and retry the admissions it deferred."""
-        slot.over = True
-        slot.drop()
-        for peer in slot.others():
+        hosted.over = True
+        hosted.drop()
+        for peer in hosted.server_peers():
             self._unbind(peer)
-            yield self._unknown(peer)
-        for peer, hello in slot.core.later:
+            yield self._refuse_unknown(peer)
+        for peer, hello in hosted.core.deferred:
             self._unbind(peer)
-            yield from self._greet(peer, hello, now)
+            yield from self._on_hello(peer, hello, now)
         past = [job for job, each in self._jobs.items() if each.over]
-        for job in past[:-REMEMBERED]:
+        for job in past[:-MAX_FINISHED_JOBS]:
             del self._jobs[job]
 
-    def _unknown(self, peer: bytes) -> Send:
+    def _refuse_unknown(self, peer: bytes) -> Send:
         """Tell an unrecognized process that it must register again."""
         text = f"coordinator {self.name} does not know this process; it must register again"
         hint = "to resume running jobs, restart the coordinator with its --journal"
         return Send(peer, Refusal(text, hint, self.name))
 
-    def _bind(self, slot: Slot, peer: bytes, role: str) -> None:
-        self._owners[peer] = slot
-        slot.peers[peer] = role
+    def _bind(self, hosted: HostedJob, peer: bytes, role: str) -> None:
+        self._owners[peer] = hosted
+        hosted.peers[peer] = role
 
     def _unbind(self, peer: bytes) -> None:
-        slot = self._owners.pop(peer, None)
-        if slot is not None:
-            slot.peers.pop(peer, None)
+        hosted = self._owners.pop(peer, None)
+        if hosted is not None:
+            hosted.peers.pop(peer, None)

@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 from gradsum.errors import UsageError
 from gradsum.proto.control import Hello, Refusal
 
-NAMES: Final = "give each job its own name (--job, GRADSUM_JOB)"
+UNIQUE_NAME_HINT: Final = "give each job its own name (--job, GRADSUM_JOB)"
 
 
-class Terms(NamedTuple):
+class ServiceLimits(NamedTuple):
     """Limits of a multi-job service.
 
     ``workers`` is both the maximum and the default world size of a job. If it is 0, there is no
@@ -58,7 +58,7 @@ def refuse_name(hello: Hello) -> Refusal | None:
     return Refusal(text, "set it with --job or GRADSUM_JOB; a relay needs this release of gradsum")
 
 
-def mismatch(hello: Hello, size: int) -> Refusal | None:
+def refuse_world_size(hello: Hello, size: int) -> Refusal | None:
     """Return a refusal if a worker's world size differs from the running job's, else None."""
     if hello.world in (None, size):
         return None
@@ -66,10 +66,10 @@ def mismatch(hello: Hello, size: int) -> Refusal | None:
         f"job {hello.job!r} is running with {size} workers, but this process has world size "
         f"{hello.world}"
     )
-    return Refusal(text, NAMES)
+    return Refusal(text, UNIQUE_NAME_HINT)
 
 
-def unknown(job: str) -> UsageError:
+def unknown_job_error(job: str) -> UsageError:
     """Return the error for a request that names a job that is not running."""
     name = job if len(job) <= 80 else f"{job[:80]}..."
     return UsageError(f"no job {name!r} is running", hint="gradsum jobs lists the running jobs")

@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gradsum.scheduler.coordinator.jobs.hosted_job import Slot
-    from gradsum.scheduler.coordinator.jobs.service_limits import Terms
+    from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
+    from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
     from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
 
 
-def overview(jobs: Sequence[Slot], room: WaitingRoom, terms: Terms) -> dict[str, Any]:
+def overview(jobs: Sequence[HostedJob], room: WaitingRoom, terms: ServiceLimits) -> dict[str, Any]:
     """Return the service-wide status.
 
     It also has the keys of a job's status, which are filled in if exactly one job is active.
     """
     several = {
-        "jobs": [summary(slot.core.status()) for slot in jobs],
+        "jobs": [summary(hosted.core.status()) for hosted in jobs],
         "most_jobs": terms.jobs,
         "servers_waiting": len(room.servers()),
     }

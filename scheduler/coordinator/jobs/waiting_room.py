@@ -16,12 +16,12 @@ from typing import Final
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import SERVER
 
-MOST: Final = 4096  # maximum processes awaiting admission
-FRESH: Final = 4.0  # seconds since its last Hello for which a server counts as alive
+MAX_WAITING: Final = 4096  # maximum processes awaiting admission
+HELLO_TIMEOUT: Final = 4.0  # seconds since its last Hello for which a server counts as alive
 
 
 @dataclass(slots=True)
-class Guest:
+class WaitingProcess:
     """A process waiting for a job, with the times of its first and latest Hello."""
 
     hello: Hello
@@ -33,35 +33,39 @@ class WaitingRoom:
     """The processes waiting for a job, by routing ID and in order of arrival."""
 
     def __init__(self) -> None:
-        self.guests: dict[bytes, Guest] = {}
+        self.entries: dict[bytes, WaitingProcess] = {}
 
-    def enter(self, peer: bytes, hello: Hello, now: float) -> Guest | None:
+    def enter(self, peer: bytes, hello: Hello, now: float) -> WaitingProcess | None:
         """Add or refresh a waiting process. Return None if too many are waiting."""
-        guest = self.guests.get(peer)
-        if guest is None:
-            if len(self.guests) >= MOST:
+        entry = self.entries.get(peer)
+        if entry is None:
+            if len(self.entries) >= MAX_WAITING:
                 return None
-            guest = self.guests[peer] = Guest(hello, now, now)
-        guest.hello, guest.heard = hello, now
-        return guest
+            entry = self.entries[peer] = WaitingProcess(hello, now, now)
+        entry.hello, entry.heard = hello, now
+        return entry
 
     def leave(self, peer: bytes) -> None:
         """Remove a process from the list of those awaiting admission."""
-        self.guests.pop(peer, None)
+        self.entries.pop(peer, None)
 
     def server(self, agents: Container[str], now: float) -> tuple[bytes, Hello] | None:
         """Return the longest-waiting live server that none of ``agents`` started, or None."""
-        for peer, guest in self.guests.items():
-            hello = guest.hello
-            if hello.role == SERVER and now - guest.heard < FRESH and hello.launcher not in agents:
+        for peer, entry in self.entries.items():
+            hello = entry.hello
+            if (
+                hello.role == SERVER
+                and now - entry.heard < HELLO_TIMEOUT
+                and hello.launcher not in agents
+            ):
                 return peer, hello
         return None
 
-    def servers(self) -> dict[bytes, Guest]:
+    def servers(self) -> dict[bytes, WaitingProcess]:
         """Return the servers that are waiting for a job."""
-        return {peer: guest for peer, guest in self.guests.items() if guest.hello.role == SERVER}
+        return {peer: entry for peer, entry in self.entries.items() if entry.hello.role == SERVER}
 
     def awaiting(self) -> list[tuple[bytes, Hello]]:
         """Return the workers and relays that are waiting for a job."""
-        found = [(peer, guest.hello) for peer, guest in self.guests.items()]
+        found = [(peer, entry.hello) for peer, entry in self.entries.items()]
         return [(p, hello) for p, hello in found if hello.role != SERVER]
