@@ -41,7 +41,14 @@ def test_the_page_shows_the_job_as_it_runs(browser: Browser) -> None:
     first = browser.js(STEP)
     until(lambda: browser.js(STEP) > first, "further steps")
     text = browser.js("return document.body.innerText")
-    for part in ("worker 0", "worker 1", "server 0", "weights", "195 KiB", "plan version 1 is active"):
+    for part in (
+        "worker 0",
+        "worker 1",
+        "server 0",
+        "weights",
+        "195 KiB",
+        "plan version 1 is active",
+    ):
         assert part in text
     until(lambda: "MiB/s" in browser.js("return document.body.innerText"), "rates")
     assert browser.complaints() == []

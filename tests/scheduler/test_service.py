@@ -143,7 +143,7 @@ def test_each_job_may_fill_its_part_of_the_memory() -> None:
 @pytest.mark.parametrize(
     ("job", "world", "text"),
     [
-        ("c", 2, "runs 2 jobs"),
+        ("c", 2, "limit of 2 concurrent jobs"),
         ("a", 3, "job 'a' is running with 2 workers"),
         ("c", 9, "asks for 9 workers, this service admits 4"),
     ],
