@@ -42,7 +42,7 @@ class _ModuleGradients(Gradients):
     def after_accumulation(self, index: int) -> None:
         module = self.module()
         if module is not None:
-            module.on_gradient()
+            module.reached()
         super().after_accumulation(index)
 
 
@@ -120,7 +120,7 @@ class Parallel(torch.nn.Module):
                 tensor.register_hook(self._queue_synchronize)
         return out
 
-    def on_gradient(self) -> None:
+    def reached(self) -> None:
         """Schedule gradient averaging if a forward pass of this wrapper awaits its backward.
 
         Gradients may also come from code that uses the parameters directly.
