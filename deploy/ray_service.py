@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy.launch import rank_variables
+from gradsum.deploy.launch import worker_environment
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.transport import keys
 from gradsum.system.parent_death import end_with_parent
@@ -180,7 +180,7 @@ class _Daemon:
         words = [sys.executable, "-m", "gradsum", command, "--bind", bind, *options]
         self._process = subprocess.Popen(
             [*words, "--keys", self._key_directory.name, "--port-file", str(file)],
-            env=rank_variables.clean(os.environ),
+            env=worker_environment.clean(os.environ),
             preexec_fn=partial(end_with_parent, os.getpid()),
         )
         end = time.monotonic() + START_TIMEOUT

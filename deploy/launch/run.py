@@ -34,7 +34,7 @@ from typing import Final
 import psutil
 
 from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX
-from gradsum.deploy.launch import rank_variables
+from gradsum.deploy.launch import worker_environment
 from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
@@ -66,7 +66,7 @@ class Launch:
     """The options of one ``gradsum launch`` invocation. Times are in seconds."""
 
     command: tuple[str, ...]  # the full command of a worker, see command.resolve
-    layout: rank_variables.Layout
+    layout: worker_environment.Layout
     env: Mapping[str, str]  # the children's environment, including settings of the command line
     servers: int = 0  # > 0: standalone, with this many servers and a coordinator
     coordinator: str | None = None  # HOST:PORT of a running coordinator
@@ -165,7 +165,7 @@ NO_HTTP: Final = ("--http", "off")
 
 def _daemon_environment(launch: Launch) -> dict[str, str]:
     """Return the daemons' environment, without rank variables and those already warned about."""
-    env = rank_variables.clean(launch.env) | launch.job_variables
+    env = worker_environment.clean(launch.env) | launch.job_variables
     excluded = {*launch.unknown, VARIABLE}  # the service that systemd awaits is the launcher
     return {name: value for name, value in env.items() if name not in excluded}
 
@@ -244,7 +244,7 @@ class _Launcher:
             address = self._start_daemons()
             if address is None:
                 return False
-        base = rank_variables.clean(self._launch.env) | self._common(address)
+        base = worker_environment.clean(self._launch.env) | self._common(address)
         if address is not None and self._launch.relayed:
             base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
             env = _daemon_environment(self._launch)
@@ -257,10 +257,10 @@ class _Launcher:
                 self._spawn(command, env, label, name, daemon=True)
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
-            env = base | rank_variables.worker_variables(self._launch.layout, local)
+            env = base | worker_environment.worker_variables(self._launch.layout, local)
             label, name = f"w{rank}", f"rank {rank}"
             if self._launch.join:
-                env = rank_variables.without_global_rank(env)
+                env = worker_environment.without_global_rank(env)
                 label, name = f"new{local}", f"new worker {local}"
             self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
         return True
@@ -270,7 +270,9 @@ class _Launcher:
         launch, port = self._launch, self._launch.master_port
         if port is None and launch.layout.launchers == 1:
             port = free_port()
-        common = rank_variables.master_address(launch.layout, launch.env, launch.master_addr, port)
+        common = worker_environment.master_address(
+            launch.layout, launch.env, launch.master_addr, port
+        )
         # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
         common["TORCHELASTIC_RUN_ID"] = launch.job
         common |= launch.job_variables

@@ -16,7 +16,7 @@ from typing import Any
 
 from gradsum.errors import ConfigError
 from gradsum.integers import index
-from gradsum.settings import configfile, foreign_variables, launchers, runs
+from gradsum.settings import configfile, ignored_variables, launchers, runs
 from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.settings.table import Option, Settings, known_variables, options
 from gradsum.settings.values import PATHS, SECRET
@@ -56,7 +56,7 @@ def load(flags: Mapping[str, Any], env: Mapping[str, str], file: Path | None = N
     settings = Settings(
         **values,
         origins=tuple(origins.items()),
-        unknown=tuple(foreign_variables.unknown(env, known)),
+        unknown=tuple(ignored_variables.unknown(env, known)),
         run=runs.find_run(env, values.get("world_size")),
         unnamed=runs.is_unnamed(job, origins.get("job", "default"), env),
         company="" if chosen else launchers.multiprocess_hint(env),
@@ -73,7 +73,7 @@ def require_known(names: Iterable[str]) -> None:
 
 def suggestion(name: str) -> str | None:
     """Return the GRADSUM_ variable that is closest to a misspelled name, or None."""
-    return foreign_variables.suggestion(name, known_variables())
+    return ignored_variables.suggestion(name, known_variables())
 
 
 def _names() -> list[str]:

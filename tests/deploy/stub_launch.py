@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from gradsum.deploy.launch.output import Console
-from gradsum.deploy.launch.rank_variables import Layout
 from gradsum.deploy.launch.run import Launch, run
+from gradsum.deploy.launch.worker_environment import Layout
 
 STUB = Path(__file__).with_name("stub_daemon.py")
 

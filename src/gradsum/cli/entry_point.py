@@ -163,8 +163,8 @@ def _server(args: argparse.Namespace) -> int:
 
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
-    from gradsum.deploy.launch.rank_variables import choose_run_id, layout, without_ranks
     from gradsum.deploy.launch.run import Launch, run, validate_options
+    from gradsum.deploy.launch.worker_environment import choose_run_id, layout, without_ranks
 
     validate_options(args)
     command = resolve(args.words, module=args.module, no_python=args.no_python)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
 from gradsum.errors import ConfigError
-from gradsum.settings import foreign_variables
+from gradsum.settings import ignored_variables
 from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
 from gradsum.settings.runs import DEFAULT_JOB, Run
 from gradsum.settings.values import (
@@ -246,7 +246,7 @@ class Settings:
     def variable_warnings(self) -> Iterator[str]:
         """Yield a warning, with advice, for each environment variable that has no effect."""
         for name in self.unknown:
-            instead = foreign_variables.remedy(name, known_variables())
+            instead = ignored_variables.remedy(name, known_variables())
             yield f"{name} has no effect on gradsum" + (f"; {instead}" if instead else "")
 
     def alone(self) -> bool:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradsum.config import load
-from gradsum.settings.foreign_variables import _SETTINGS
+from gradsum.settings.ignored_variables import _SETTINGS
 from gradsum.settings.table import options
 
 
