@@ -225,9 +225,9 @@ def test_commands_flags_and_variables_that_pages_name_exist(
 
 def test_rules_that_sources_cite_are_on_the_page_of_rules() -> None:
     text = (ROOT / "docs" / "wire.md").read_text(encoding="utf-8")
-    numbers = set(re.findall(r"^\| \*\*([CIVSFE]\d)\*\* \|", text, re.MULTILINE))
-    folders = ("proto", "scheduler", "server", "worker", "deploy")
+    numbers = set(re.findall(r"^\| \*\*([A-Z]\d)\*\* \|", text, re.MULTILINE))
+    folders = ("proto", "scheduler", "server", "worker", "deploy", "src")
     cited: set[str] = set()
     for file in (f for folder in folders for f in (ROOT / folder).rglob("*.py")):
-        cited |= set(re.findall(r"\b([CIVSFE][1-9])\b", file.read_text(encoding="utf-8")))
-    assert cited - numbers == set()
+        cited |= set(re.findall(r"\b([A-Z][1-9])\b", file.read_text(encoding="utf-8")))
+    assert cited - numbers <= {"P3"}  # the name of a published scheduler
