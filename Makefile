@@ -14,7 +14,7 @@ FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint wheel clean
+.PHONY: help install demo test test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -41,7 +41,7 @@ demo: $(VENV)/.installed
 	$(BIN)/gradsum launch --standalone --nproc-per-node 2 --servers 2 -- python $(DEMO)
 
 test: $(VENV)/.installed-test
-	@$(MAKE) --no-print-directory -j 2 lint wheel
+	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
 	$(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder \
 	  -m "not long and not alone and not deploy"
@@ -82,6 +82,10 @@ lint: $(VENV)/.installed-test
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache > $(VENV)/imports.log || { cat $(VENV)/imports.log; exit 1; }
 
+# Compiles torch and the tests once. Otherwise each of pytest's workers would, at the same time.
+bytecode: $(VENV)/.installed-test
+	@$(BIN)/python -m pytest -q --collect-only > $(VENV)/collect.log || { tail -n 100 $(VENV)/collect.log; exit 1; }
+
 wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
@@ -103,11 +107,9 @@ $(VENV)/.installed: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@touch $@
 
 # Two thirds of the installed modules are never imported, so bytecode is written at first use.
-# Importing torch here keeps parallel tests from compiling it several times.
 $(VENV)/.installed-test: pyproject.toml constraints.txt $(KERNELS) | $(BIN)/python
 	@echo "installing into $(VENV) (torch is large)"
 	@$(PIP) --no-compile -e '.[test]'
-	@$(BIN)/python -c 'import gc; gc.disable(); import torch._dynamo; gc.freeze()'
 	@touch $(VENV)/.installed $@
 
 # Always installs: what is newest changes. No constraints.txt, which names one torch.
