@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -104,7 +105,7 @@ def test_stock_models_take_turns_and_no_gradient_differs(tmp_path: Path) -> None
 
 
 def test_figures_of_a_training_case() -> None:
-    case = CASES["train-vgg16-1"]
+    case = replace(CASES["train-vgg16-1"], nbytes=4_000_000)
     assert "benchmarks.training" in worker_words(case, Path("x"), 1.25)
     measured: dict[str, Any] = {
         "contenders": {"gradsum": {"seconds": [9.0, 1.5, 1.4, 1.6], "wrong": 0}},
@@ -118,8 +119,8 @@ def test_figures_of_a_training_case() -> None:
         "bulk": 1.3,
     }
     found = figures(case, measured, warmup=1)
-    shape = profile("vgg16").shrunk(32_000_000).paced(1.25)
-    best = optimum(shape, 4, 4, 32e6 / 1.3)
+    shape = profile("vgg16").shrunk(4_000_000).paced(1.25)
+    best = optimum(shape, 4, 4, 4e6 / 1.3)
     assert found["optimum"] == pytest.approx(best / 1.5)
     cluster = Cluster.equal(4, 4, 25e6, latency=LATENCY, frame=FRAME)
     assert found["predicted"] == pytest.approx(simulate(shape, cluster).seconds / 1.5)

@@ -89,12 +89,12 @@ def test_the_table_for_people(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_steps_that_wait_less(capsys: pytest.CaptureFixture[str]) -> None:
     """On this link one sum takes longer than ten steps, and less than a hundred."""
-    found = plan(capsys, "--gbps", "0.2", "--step-ms", "150", "--servers", "4")["ahead"]
+    found = plan(capsys, "--gbps", "2", "--step-ms", "15", "--servers", "4")["ahead"]
     slack, *others = ((row["waiting"], row["overlapped"]) for row in found)
-    assert slack[0] is None and 4.2 < slack[1] < 5.0
+    assert slack[0] is None and 0.42 < slack[1] < 0.5
     for steps, (waiting, overlapped) in zip((10, 50, 500), others, strict=True):
-        assert waiting == pytest.approx(0.15 + slack[1] / steps)
-        assert overlapped == pytest.approx(max(0.15, slack[1] / steps))
+        assert waiting == pytest.approx(0.015 + slack[1] / steps)
+        assert overlapped == pytest.approx(max(0.015, slack[1] / steps))
     assert [row["setting"] for row in found][2] == "sync_every=50"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import random
 
 import pytest
@@ -31,6 +32,12 @@ def shaped(name: str, workers: int, servers: int, busy: float = 1.0) -> Profile:
     """A model whose communication is ``busy`` times its computation."""
     shape = profile(name).shrunk(MODEL_BYTES)
     return shape.paced(shape.nbytes * service_cost(workers, servers, RATE) / busy)
+
+
+@functools.cache
+def simulate_baseline(shape):
+    """Return the step time with 4 workers and 4 servers, which several tests compare with."""
+    return simulate(shape, Cluster.equal(4, 4, RATE)).seconds
 
 
 def test_events_happen_in_order_and_a_clock_without_any_is_stuck() -> None:
@@ -179,7 +186,7 @@ def test_nothing_beats_the_fluid_model_and_small_slices_come_near_it(
 ) -> None:
     shape = shaped(name, 4, 4, busy)
     best = optimum(shape, 4, 4, RATE)
-    taken = simulate(shape, Cluster.equal(4, 4, RATE)).seconds
+    taken = simulate_baseline(shape)
     assert best * 0.999 <= taken <= best * 1.08  # the pipeline of slices fills and drains
 
 
@@ -190,7 +197,7 @@ def test_a_simulation_comes_out_the_same_each_time() -> None:
 
 def test_schedules_differ_as_they_should() -> None:
     shape, cluster = shaped("vgg16", 4, 4), Cluster.equal(4, 4, RATE)
-    ours = simulate(shape, cluster).seconds
+    ours = simulate_baseline(shape)
     fifo = simulate(shape, cluster, SCHEDULES["fifo"], barrier=True).seconds
     large = simulate(shape, cluster, SCHEDULES["bytescheduler"]).seconds
     assert 1.25 < fifo / ours < 1.36  # limit 1.33 for this profile
@@ -199,7 +206,7 @@ def test_schedules_differ_as_they_should() -> None:
 
 def test_work_for_each_frame_and_latency_cost_time() -> None:
     shape = shaped("resnet50", 4, 4)
-    free = simulate(shape, Cluster.equal(4, 4, RATE)).seconds
+    free = simulate_baseline(shape)
     late = simulate(shape, Cluster.equal(4, 4, RATE, latency=0.01)).seconds
     slow = simulate(shape, Cluster.equal(4, 4, RATE, frame=0.002), slice_bytes=64 << 10).seconds
     assert free < late < 1.05 * free
@@ -212,7 +219,7 @@ def test_one_slow_server_gets_less_and_holds_nobody_back() -> None:
     slow = Cluster((RATE,) * 4, (RATE, RATE, RATE, RATE / 5))
     found = simulate(shape, slow)
     assert found.carried[-1][0] < found.carried[-2][0] / 4
-    equal = simulate(shape, Cluster.equal(4, 4, RATE)).seconds
+    equal = simulate_baseline(shape)
     # by the formula 1.07; and a slice of that server takes five times as long in and out
     assert 1.07 * equal < found.seconds < 1.25 * equal
 

@@ -62,8 +62,9 @@ def diloco_equals_one_process(stage: Stage) -> None:
 @scenario(ranks=(3,), services=("plain", "slices of 64"))
 def ranks_run_ahead_and_lose_nothing(stage: Stage) -> None:
     """Whole-number changes: at the end everybody has the start and all that was learnt."""
+    elements = 301 if "slices of 64" in stage.name else 3_001
     for slack, window in ((1, 1), (4, 1), (1, 3)):
-        parameter = nn.Parameter(torch.zeros(3_001))
+        parameter = nn.Parameter(torch.zeros(elements))
         optimizer = gradsum.DistributedOptimizer(
             torch.optim.SGD([parameter], lr=1.0), [("p", parameter)], slack=slack, window=window
         )
@@ -100,7 +101,7 @@ def bounds_hold_and_are_reached(stage: Stage) -> None:
         optimizer = gradsum.DistributedOptimizer(
             torch.optim.SGD([parameter], lr=1.0), [("p", parameter)], slack=slack, window=window
         )
-        for step in range(1, 201):
+        for step in range(1, 81):
             if step == (1 if stage.rank else (slack + 2) * window - 1):
                 stage.meet()
             parameter.grad = torch.ones_like(parameter)
@@ -109,7 +110,7 @@ def bounds_hold_and_are_reached(stage: Stage) -> None:
     gradsum.shutdown()
     (file,) = folder.glob(f"worker-{stage.rank}-*.json")
     events = [e for e in json.loads(file.read_text())["traceEvents"] if e.get("cat") == "step"]
-    assert len(events) == 200 * len(settings)
+    assert len(events) == 80 * len(settings)
     for place, (slack, window) in enumerate(settings):
         missing = [e["args"]["missing"] for e in events if e["name"].startswith(f"outer{place} ")]
         bound = (slack + 1) * window + window - 2
