@@ -25,6 +25,7 @@ LONGEST = ("tests/e2e/test_scenarios.py", "tests/combinations/", "tests/oracle/"
 
 # Idle OpenMP threads of torch would spin, on cores that other tests need.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # so would numpy's, after every import
 
 
 @pytest.hookimpl(wrapper=True)

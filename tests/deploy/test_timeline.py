@@ -80,7 +80,7 @@ def test_every_slice_is_seen_on_both_sides_in_causal_order(processes: Processes)
     (processes.folder / "train.py").write_text(TRAINING)
     code, _, err = launched(
         processes,
-        "train.py",
+        str(processes.folder / "train.py"),
         GRADSUM_TRACE="traces",
         GRADSUM_SLICE_BYTES="2K",
         GRADSUM_PACK_BYTES="0",
@@ -172,7 +172,7 @@ def test_a_script_that_is_ended_by_sigterm_leaves_its_file(
         "new.rename(f'{gradsum.rank()}.pid')\ntime.sleep(100)\n"
     )
     options = ("--standalone", "--nproc-per-node", "2", "--trace", "traces")
-    job = processes.gradsum("launch", *options, "--", "python", "train.py")
+    job = processes.gradsum("launch", *options, "--", "python", str(processes.folder / "train.py"))
     files = [processes.folder / f"{rank}.pid" for rank in (0, 1)]
     eventually(lambda: all(file.exists() for file in files), limit=40.0, what="both workers")
     job.send_signal(signal.SIGTERM)

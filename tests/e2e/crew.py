@@ -19,6 +19,7 @@ from typing import Any
 
 import psutil
 
+from tests.e2e.doorbell import Doorbell
 from tests.e2e.job import END_LIMIT, START_LIMIT, Daemons, Process, environment, tail
 from tests.e2e.stage import DUMP_STACKS, Place, Scenario, publish
 
@@ -32,18 +33,21 @@ class ScenarioFailed(AssertionError):
 class Worker(Process):
     """The process of one rank."""
 
-    def __init__(self, folder: Path, rank: int) -> None:
+    def __init__(self, folder: Path, rank: int, forked: bool) -> None:
         self.rank = rank
         self.task = folder / f"task.{rank}"
         self.result = folder / f"result.{rank}"
         self.progress = folder / f"progress.{rank}"
+        self.task_bell = Doorbell(folder / f"task.{rank}.bell")
+        self.result_bell = Doorbell(folder / f"result.{rank}.bell")
         env = environment({}) | {
             "RANK": str(rank),
             "PYTHONHASHSEED": str(rank + 1),  # ranks must agree although hashes differ
             "OMP_NUM_THREADS": "1",
         }
         words = [sys.executable, str(PLAY), str(folder), str(os.getpid())]
-        super().__init__(words, folder / f"worker.{rank}.log", env)
+        preload = ("torch._dynamo", "pytest") if forked else ()
+        super().__init__(words, folder / f"worker.{rank}.log", env, preload)
 
     def read_processor_time(self) -> float:
         """Return the processor seconds of the main thread and of child processes."""
@@ -72,8 +76,8 @@ class Progress:
         self._sampled = self._changed = time.monotonic()
 
     def has_stalled(self) -> bool:
-        """Sample the ranks, at most twice a second, and return whether the limit has passed."""
-        if (now := time.monotonic()) - self._sampled >= 0.5:
+        """Sample the ranks, at most 20 times per limit, and return whether the limit has passed."""
+        if (now := time.monotonic()) - self._sampled >= max(0.5, self._limit / 20):
             self._sampled = now
             if (marks := list(map(self._read_mark, self._workers))) != self._marks:
                 self._marks, self._changed = marks, now
@@ -86,9 +90,14 @@ class Progress:
 
 
 class Crew:
-    """Workers and services, each started when a scenario first needs it."""
+    """Workers and services, each started when a scenario first needs it.
 
-    def __init__(self, folder: Path) -> None:
+    ``forked`` workers start quickly, but share a hash seed and skip the interpreter's shutdown.
+    """
+
+    def __init__(self, folder: Path, forked: bool = False) -> None:
+        self._forked = forked
+        self._complaints: list[str] = []
         self._root = folder
         self._folder = self._make_folder("workers")
         self._workers: list[Worker] = []
@@ -106,24 +115,34 @@ class Crew:
             for worker in workers:
                 worker.result.unlink(missing_ok=True)
                 publish(worker.task, task)
+                worker.task_bell.ring()
             _supervise(workers, daemons, what.limit)
         except BaseException as error:  # also pytest's timeout
             error.add_note(self._discard(what))
             raise
         return [json.loads(worker.result.read_text()) for worker in workers]
 
+    def stop_services(self, keep: Scenario | None = None) -> None:
+        """Stop all services but that of ``keep``. ``close`` returns the complaints about them."""
+        for key in list(self._services):
+            if keep is None or key != (keep.service, keep.ranks):
+                daemons, _ = self._services.pop(key)
+                self._complaints += daemons.complaints() + daemons.end()
+
     def close(self) -> list[str]:
         """End all processes; return complaints about their exit codes and logs."""
         complaints = []
         (self._folder / "end").touch()
         for worker in self._workers:
+            worker.task_bell.ring()
+        for worker in self._workers:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 worker.child.wait(END_LIMIT)
             if code := worker.end():
                 complaints.append(f"rank {worker.rank} ended with {code}: {tail(worker.log)}")
-        for daemons, _ in self._services.values():
-            complaints += daemons.complaints() + daemons.end()
-        self._workers, self._services, self._folder = [], {}, self._make_folder("workers")
+        self.stop_services()
+        complaints += self._complaints
+        self._workers, self._complaints, self._folder = [], [], self._make_folder("workers")
         return complaints
 
     def _make_folder(self, kind: str) -> Path:
@@ -140,13 +159,14 @@ class Crew:
         return self._services[key]
 
     def _start_workers(self, ranks: int) -> list[Worker]:
-        self._workers += [Worker(self._folder, rank) for rank in range(len(self._workers), ranks)]
+        for rank in range(len(self._workers), ranks):
+            self._workers.append(Worker(self._folder, rank, self._forked))
         workers, deadline = self._workers[:ranks], time.monotonic() + START_LIMIT
         while not all(worker.progress.exists() for worker in workers):
             _require_alive(workers)
             if time.monotonic() > deadline:
                 raise ScenarioFailed(f"the workers did not start within {START_LIMIT:g} s")
-            time.sleep(0.02)
+            time.sleep(0.1)
         return workers
 
     def _discard(self, what: Scenario) -> str:
@@ -172,7 +192,7 @@ def _supervise(workers: list[Worker], daemons: Daemons, limit: float) -> None:
         _require_alive(workers)
         if progress.has_stalled():
             raise ScenarioFailed(f"no progress for {limit:g} s; ranks {late} have not finished")
-        time.sleep(0.01)
+        workers[late[0]].result_bell.wait(0.2)
     if daemons.complaints():
         raise ScenarioFailed("a daemon has ended or logged an error")
 

@@ -96,10 +96,10 @@ def tail(path: Path) -> str:
 class Process:
     """A child whose output goes to a file; ended by its id."""
 
-    def __init__(self, words: Sequence[str], log: Path, env: dict[str, str]) -> None:
+    def __init__(self, words: Sequence[str], log: Path, env: dict[str, str], preload=()) -> None:
         self.log = log
         with log.open("wb") as out:
-            self.child = commands.start(words, out, out, log.parent, env)
+            self.child = commands.start(words, out, out, log.parent, env, preload)
 
     def end(self) -> int:
         """Ask it to end; the exit code."""

@@ -18,6 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from tests.e2e.doorbell import Doorbell
 from tests.frozen_heap import frozen_heap
 
 with frozen_heap():
@@ -59,14 +60,16 @@ def main(folder: Path, rank: int, parent: int) -> None:
     progress = os.open(folder / f"progress.{rank}", os.O_WRONLY | os.O_CREAT, 0o644)
     threading.Thread(target=report_progress, args=(progress, parent), daemon=True).start()
     inbox, outbox = folder / f"task.{rank}", folder / f"result.{rank}"
+    task_bell, result_bell = (Doorbell(Path(f"{file}.bell")) for file in (inbox, outbox))
     while not (folder / "end").exists():
         if not inbox.exists():
-            time.sleep(0.01)
+            task_bell.wait(5.0)
             continue
         task = json.loads(inbox.read_text())
         inbox.unlink()
         try:
             publish(outbox, play(task, rank, Meeting(Path(task["folder"]), rank)))
+            result_bell.ring()
         except BaseException:
             traceback.print_exc()
             sys.stdout.flush()

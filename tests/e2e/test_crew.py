@@ -53,7 +53,7 @@ def hangs(stage):
 
 @pytest.fixture(scope="module")
 def crew(tmp_path_factory):
-    crew = Crew(tmp_path_factory.mktemp("crew"))
+    crew = Crew(tmp_path_factory.mktemp("crew"), forked=True)
     yield crew
     assert not crew.close()
 

@@ -25,10 +25,11 @@ def crew(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Crew]:
     "name",
     [
         pytest.param(what.name, marks=[pytest.mark.long] if what.long else [])
-        for what in sorted(SCENARIOS.values(), key=lambda what: what.ranks)
+        for what in sorted(SCENARIOS.values(), key=lambda what: (what.ranks, what.service))
     ],
 )
 def test_scenario(name: str, crew: Crew) -> None:
+    crew.stop_services(keep=SCENARIOS[name])  # idle daemons take processor time too
     values = crew.play(SCENARIOS[name])
     assert all(value == values[0] for value in values), f"ranks differ: {values}"
 

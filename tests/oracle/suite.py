@@ -18,7 +18,8 @@ os.environ.setdefault("TEMP_DIR", "/tmp")
 from torch.testing._internal.distributed import distributed_test as theirs  # noqa: E402
 
 if BACKEND == "gradsum":
-    import gradsum.torch  # noqa: F401
+    import gradsum.torch
+    import gradsum.worker.session.session  # noqa: F401  (else each fork would import it)
 
 
 class Name(str):

@@ -26,6 +26,7 @@ def _socket() -> str:
     folder = tempfile.TemporaryDirectory(prefix="warm-")
     path = f"{folder.name}/socket"
     clean = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
+    clean["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")  # the gradsum that scripts would find
     server = subprocess.Popen(
         [sys.executable, str(FOLDER / "server.py"), path],
         stdout=subprocess.PIPE,

@@ -1,15 +1,14 @@
-"""gradsum's own daemons without the time of their imports: forks of a process that has them.
+"""Starts daemons and scripts without torch by forking a process that has imported gradsum.
 
-``start`` starts any command. A daemon is a child of the calling process too, with its own pid and
-exit code, as from ``Popen``: the fork is left an orphan, and this process adopts orphans for that
-moment. Run as a script, this file is the process that forks.
+``start`` starts any command. A fork is a child of the calling process, with its own pid and exit
+code, as from ``Popen``: it is orphaned while the caller adopts orphans. Run as a script, this file
+is the process that forks.
 """
 
 import atexit
 import ctypes
 import functools
 import gc
-import importlib
 import json
 import os
 import signal
@@ -22,13 +21,17 @@ from pathlib import Path
 from typing import Any
 
 DAEMONS = ("coordinator", "server")
+SCRIPTS = ("/plain_worker.py", "/relayed_worker.py", "/chains.py")
+_LOCK = threading.Lock()
 _ADOPT = 36  # PR_SET_CHILD_SUBREAPER
 
 
-def _is_daemon(words: Sequence[str]) -> bool:
-    """Whether these words start one of gradsum's daemons, or a process that is made to fail."""
-    if list(words[:2]) != [sys.executable, "-m"]:
+def _can_fork(words: Sequence[str]) -> bool:
+    """Whether these words start a daemon, a process that is made to fail, or one of SCRIPTS."""
+    if words[0] != sys.executable:
         return False
+    if words[1] != "-m":
+        return words[1].endswith(SCRIPTS)
     return words[2] == "tests.chaos.failing" or (words[2] == "gradsum" and words[3] in DAEMONS)
 
 
@@ -43,13 +46,13 @@ class _Fork(subprocess.Popen):  # type: ignore[type-arg]
 
 
 @functools.cache
-def _connection() -> socket.socket:
+def _connection(preload: tuple[str, ...]) -> socket.socket:
     ours, theirs = socket.socketpair()
     clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADSUM_")}
     parent = subprocess.Popen(
-        [sys.executable, __file__, str(theirs.fileno())],
+        [sys.executable, __file__, str(theirs.fileno()), *preload],
         pass_fds=[theirs.fileno()],
-        env=clean | {"OPENBLAS_NUM_THREADS": "1"},
+        env=clean | {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"},
         start_new_session=True,
     )
     theirs.close()
@@ -59,11 +62,15 @@ def _connection() -> socket.socket:
 
 
 def start(
-    words: Sequence[str], out: Any, err: Any, folder: Path, env: Mapping[str, str]
+    words: Sequence[str], out: Any, err: Any, folder: Path, env: Mapping[str, str], preload=()
 ) -> subprocess.Popen[bytes]:
-    """The process of these words, in a session of its own: no input, its output in open files."""
-    if _is_daemon(words):
-        return _fork(words, out, err, folder, env)
+    """The process of these words, in a session of its own: no input, its output in open files.
+
+    With ``preload``, any Python command is forked, from a process that has imported these modules.
+    """
+    if preload or _can_fork(words):
+        with _LOCK:
+            return _fork(words, out, err, folder, env, preload)
     return subprocess.Popen(
         words,
         stdin=subprocess.DEVNULL,
@@ -76,12 +83,12 @@ def start(
 
 
 def _fork(
-    words: Sequence[str], out: Any, err: Any, folder: Path, env: Mapping[str, str]
+    words: Sequence[str], out: Any, err: Any, folder: Path, env: Mapping[str, str], preload
 ) -> subprocess.Popen[bytes]:
     ignored = [n for n in (1, 2, 15) if signal.getsignal(n) is signal.SIG_IGN]
     ask = {"words": words[1:], "folder": str(folder), "env": dict(env), "ignored": ignored}
     data = json.dumps(ask).encode()
-    connection, prctl = _connection(), ctypes.CDLL(None).prctl
+    connection, prctl = _connection(preload), ctypes.CDLL(None).prctl
     prctl(_ADOPT, 1, 0, 0, 0)
     try:
         with open(os.devnull, "rb") as nothing:
@@ -126,7 +133,8 @@ def _serve(connection: socket.socket) -> list[str]:
 if __name__ == "__main__":
     import process
 
-    for module in ("gradsum.scheduler.coordinator.daemon", "gradsum.server.daemon"):
-        importlib.import_module(module)
+    gc.disable()
+    process.import_gradsum(*sys.argv[2:])
     gc.freeze()
+    gc.enable()
     process.finish(_serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -1,6 +1,8 @@
 """What a fork does to be the process that a command would have started."""
 
 import atexit
+import contextlib
+import importlib
 import json
 import os
 import runpy
@@ -8,6 +10,20 @@ import signal
 import socket
 import sys
 import threading
+
+COMMON = (
+    "gradsum.cli.entry_point",
+    "gradsum.scheduler.coordinator.daemon",
+    "gradsum.server.daemon",
+    "gradsum.worker.session.session",
+)
+
+
+def import_gradsum(*more):
+    """Import the modules that daemons and workers load at their start, and ``more``."""
+    for name in (*COMMON, *more):
+        with contextlib.suppress(ModuleNotFoundError):  # samples are recorded with old releases
+            importlib.import_module(name)
 
 
 def receive(client):

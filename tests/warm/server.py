@@ -12,7 +12,7 @@ import sys
 
 import process
 
-HEAVY = ("torch", "sklearn", "accelerate", "lightning", "transformers")
+HEAVY = ("torch", "accelerate", "lightning", "transformers")
 FIRST = re.compile(r"^\s*(?:import|from) (\w+)", re.MULTILINE)
 
 
@@ -27,8 +27,6 @@ def preload(words):
             importlib.import_module(name)
     if re.search(r"^from transformers import .*Trainer", text, re.MULTILINE):
         importlib.import_module("transformers.trainer")  # the package imports lazily
-    if "sklearn" in text:
-        importlib.import_module("sklearn.datasets")
 
 
 def become(ask, files, parent):
@@ -36,7 +34,8 @@ def become(ask, files, parent):
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
-    del ask["env"]["WARM_SOCKET"]  # what it starts itself is its own
+    if ask["words"][:2] != ["-m", "torch.distributed.run"]:
+        del ask["env"]["WARM_SOCKET"]  # what it starts itself is its own
     return process.become(ask, files)
 
 
@@ -99,4 +98,5 @@ import torch  # noqa: E402
 
 torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)  # the first one imports much more
 torch.set_num_threads(1)
+process.import_gradsum("gradsum.worker.api", "gradsum.worker.wrappers")
 process.finish(serve(sys.argv[1]))

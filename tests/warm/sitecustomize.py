@@ -3,7 +3,12 @@
 import os
 import sys
 
-WARM_MODULES = ("benchmarks.", "gradsum.examples.smallest")
+WARM_MODULES = (
+    "benchmarks.",
+    "gradsum.examples.smallest",
+    "gradsum.deploy.bench.worker",
+    "torch.distributed.run",
+)
 
 
 def script(words):
