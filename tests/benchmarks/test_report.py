@@ -91,7 +91,7 @@ def test_the_delay_of_urgent_sums_is_to_be_small() -> None:
 
 def test_what_a_real_model_gained_is_compared_with_the_simulator() -> None:
     layers = [
-        {"name": str(i), "tensors": [400_000], "forward": 0.01, "backward": 0.02} for i in range(4)
+        {"name": str(i), "tensors": [2_000_000], "forward": 0.05, "backward": 0.1} for i in range(4)
     ]
     found = measured(0.0) | {
         "profile": layers,
@@ -101,7 +101,7 @@ def test_what_a_real_model_gained_is_compared_with_the_simulator() -> None:
         },
     }
     result = figures(case(program="transformer", nbytes=0), found, warmup=1)
-    assert result["gain"] == pytest.approx(1.2) and result["nbytes"] == 6_400_000
+    assert result["gain"] == pytest.approx(1.2) and result["nbytes"] == 32_000_000
     assert 1.1 < result["predicted_gain"] < 1.5
     ratio = result["gain"] / result["predicted_gain"]
     assert result["as_predicted"] == pytest.approx(1 - abs(ratio - 1))
