@@ -23,7 +23,7 @@ IO_THREAD: Final = "gradsum-io"
 """Name of the thread that owns the worker's sockets, writes sums and polls device events."""
 
 
-class Era(NamedTuple):
+class Roster(NamedTuple):
     """The job's membership as of the last fence (the step at which a new plan took effect): the
     fence number, all ranks, and the ranks that joined at that fence."""
 
@@ -48,7 +48,7 @@ class Handle(Protocol):
         Raise its error if it failed, or StallTimeout after ``timeout`` seconds.
         """
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         """Register a callback to run on the I/O thread when the operation completes or fails.
 
         If it already has, the callback runs immediately. It must not raise or block, since the I/O
@@ -210,13 +210,13 @@ class Session(Protocol):
         """
 
     def loop(self) -> None:
-        """Restrict plan changes and the admission of new ranks to calls of ``pass_point``."""
+        """Restrict plan changes and the admission of new ranks to calls of ``pass_fence_point``."""
 
-    def pass_point(self) -> None:
+    def pass_fence_point(self) -> None:
         """Mark a point in the training loop where the plan may change, and block while it does."""
 
     @property
-    def era(self) -> Era:
+    def roster(self) -> Roster:
         """The job's membership as of the last fence."""
 
     @property

@@ -60,7 +60,7 @@ class Recorder(FlightRecorder):
     def _record_rare_event(self, event: Event) -> None:
         match event:
             case Adopt(plan):
-                self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")
+                self.note("plan", text=f"version {plan.epoch}, ranks {sorted(plan.members)}")
             case Attached():
                 self.note("connect", peer=event.rank)
             case Detached():

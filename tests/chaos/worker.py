@@ -79,15 +79,15 @@ class Rank:
         with self._file.open("wb", buffering=0) as self._lines:
             self._lines.write(f"{session.rank} {step + 1}\n".encode())
             while not self._step(step := step + 1):
-                session.pass_point()
+                session.pass_fence_point()
                 self._meet()
                 time.sleep(0.002)  # a model would compute here, and other processes need the cores
 
     def _meet(self) -> None:
         """Behind a fence at which somebody may have come: one word on whether rank 0 still is the
         root that all have known."""
-        if self._session.era.fence != self._fence:
-            self._fence = self._session.era.fence
+        if self._session.roster.fence != self._fence:
+            self._fence = self._session.roster.fence
             lives = self._session.gather(f"root at fence {self._fence}", self._root_lives)
             self._root_lives = all(lives.values())
 

@@ -34,7 +34,7 @@ class Into:
         assert exponent == 0
         self.bytes[offset : offset + payload.nbytes] = payload
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Nothing is left to do."""
 
 

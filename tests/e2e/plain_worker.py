@@ -53,7 +53,7 @@ class Into:
             raise ValueError(f"exponent {exponent} of a float32 sum")
         self._bytes[offset : offset + payload.nbytes] = payload
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Nothing is left to do."""
 
 

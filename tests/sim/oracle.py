@@ -80,7 +80,7 @@ class Box:
         self.writes[first : first + piece.size] += 1
         self.members[first : first + piece.size] = members
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Nothing is left to do; see Sink."""
 
 

@@ -22,7 +22,7 @@ from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
-from gradsum.worker.interfaces import Era
+from gradsum.worker.interfaces import Roster
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
@@ -39,7 +39,7 @@ class NaiveHandle:
         self.pending: Callable[[], None] | None = None
         self.calls: list[Callable[[], None]] = []
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         with self.cluster.changed:
             if self.outcome is None:
                 self.calls.append(call)
@@ -72,7 +72,7 @@ class NaivePackedHandle:
         for part in self.op.parts[:]:
             part.present, part.members = self.handles[part].wait(timeout)
             if part.merge_outcome() and self.op.present:
-                self.op.sink.whole()
+                self.op.sink.mark_complete()
         self.summed = self.op.summed
         return self.op.outcome
 
@@ -174,7 +174,7 @@ class NaiveCluster:
                 for start in range(0, max(len(total), 1), PIECE):
                     piece = memoryview(total)[start : start + PIECE]
                     part.sink.write(start, piece, divisor, exponent)
-                part.sink.whole()
+                part.sink.mark_complete()
 
         part.handle.outcome = Outcome(present, self.size)
         if self.late:
@@ -315,7 +315,7 @@ class NaiveSession:
     def mark_step(self, *, call: bool = False) -> None:
         self.steps += not call
 
-    pass_point = mark_step
+    pass_fence_point = mark_step
     outside = False
 
     def loop(self) -> None:
@@ -324,8 +324,8 @@ class NaiveSession:
     enter = loop
 
     @property
-    def era(self) -> Era:
-        return Era(0, self.ranks, ())
+    def roster(self) -> Roster:
+        return Roster(0, self.ranks, ())
 
     def begun(self, key: int) -> int:
         return 0

@@ -133,7 +133,7 @@ def test_the_io_thread_makes_no_context_on_device_0_and_ends_no_capture(cuda: Cu
         assert on_io_thread(out.ready.done)
         assert out.memory is not None
         on_io_thread(partial(sink.write, 0, memoryview(bytes(out.memory)), 1, 0))
-        on_io_thread(sink.whole)
+        on_io_thread(sink.mark_complete)
         assert sink.finish().tolist() == [1, 2]
         ordered = ["out waits for the user's", "in waits for the user's", "the user's waits for in"]
         if turn:

@@ -107,7 +107,7 @@ def sum_on_three_ranks(name, dtype):
                 sink.write(first * coding.block_bytes, reply.data, 1 if first == 3 * rows else 3, 0)
             reply[:] = 0
         for sink in sinks:
-            sink.whole()
+            sink.mark_complete()
         results += [sink.finish() for sink in sinks]
     return torch.stack(results)
 

@@ -16,7 +16,7 @@ import gradsum
 from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.interfaces import Era
+from gradsum.worker.interfaces import Roster
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.training.elastic.sampler import ElasticSampler
 from gradsum.worker.training.elastic.state import State
@@ -172,16 +172,16 @@ class Changing(LocalSession):
         self._plan = ranks
         self.points = 0
 
-    def pass_point(self) -> None:
+    def pass_fence_point(self) -> None:
         self.points += 1
 
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
-        return dict.fromkeys(self.era.ranks, value)
+        return dict.fromkeys(self.roster.ranks, value)
 
     @property
-    def era(self) -> Era:
+    def roster(self) -> Roster:
         fence = max(point for point in self._plan if point <= self.points)
-        return Era(fence, tuple(range(self._plan[fence])), ())
+        return Roster(fence, tuple(range(self._plan[fence])), ())
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,9 @@ def test_who_comes_late_is_outside_until_a_plan_says_where_the_others_are() -> N
     assert (job.outside, job.ranks, job.clocks, job.step_gate.step) == (False, (0, 3), {5: 11}, 12)
     assert job.size == 2
     job.adopt(PLAN._replace(epoch=2, fence=4, step=20, members=((3, 7),)))
-    assert (job.ranks, job.era.ranks, job.step_gate.step) == ((3,), (0, 3), 12), "no fence between"
+    assert (job.ranks, job.roster.ranks, job.step_gate.step) == ((3,), (0, 3), 12), (
+        "no fence between"
+    )
 
 
 def test_e6_answers_do_not_come_once_the_job_is_over_but_a_goodbye_is_waited_for() -> None:

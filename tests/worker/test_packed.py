@@ -63,7 +63,7 @@ def test_each_tensor_is_pushed_and_gets_its_sum_by_one_copy_each_way(
             total = torch.tensor([turn * 2 * value for value in values], dtype=kind)
             sink.write(0, memoryview(bytes(wire_bytes(total))), 1, 0)
         for sink, _ in rounds:
-            sink.whole()
+            sink.mark_complete()
         for (sink, _), part, values in zip(rounds, given, want, strict=True):
             assert sink.finish() is part.target
             assert part.tensor.flatten().tolist() == [turn * 2 * value for value in values]
@@ -79,7 +79,7 @@ def test_one_that_is_needed_first_is_copied_alone(lanes: LateLanes) -> None:
         out.ready.wait()
         assert out.memory is not None
         out.memory[:] = bytes(len(out.memory))
-        sink.whole()
+        sink.mark_complete()
         if number == 1:
             assert sink.finish().tolist() == [0, 0]
             assert given[0].tensor.tolist() == [1, 2, 3], "its sum has not come"

@@ -42,9 +42,9 @@ def test_e6_who_was_asked_to_leave_does_so_at_a_fence_that_ends_with_a_new_plan(
         coordinator.start()
         if leaves:
             with pytest.raises(SystemExit):
-                session.pass_point()
+                session.pass_fence_point()
         else:
-            session.pass_point()
+            session.pass_fence_point()
         coordinator.join(10.0)
         passed.set()
     assert next(fences, None) is None

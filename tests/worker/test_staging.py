@@ -75,7 +75,7 @@ def test_a_sum_lands_once_and_is_there_for_who_waits(lanes: LateLanes, whole: bo
     sink.write(0, memoryview(total)[:8], 2, 0)
     sink.write(8, memoryview(total)[8:], 2, 0)
     if whole:
-        sink.whole()
+        sink.mark_complete()
     assert target.tolist() == [9, 9, 9]
     assert sink.finish() is target
     assert target.tolist() == [1, 2, 3]
@@ -100,7 +100,7 @@ def test_a_sum_arrives_where_the_push_lay_and_the_next_push_waits_for_its_copy(
         sink.write(0, memoryview(bytes(wire_bytes(total))), 1, 0)
         if wire:
             assert read(out.memory, torch.bfloat16) == pushed, "other ranks' servers may ask again"
-        sink.whole()  # the copy to the device is under way when the next push begins
+        sink.mark_complete()  # the copy to the device is under way when the next push begins
         tensor[0] += 1
         if turn == 3:
             assert sink.finish().tolist() == [24, 4]
@@ -122,7 +122,7 @@ def test_a_broadcast_lands_too(lanes: LateLanes) -> None:
     target = torch.zeros(2, dtype=torch.int16)
     sink = BitSink(target)
     sink.write(0, memoryview(bytes(wire_bytes(torch.tensor([7, -7], dtype=torch.int16)))), 1, 0)
-    sink.whole()
+    sink.mark_complete()
     assert sink.finish().tolist() == [7, -7]
 
 

@@ -212,5 +212,5 @@ def future_of_all(
             _thread.completing = previous
 
     for handle in handles:
-        handle.tell(complete)
+        handle.add_done_callback(complete)
     return raw.then(lambda done: cast(T, done.value()))

@@ -109,7 +109,7 @@ class Client:
         keys = {id(parameter) for parameter in parameters}
         for owner in list(self.gradient_owners):
             if owner.holds(keys):
-                owner.give_way(frozenset())
+                owner.suspend_pushes(frozenset())
 
     def catch_up(self) -> None:
         """Advance all tensor versions to those of the other ranks, after joining a running job."""

@@ -79,7 +79,7 @@ class Recorder(FlightRecorder):
     def _record_rare_event(self, event: Any) -> None:
         match event:
             case Adopt(plan):
-                self.note("plan", text=f"epoch {plan.epoch}, ranks {sorted(plan.members)}")
+                self.note("plan", text=f"version {plan.epoch}, ranks {sorted(plan.members)}")
             case Connected():
                 self.note("connect", peer=event.server)
             case Disconnected():

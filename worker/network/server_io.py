@@ -132,7 +132,7 @@ class ServerIO:
             elif type(action) is protocol.Complete:
                 op, handle = action.op, action.op.handle
                 if op.sink is not None and op.present:
-                    op.sink.whole()
+                    op.sink.mark_complete()
                 op.release_references()
                 self._job.finish(handle)
             elif type(action) is protocol.Fail:

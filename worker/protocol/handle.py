@@ -124,7 +124,7 @@ class Handle:
         if self._callbacks:
             self._run_callbacks()
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         """Register a completion callback, or run it now if the handle is done.
 
         The I/O thread then enforces the timeout, since no thread may be waiting.

@@ -70,7 +70,7 @@ class Sink(Protocol):
         ``members`` is the divisor for the mean. Must not keep a reference to ``payload``.
         """
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Start any post-processing, once all slices of the sum have been written."""
 
 

@@ -23,7 +23,7 @@ from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
-from gradsum.worker.interfaces import Era, Handle, PackedHandle
+from gradsum.worker.interfaces import Handle, PackedHandle, Roster
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 
@@ -55,7 +55,7 @@ class _LocalHandle:
             self._write()
         return self._outcome
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         """Finish the operation and run the callback on the calling thread."""
         self.wait()
         call()
@@ -147,7 +147,7 @@ class LocalSession:
         def write() -> None:
             if source is not None and sink is not None and spec.policy.kind != BROADCAST:
                 sink.write(0, source, 1, 0)
-                sink.whole()
+                sink.mark_complete()
 
         self._bytes += 0 if source is None else spec.nbytes
         return _LocalHandle(spec.name, Outcome(source is not None, 1), write, ready)
@@ -204,13 +204,13 @@ class LocalSession:
         """Only check that the session is open, since no rank can join a local session."""
         self.check()
 
-    pass_point = enter = loop
+    pass_fence_point = enter = loop
     outside = False
 
     @property
-    def era(self) -> Era:
+    def roster(self) -> Roster:
         """The job's membership, which is always rank 0 alone."""
-        return Era(0, self.ranks, ())
+        return Roster(0, self.ranks, ())
 
     def begun(self, key: int) -> int:
         """Return 0, since no tensor was summed before this rank started."""

@@ -29,7 +29,7 @@ from gradsum.scheduler.plan.policy import SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
-from gradsum.worker.interfaces import Era
+from gradsum.worker.interfaces import Roster
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline, make_handle
@@ -272,8 +272,8 @@ class Session:
         return self.job.size
 
     @property
-    def era(self) -> Era:
-        return self.job.era
+    def roster(self) -> Roster:
+        return self.job.roster
 
     @property
     def pack_bytes(self) -> int:
@@ -423,12 +423,12 @@ class Session:
         Collectives do not count in elastic jobs.
         """
         if self.job.step_gate.is_fence_point(call) and not (call and self.job.least):
-            self.pass_point()
+            self.pass_fence_point()
         else:
             self.check()
 
     def loop(self) -> None:
-        """Restrict plan changes and the admission of new ranks to calls of ``pass_point``."""
+        """Restrict plan changes and the admission of new ranks to calls of ``pass_fence_point``."""
         self.check()
         self.job.step_gate.loops = True
 
@@ -449,19 +449,19 @@ class Session:
         """Return how many versions of a tensor were complete when this rank joined the job."""
         return self.job.clocks.get(key, 0)
 
-    def pass_point(self) -> None:
+    def pass_fence_point(self) -> None:
         """Mark a point where the plan may change, and block while it does (E1).
 
         Raises SystemExit if this process was asked to leave, since all its sums have arrived (E6).
         """
         self.check()
         step_gate, now = self.job.step_gate, time.monotonic()
-        self.job.called, told, before = now, step_gate.told, self.job.era.fence
+        self.job.called, told, before = now, step_gate.told, self.job.roster.fence
         release = step_gate.arrive(now)
         if release is not None:
             self._wait_at_fence(release)
         # After an aborted fence, the other ranks still expect this one to contribute.
-        if (told and self.job.era.fence != before) or step_gate.must_leave(now):
+        if (told and self.job.roster.fence != before) or step_gate.must_leave(now):
             log.info("leaving the job as asked")
             raise SystemExit(0)
 

@@ -86,7 +86,7 @@ class CodedSink(TensorSink):
             start = offset // self._coding.block_bytes * self._coding.block
             self._pieces[start] = _Piece(start, members if self.average else 1, reply)
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         self._copy_to_device()
 
     def finish(self) -> torch.Tensor:

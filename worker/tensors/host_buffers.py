@@ -40,7 +40,7 @@ class Destination(Protocol):
         """Dense host memory in the shape and dtype of the tensor. Pieces that are not written are
         zero, unless this rank has pushed them."""
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Start any copy to the device. Called on the I/O thread after the last write."""
 
     def finish(self) -> torch.Tensor:
@@ -59,7 +59,7 @@ class HostDestination:
             data if is_zero_copy(data) else torch.zeros(data.shape, dtype=data.dtype, device="cpu")
         )
 
-    def whole(self) -> None: ...
+    def mark_complete(self) -> None: ...
 
     def finish(self) -> torch.Tensor:
         if not is_zero_copy(self._target.data):
@@ -208,7 +208,7 @@ class DeviceDestination:
             self._dense = view_like(self._pinned.host[self._offset :], self._like)
         return self._dense
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         self._copy_to_device()
 
     def _copy_to_device(self) -> tuple[torch.Tensor, Ready]:
@@ -255,8 +255,8 @@ class LazyDestination:
     def dense(self) -> torch.Tensor:
         return self._destination.dense
 
-    def whole(self) -> None:
-        self._destination.whole()
+    def mark_complete(self) -> None:
+        self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
         return self._destination.finish()

@@ -150,7 +150,7 @@ class _PackedDestination:
         self._index = index
         self.dense = round_.sums[index]
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         self._round.mark_arrived(self._index)
 
     def finish(self) -> torch.Tensor:
@@ -284,7 +284,7 @@ class DeviceTransfer:
         """Return the sums on the host."""
         return self.dense
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Start to copy the sums to the pushed tensors. Called on the I/O thread."""
         if self._tensors:
             self._copy_to_device(self._tensors, self._computed)

@@ -35,7 +35,7 @@ class Discard:
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None: ...
 
-    def whole(self) -> None: ...
+    def mark_complete(self) -> None: ...
 
 
 class IdentitySink:
@@ -48,7 +48,7 @@ class IdentitySink:
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None: ...
 
-    def whole(self) -> None: ...
+    def mark_complete(self) -> None: ...
 
     def finish(self) -> torch.Tensor:
         return self._tensor
@@ -138,9 +138,9 @@ class TensorSink:
                 piece = self._flat[start : start + len(payload) // size]
                 write_halves(piece, payload, self._wire, divisor, exponent)
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Start any copy to the device, once all pieces have been written."""
-        self._destination.whole()
+        self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
         """Return the tensor with the whole sum. Pieces that no rank has pushed are zero."""
@@ -160,9 +160,9 @@ class BitSink:
         """Write one piece of the root's bytes."""
         self._bytes[offset : offset + len(payload)] = payload
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Start any copy to the device, once all pieces have been written."""
-        self._destination.whole()
+        self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
         """Return the tensor with the root's values."""
@@ -198,7 +198,7 @@ class ArraySink:
             size = flat.itemsize
             write_plain(flat[offset // size : (offset + len(payload)) // size], payload, divisor)
 
-    def whole(self) -> None: ...
+    def mark_complete(self) -> None: ...
 
 
 def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) -> None:

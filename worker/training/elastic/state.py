@@ -245,19 +245,19 @@ class State:
         elif begins:
             session.loop()
         else:
-            session.pass_point()
-        era = session.era
-        if era.fence != self._fence:
+            session.pass_fence_point()
+        roster = session.roster
+        if roster.fence != self._fence:
             # After a loss the new plan reaches ranks at different times; a gather gives one answer.
             resumed = f"step {self.step}, epoch {self.epoch}" if self._loaded else None
-            seen = session.gather(f"ranks at fence {era.fence}", resumed)
+            seen = session.gather(f"ranks at fence {roster.fence}", resumed)
             ranks = tuple(sorted(seen))
             if begins and not joins:
-                self._start(era.fence, seen)
-            elif era.joined:
-                self._send_to_new_ranks(era.fence, ranks, era.joined)
+                self._start(roster.fence, seen)
+            elif roster.joined:
+                self._send_to_new_ranks(roster.fence, ranks, roster.joined)
             self._divide(ranks)
-        self._fence = era.fence
+        self._fence = roster.fence
 
     def _start(self, fence: int, resumed: dict[int, str | None]) -> None:
         """Broadcast the initial state, unless every rank has loaded its own checkpoint data."""

@@ -191,10 +191,12 @@ class GradientInBucket:
         present = parameter in self._round.gradients or self._round.is_present(self._position)
         return outcome._replace(present=present)
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         """Register a callback to run when the reduction completes or fails."""
         counts = self._round.counts
-        self._sum().tell(call if counts is None else lambda: counts.tell(call))
+        self._sum().add_done_callback(
+            call if counts is None else lambda: counts.add_done_callback(call)
+        )
 
     def finish(self) -> torch.Tensor:
         """Copy the mean from the bucket to the gradient and return it. Call it after ``wait``."""

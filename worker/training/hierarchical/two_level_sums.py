@@ -259,7 +259,7 @@ class TwoLevelSums:
             priority=each.priority,
             through=lambda sink: ShardSink(sink, self._machine.size, each.exponent),
         )
-        found.handle.tell(lambda: self._arrived(each, found.handle))
+        found.handle.add_done_callback(lambda: self._arrived(each, found.handle))
 
     def _arrived(self, each: SumInFlight, handle: Handle) -> None:
         try:
@@ -428,7 +428,7 @@ class SumInFlight:
         """Return whether ``wait`` would return or raise without blocking."""
         return self._done.is_set()
 
-    def tell(self, call: Callable[[], None]) -> None:
+    def add_done_callback(self, call: Callable[[], None]) -> None:
         """Register a callback to run when the reduction completes or fails."""
         self._calls.append(call)
         if self._done.is_set():
@@ -499,9 +499,9 @@ class ShardSink:
         """Write one piece of the sum of ``members`` machines."""
         self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
 
-    def whole(self) -> None:
+    def mark_complete(self) -> None:
         """Notify the wrapped sink that all pieces have been written."""
-        self._sink.whole()
+        self._sink.mark_complete()
 
 
 class OrderedStage:

@@ -396,7 +396,7 @@ class Gradients:
             if other is not self and other.holds(fresh):
                 self._overlapping.add(other)
                 other._overlapping.add(self)
-                other.give_way(frozenset())
+                other.suspend_pushes(frozenset())
 
     def holds(self, parameters: set[int]) -> bool:
         """Return whether this optimizer contains any of the given parameter ids."""
@@ -407,9 +407,9 @@ class Gradients:
         if self._overlapping:
             summed = {id(tracked.parameter) for tracked in self._tracked}
             for other in list(self._overlapping):
-                other.give_way(summed)
+                other.suspend_pushes(summed)
 
-    def give_way(self, summed: Set[int]) -> None:
+    def suspend_pushes(self, summed: Set[int]) -> None:
         """Stop pushing gradients during backward until this optimizer's next step.
 
         Args:
