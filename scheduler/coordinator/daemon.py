@@ -376,7 +376,7 @@ class CoordinatorDaemon:
                     case InvalidMessage(peer, text):
                         self._log_junk(peer, text)
                     case SaveTuning(record) if self._tune_file is not None:
-                        self._tune_file.append(record)
+                        self._tune_file.keep(record)
                     case Dump(reason):
                         self._dump(reason)
                     case JobOver(failed) if self._once:

@@ -203,6 +203,7 @@ class _Record:
 
     def find_unscaler(self) -> GradScaler | None:
         """Return the scaler that has unscaled the gradients of the coming step, if any."""
+        scaler: GradScaler
         for scaler in _alive(_active_scalers):
             state = scaler._per_optimizer_states.get(self.scaler_key)
             if state and state["stage"] is OptState.UNSCALED:
