@@ -24,7 +24,7 @@ class _Use(NamedTuple):
 
 
 class _List(NamedTuple):
-    """A list of tensors that one round writes to, and their storages."""
+    """The tensors that one pending push_pull writes to, and their storages."""
 
     storages: frozenset[int]
     tensors: tuple[torch.Tensor, ...]

@@ -81,8 +81,9 @@ class AllReduce:
     """Runs the all-reduces of one group of ranks through the service."""
 
     def __init__(self, client: Client, group: str, ranks: tuple[int, ...] = ()) -> None:
-        """Create the group named ``group`` on each of its sorted ``ranks``; () means all
-        workers.
+        """Create an all-reduce group named ``group``. Every member must call this.
+
+        ``ranks`` lists the members in ascending order; an empty tuple means all workers.
         """
         self._client = client
         self._group = group

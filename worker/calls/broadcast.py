@@ -71,7 +71,10 @@ def tensors(
 
 
 class BroadcastHandle:
-    """A pending broadcast. Batches beyond the first ``BUFFERS`` are started by ``wait``."""
+    """A handle to a pending broadcast, which is sent in batches of tensors.
+
+    The first ``BUFFERS`` batches start immediately, and ``wait`` starts the others.
+    """
 
     def __init__(
         self, client: Client, pairs: list[tuple[str, torch.Tensor]], policy: Policy
@@ -115,10 +118,10 @@ class BroadcastHandle:
             self._started.append((batch, handles))
 
     def _abandon_batches(self) -> None:
-        """Submit the remaining tensors without waiting.
+        """Submit the remaining tensors of a failed broadcast without waiting for them.
 
         A job can survive a failed broadcast, and all ranks must then have counted the same number
-        of rounds for each name (V2).
+        of rounds for each name (protocol rule V2).
         """
         while self._pending:
             for tensor in self._pending.popleft().tensors:

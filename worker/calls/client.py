@@ -104,7 +104,7 @@ class Client:
             steps.finish()
 
     def suspend_sums(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Stop the wrapped optimizers of these parameters from pushing until their next step."""
+        """Stop these parameters' optimizers from sending gradients until their next step."""
         self.apply_delayed_steps()
         keys = {id(parameter) for parameter in parameters}
         for owner in list(self.gradient_owners):
@@ -112,7 +112,7 @@ class Client:
                 owner.suspend_pushes(frozenset())
 
     def catch_up(self) -> None:
-        """Advance all tensor versions to those of the other ranks, after joining a running job."""
+        """Set each tensor's count of completed sums to the job's, after joining it late."""
         for entry in self._entries.values():
             entry.catch_up(self.session.begun(entry.key))
         for gradients in list(self.gradient_owners):
@@ -123,8 +123,9 @@ class Client:
         return [alive for ref in self._optimizers if (alive := ref()) is not None]
 
     def turn(self, what: str) -> int:
-        """Return the counter named ``what`` and increment it, to number calls alike on all
-        ranks.
+        """Return the next sequence number, from 0, for calls of the kind ``what``.
+
+        Ranks that make the same calls get the same numbers, which lets them match their calls.
         """
         with self._lock:
             turn = self._turns.get(what, 0)
@@ -151,7 +152,7 @@ class Client:
         return renamed
 
     def enter(self, specs: Sequence[TensorSpec], pool: tuple[str, int] = ("", 0)) -> list[Entry]:
-        """Return the Entry of each tensor spec, registering new ones in a single request.
+        """Register any new tensors in one request, and return the Entry of every spec.
 
         Raises MismatchError if this rank has used a name with another dtype, shape or policy.
         """
@@ -219,7 +220,7 @@ class MemoryReservation:
     def track(self, spec: TensorSpec, handle: Handle) -> None:
         """Count a sum as in flight until its handle is done.
 
-        Sums of one name run one after the other (V2), so they count once.
+        Sums of one name run one after the other (protocol rule V2), so they count once.
         """
         nbytes = spec.held
         if spec.name not in self._sums:
@@ -235,7 +236,10 @@ class MemoryReservation:
 
 
 def pool_of(client: Client, spec: TensorSpec) -> MemoryReservation:
-    """Return the reservation shared by tensors with the same ranks and name prefix (up to "/")."""
+    """Return the server memory reservation that a tensor counts toward.
+
+    Tensors share one if they have the same ranks and name prefix (up to "/").
+    """
     prefix, ranks = spec.name.partition("/")[0], spec.policy.ranks
     name = f"{prefix}/{ranks[0]}+{len(ranks)}" if ranks else prefix
     pool: MemoryReservation = client.pools.get(name) or client.pools.setdefault(

@@ -41,9 +41,9 @@ class Entry:
     __slots__ = ("_count", "_lock", "coder", "key", "spec", "staging")
 
     def __init__(self, key: int, spec: TensorSpec, begun: int = 0) -> None:
-        """Create an entry.
+        """Set up the state that this rank keeps for one registered tensor name.
 
-        ``begun`` counts the rounds completed before this rank joined the job.
+        ``begun`` is the number of sums of the tensor completed before this rank joined the job.
         """
         self.key = key
         self.spec = spec
@@ -53,7 +53,7 @@ class Entry:
         self._lock = threading.Lock()
 
     def catch_up(self, begun: int) -> None:
-        """Advance the round counter to ``begun``, after this rank has joined a running job."""
+        """Set the tensor's count of completed sums to ``begun``, after joining a job late."""
         self._count = max(self._count, begun)
 
     def sum(
@@ -95,7 +95,7 @@ class Entry:
         priority: int,
         ready: Ready | None = None,
     ) -> Handle:
-        """Submit the tensor's next round to the session. The lock keeps versions in order."""
+        """Start the tensor's next sum or broadcast. A lock keeps concurrent calls in order."""
         with self._lock:
             handle = session.submit(self.key, self._count + 1, source, sink, priority, ready)
             self._count += 1

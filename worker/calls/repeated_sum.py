@@ -22,7 +22,10 @@ from gradsum.worker.tensors.wire_bytes import changed_error
 
 
 def is_repeatable(entry: Entry, tensor: torch.Tensor) -> bool:
-    """Return whether the call is an uncompressed sum of a CPU tensor over all ranks."""
+    """Return whether a push_pull can use the cached fast path.
+
+    It must be an uncompressed sum of a CPU tensor over all ranks.
+    """
     spec = entry.spec
     return (
         tensor.is_cpu

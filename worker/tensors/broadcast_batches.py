@@ -42,7 +42,10 @@ def split_batches(tensors: Sequence[torch.Tensor]) -> list[Batch]:
 
 
 class Batch:
-    """Tensors of one device that fit into a buffer, and the CPU tensors between them."""
+    """Consecutive tensors of a broadcast that are copied through one pinned buffer.
+
+    They are on one device, apart from any CPU tensors that are listed between them.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.tensors: list[torch.Tensor] = []
@@ -94,7 +97,7 @@ class Batch:
         return lanes.run_outbound(work, sources, [lanes.record_event()])
 
     def create_sinks(self) -> list[Sink]:
-        """Return a sink for each tensor, to receive the broadcast on a non-root rank."""
+        """Return a writer for each tensor that stores the bytes received from the root rank."""
         self._acquire_buffer()
         sinks: list[Sink] = []
         for index, tensor in enumerate(self.tensors):

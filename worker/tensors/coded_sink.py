@@ -31,7 +31,10 @@ class _Piece(NamedTuple):
 
 
 class _Batch:
-    """Adjacent pieces of one layout and divisor, which are copied and decoded together."""
+    """Adjacent slices of a compressed sum that are copied to the device and decoded together.
+
+    They have the same format and the same divisor for the mean.
+    """
 
     def __init__(self, pieces: Sequence[_Piece]) -> None:
         self.start, self.divisor, (self.layout, _, _) = pieces[0]

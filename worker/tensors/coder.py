@@ -31,21 +31,27 @@ from gradsum.worker.tensors.lanes import Lanes
 
 
 class CoderState(NamedTuple):
-    """Flat float32 tensors that a coder carries from step to step. None stands for zeros."""
+    """The error-feedback residual and momentum of a compressed tensor, kept between steps.
+
+    Both are flat float32 tensors. None stands for zeros.
+    """
 
     residual: torch.Tensor | None = None
     momentum: torch.Tensor | None = None
 
 
 class _UncommittedPush(NamedTuple):
-    """An uncommitted push: its gradient in float32 and its bytes, on the gradient's device."""
+    """A sent gradient whose compression error has not been added to the residual yet.
+
+    It holds the float32 gradient and its compressed bytes, on the gradient's device.
+    """
 
     gradient: torch.Tensor
     coded: torch.Tensor
 
 
 class Coder:
-    """The encoder of one tensor name on one rank."""
+    """Compresses one named tensor on this rank, and keeps its residual and momentum."""
 
     def __init__(self, form: CodingSpec, name: str) -> None:
         self.form = form
@@ -65,7 +71,9 @@ class Coder:
 
     @property
     def state(self) -> CoderState:
-        """The committed state, on the gradient's device. The next commit updates it in place.
+        """The error-feedback residual and momentum, on the gradient's device.
+
+        The next ``commit`` updates them in place.
 
         May be assigned tensors on any device; those of another size count as zeros.
         """
@@ -78,14 +86,14 @@ class Coder:
 
     @property
     def gradient(self) -> torch.Tensor | None:
-        """A flat float32 copy of the uncommitted gradient, valid until the next push."""
+        """A flat float32 copy of the gradient that awaits ``commit``, valid until the next push."""
         if self._push is None:
             return None
         self._wait_for_task(self._push)
         return self._push.gradient
 
     def encode(self, tensor: torch.Tensor, version: int) -> memoryview:
-        """Like ``start_encoding``, but wait for the bytes and return them."""
+        """Compress a tensor and return its bytes. This is a blocking ``start_encoding``."""
         coded = np.empty(self._count_bytes(tensor), np.uint8)
         self.start_encoding(tensor, version, torch.from_numpy(coded)).wait()
         return coded.data
@@ -145,7 +153,7 @@ class Coder:
         self._push = None
 
     def _allocate_push(self, source: torch.Tensor, ops: Ops) -> _UncommittedPush:
-        """Return buffers for an uncommitted gradient and its encoding.
+        """Return buffers that hold a gradient and its compressed bytes until ``commit``.
 
         Host memory is reused to avoid page faults; devices rely on torch's caching allocator.
         """
@@ -174,7 +182,10 @@ class Coder:
         return source, DeviceOps(self.form.coding, lanes, source.device)
 
     def _capture_inputs(self, like: torch.Tensor) -> list[torch.Tensor | None]:
-        """Return residual, momentum and a copy of the scale, which GradScaler updates in place."""
+        """Return the residual, the momentum and the loss scale for compressing a gradient.
+
+        The scale is copied, because GradScaler updates it in place.
+        """
         self._state = CoderState(
             _match_state(self._state.residual, like) if self.form.feedback else None,
             _match_state(self._state.momentum, like) if self.form.momentum else None,
@@ -213,7 +224,7 @@ class Coder:
 
 
 class _EncodingPass:
-    """One pass over a tensor, chunk by chunk, on the coding thread."""
+    """Compresses a tensor or updates its residual, in chunks, on the background thread."""
 
     def __init__(self, form: CodingSpec, ops: Ops, inputs: Sequence[torch.Tensor | None]) -> None:
         self._form = form
@@ -225,9 +236,10 @@ class _EncodingPass:
     def encode(
         self, source: torch.Tensor, seed: int, host: torch.Tensor, push: _UncommittedPush | None
     ) -> None:
-        """Encode ``source`` into ``host``.
+        """Compress ``source`` into the host buffer ``host``.
 
-        Fill ``push`` for a later commit; if None, commit now.
+        If ``push`` is None, update residual and momentum immediately. Otherwise save the gradient
+        and its compressed bytes in ``push``, so that ``commit`` can update them later.
         """
         ops = self._ops
         flat = ops.flatten(source)
@@ -263,9 +275,10 @@ class _EncodingPass:
             yield slice(i * chunk, (i + 1) * chunk), slice(i * nbytes, (i + 1) * nbytes)
 
     def _correct(self, gradient: Values, elements: slice, *, in_place: bool) -> Values:
-        """Return the unscaled gradient with momentum and residual added.
+        """Return the gradient without its loss scale, with momentum and residual added.
 
-        in_place: advance the state itself, which ``_subtract_sent`` must then complete.
+        With ``in_place``, also update the stored momentum and residual. The caller must then call
+        ``_subtract_sent`` to remove the transmitted values from the residual.
         """
         values = gradient = gradient if self._scale is None else gradient / self._scale
         if self._momentum is not None:
@@ -295,7 +308,7 @@ class _EncodingPass:
 
 
 def make_seed(name: str, step: int) -> int:
-    """Return the seed of random codings for a tensor in one step."""
+    """Return the seed that randomized compression uses for a tensor in one step."""
     return zlib.crc32(name.encode(errors="replace")) + step * 0x5BD1E995
 
 
@@ -308,7 +321,7 @@ def _match_state(kept: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
 
 
 def coder_of(spec: TensorSpec) -> Coder | None:
-    """Return a new coder for a tensor; None if its wire type is not a coding."""
+    """Return a new encoder for a tensor, or None if it is sent uncompressed or only cast."""
     form = form_of(spec.wire)
     return None if form is None else Coder(form, spec.name)
 
@@ -340,7 +353,7 @@ class HostOps:
         return np.ascontiguousarray(bits.numpy()).reshape(-1)
 
     def to_float(self, values: Array) -> Values:
-        """Cast elements of ``flatten`` to float32."""
+        """Cast elements of a flattened tensor to float32."""
         if values.dtype == np.int16:
             return np.left_shift(values.view("u2"), 16, dtype="u4").view("f4")
         if values.dtype == np.float16:  # numpy's cast is slow; small parts keep torch serial
@@ -363,7 +376,9 @@ class HostOps:
     def subtract_sent(
         self, coded: Values, residual: Values, momentum: Values, scale: Values
     ) -> None:
-        """Subtract a push from the residual, and zero the momentum of what ``topk`` has sent.
+        """Subtract the transmitted values from the error-feedback residual.
+
+        With top-k compression, also zero the momentum of the transmitted elements.
 
         Momentum and loss scale may be None.
         """
@@ -390,7 +405,10 @@ class HostOps:
 
 
 class DeviceOps:
-    """The torch counterpart of ``HostOps``. All but ``allocate`` must run on a copy stream."""
+    """Torch operations for compressing tensors on their device; see ``HostOps`` for the CPU.
+
+    All methods except ``allocate`` must run on a copy stream.
+    """
 
     def __init__(self, coding: Coding, lanes: Lanes, device: torch.device) -> None:
         self.lanes = lanes

@@ -39,7 +39,7 @@ class Compressor(NamedTuple):
     coding: str = ""
 
     def wire_for(self, tensor: torch.Tensor) -> torch.dtype | None:
-        """Return the dtype to which this tensor is cast; None for its own."""
+        """Return the dtype to which the tensor is cast for sending, or None if it is not cast."""
         return self.wire if tensor.dtype in _CAST else None
 
     def form_for(self, tensor: torch.Tensor, *, alone: bool) -> str | None:

@@ -75,7 +75,10 @@ def decode_blocks(coding: Coding, coded: Tensor) -> Tensor:
 
 
 def decode_reply(coding: Coding, layout: ReplyLayout, fields: Sequence[Tensor]) -> Tensor:
-    """Decode the aligned fields of a ``Reply`` to flat float32, like ``Coding.read``."""
+    """Decompress a server's sum to a flat float32 tensor, like ``Coding.read``.
+
+    The fields of the reply must be aligned in memory.
+    """
     if layout is ReplyLayout.BLOCKS:
         coding = coding.reply_coding
         return decode_blocks(coding, fields[0].view(-1, coding.block_bytes)).view(-1)
@@ -145,7 +148,7 @@ def _scatter(coding: Coding, indices: Tensor, body: Tensor) -> Tensor:
 
 
 def _pack_bits(codes: Tensor, shifts: range) -> Tensor:
-    """Combine consecutive codes into bytes. shifts: the lowest bit of each code in its byte."""
+    """Pack consecutive quantized values into bytes, at the bit offsets in ``shifts``."""
     groups = codes.view(len(codes), -1, len(shifts))
     return (groups << _make_shifts(shifts, codes)).sum(2, dtype=torch.uint8)
 

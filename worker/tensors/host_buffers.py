@@ -37,8 +37,10 @@ class Destination(Protocol):
 
     @property
     def dense(self) -> torch.Tensor:
-        """Dense host memory in the shape and dtype of the tensor. Pieces that are not written are
-        zero, unless this rank has pushed them."""
+        """The host tensor that receives the sum, with the target's shape and dtype.
+
+        Ranges for which no sum is written are zero, unless this rank pushed them.
+        """
 
     def mark_complete(self) -> None:
         """Start any copy to the device. Called on the I/O thread after the last write."""
@@ -234,7 +236,7 @@ class DeviceDestination:
 
 
 def destination_of(target: torch.Tensor) -> Destination:
-    """Return a Destination that writes to ``target`` without reusing the buffer of a push."""
+    """Return host memory that receives a sum for ``target``, separate from any send buffer."""
     lanes = devices.lanes_of(target.device)
     if lanes is None:
         return HostDestination(target)
@@ -242,7 +244,7 @@ def destination_of(target: torch.Tensor) -> Destination:
 
 
 class LazyDestination:
-    """A Destination whose target tensor is created when the first piece of the sum arrives."""
+    """A receive buffer that creates its output tensor when the first slice of the sum arrives."""
 
     def __init__(self, make: Callable[[], torch.Tensor]) -> None:
         self._make = make

@@ -141,7 +141,7 @@ class _PackedCopy:
 
 
 class _PackedDestination:
-    """The Destination of one tensor in a packed buffer."""
+    """The region of a shared pinned buffer that receives the sum of one small tensor."""
 
     __slots__ = ("_index", "_round", "dense")
 
@@ -177,7 +177,10 @@ class PackedTensors:
         self.pool = FlatBufferPool(self.layout, WIRE[wire])
 
     def acquire_buffer(self, session: Session) -> HostFlatBuffer:
-        """Return a host buffer. Unless elements are cast, it has a sink that writes in place."""
+        """Return a host buffer into which the tensors can be packed.
+
+        Unless elements are cast for sending, the sums are written back to it in place.
+        """
         memory = self.pool.acquire(session)
         if memory.sink is None and memory.flat.dtype == self.dtype:
             if self.dtype in ARRAY_DTYPES:
@@ -258,7 +261,10 @@ class DeviceTransfer:
 
     @property
     def sink(self) -> Sink:
-        """A new sink. Keeping it here would be a reference cycle that holds the gradients."""
+        """A new writer that stores the arriving sums in this transfer's pinned memory.
+
+        It is not cached, because that reference cycle would keep the gradients alive.
+        """
         return TensorSink(self, self._buffer.wire, self._buffer.average)
 
     @cached_property

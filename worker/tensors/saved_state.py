@@ -45,7 +45,10 @@ def unpack_entry(entry: Mapping[str, Any], rank: int) -> SavedState:
 
 
 def upgrade_entry(entry: SavedEntry) -> SavedEntry:
-    """Convert a state dict entry of release 0.1, whose residuals include the loss scale."""
+    """Convert gradsum's checkpoint entry from the format of release 0.1 to the current one.
+
+    Its residuals are marked as including the loss scale. Newer entries are returned unchanged.
+    """
     if "tensors" not in entry:
         return entry
     tensors = {

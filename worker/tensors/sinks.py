@@ -59,7 +59,8 @@ class TensorSink:
 
     Args:
         target: The tensor, its Destination, or a function that creates the tensor when the first
-            piece arrives. A rank without a gradient needs one only if another rank pushed one (V5).
+            piece arrives. A rank without a gradient needs one only if another rank pushed one
+            (protocol rule V5).
         wire: The element type of the payload.
         average: Whether to divide by the number of ranks.
     """
@@ -157,7 +158,7 @@ class BitSink:
         self._bytes = wire_bytes(self._destination.dense)
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        """Write one piece of the root's bytes."""
+        """Write one slice of the bytes that the root rank broadcast."""
         self._bytes[offset : offset + len(payload)] = payload
 
     def mark_complete(self) -> None:

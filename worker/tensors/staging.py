@@ -155,7 +155,7 @@ def create_absent_sink(
     average: bool,
     staging: Staging,
 ) -> TensorSink:
-    """Return the sink for a tensor that only other ranks push.
+    """Return a writer that receives the sum of a tensor to which only other ranks contribute.
 
     ``like`` gives its shape, dtype and device.
     """

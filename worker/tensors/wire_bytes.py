@@ -158,7 +158,9 @@ def source_bytes(tensor: torch.Tensor, spec: TensorSpec) -> memoryview:
 
 
 class VersionGuard:
-    """Detects in-place changes to a tensor while it is being sent, by its version counter (V4)."""
+    """Detects in-place changes to a tensor while it is being sent, by its version counter (protocol
+    rule V4).
+    """
 
     __slots__ = ("_tensor", "_version")
 
@@ -174,7 +176,7 @@ class VersionGuard:
 
 
 def changed_error(name: str) -> UsageError:
-    """Return the error for a tensor that was modified or replaced during its round."""
+    """Return the error for a tensor that was modified or replaced while it was being summed."""
     return UsageError(
         f"tensor {name!r} was modified while it was being summed",
         tensor=name,

@@ -51,7 +51,10 @@ class _CodedTensor:
     applied: set[int] = field(default_factory=set)
 
     def decide(self, key: int, applied: bool) -> None:
-        """Record whether a parameter's gradient was applied; call ``end_push`` after the last."""
+        """Record whether the optimizer applied a parameter's gradient.
+
+        Once this is known for all of the tensor's parameters, commit or roll back their residuals.
+        """
         if key not in self.undecided:
             return
         self.undecided.remove(key)
@@ -94,7 +97,10 @@ class CompressionState(StepListener):
         optimizer: torch.optim.Optimizer | None = None,
         parameters: Iterable[torch.Tensor] = (),
     ) -> None:
-        """Track the steps of ``optimizer``, or of all optimizers that contain ``parameters``."""
+        """Create empty compression state that is updated after each optimizer step.
+
+        It follows ``optimizer``, or all optimizers that contain ``parameters``.
+        """
         form = parse(compressor.coding) if compressor.coding else None
         self._compressor = compressor
         self._momentum = bool(form and form.momentum)

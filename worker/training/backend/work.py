@@ -45,7 +45,10 @@ class SumWork(_PythonWork):
     def __init__(
         self, sums: list[Sum], timeout: timedelta, on_finish: Callable[[], object] = lambda: None
     ) -> None:
-        """Track ``sums``, and call ``on_finish`` once their outputs have been written."""
+        """Create a Work handle for the pending all-reduces ``sums``.
+
+        ``on_finish`` is called once their outputs have been written.
+        """
         super().__init__()
         self._sums = sums
         self._timeout = timeout
@@ -177,10 +180,11 @@ class ChainedWork(_PythonWork):
 
 
 def adapt_work(work: dist.Work) -> Any:
-    """Return a Work that the caller can use in this version of torch.
+    """Return a Work handle of the type that the caller needs in this version of torch.
 
-    Before 2.7, C++ callers need a native Work. Its future carries errors, but its ``wait`` drops
-    them. So torch.distributed's functions get the Python one, and functional collectives block.
+    Before torch 2.7, C++ callers accept only a native Work, which reports errors through its future
+    but not through ``wait``. So that no error is lost, the functions of torch.distributed get the
+    Python Work, and functional collectives block until they complete.
     """
     if _KEPT_BY_TORCH or (caller := calling_module()) == C10D:
         return work

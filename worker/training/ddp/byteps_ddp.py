@@ -35,7 +35,7 @@ from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 
 
 class _ModuleGradients(Gradients):
-    """Gradients that notify the wrapped module when one of them has been accumulated."""
+    """A gradient reducer that notifies the module wrapper when autograd accumulates a gradient."""
 
     module: Callable[[], Parallel | None]
 

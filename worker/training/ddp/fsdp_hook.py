@@ -60,7 +60,10 @@ def _mesh(module: Any) -> Any:
 
 
 def _groups(client: Client, model: torch.nn.Module) -> dict[Any, AllReduce | None]:
-    """Map each mesh to an all-reduce among the replicas of this shard, or None without any."""
+    """Return, for each device mesh, an all-reduce among the ranks that hold this rank's shard.
+
+    The value is None if no other rank holds it.
+    """
     session = client.session
     meshes = list(dict.fromkeys(map(_mesh, filter(is_fsdp_module, model.modules()))))
     found: dict[Any, AllReduce | None] = {}

@@ -138,9 +138,10 @@ def _require_same_shards(parts: dict[str, Any], entry: dict[str, Any]) -> None:
 
 
 def _save_optimizer(optimizer: Optimizer) -> dict[str, Any]:
-    """Return a state dict with the same keys before and after the first step.
+    """Return an optimizer's state dict, with the same keys before and after its first step.
 
-    DCP loads only the keys that exist. Sharded state stays visible to it, so that it can reshard.
+    torch.distributed.checkpoint loads only keys that already exist in the target. Sharded state
+    stays visible to it, so that it can reshard.
     """
     if (shard := _find_zero_shard(optimizer)) is not None:
         return _save_zero(unwrap_optimizer(optimizer), shard)

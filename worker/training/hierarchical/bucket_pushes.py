@@ -115,7 +115,10 @@ class BucketPushes(Pushes):
             self._begin_complete()
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
-        """Mark the missing gradients as absent, start the remaining buckets, and collect all."""
+        """Start the remaining bucket reductions, and schedule the all-gathers of all buckets.
+
+        This rank contributes nothing for gradients that it did not compute.
+        """
         alone = [index for index in end.absent if index not in self._positions]
         super()._declare_absent(end._replace(absent=alone), wanted=wanted)
         for index in end.absent:

@@ -234,7 +234,10 @@ class TwoLevelSums:
             self._results.add(each)
 
     def _entry(self, flat: torch.Tensor, length: int, name: str, wire: str) -> Entry | None:
-        """Register this rank's unpadded shard and return its entry; None if nothing is sent."""
+        """Register this rank's shard of a buffer, without padding, for the sum across machines.
+
+        Return its Entry, or None if the shard is not sent.
+        """
         shard = self._machine.shard(flat)
         real = min(shard.numel(), length - self._machine.local_rank * shard.numel())
         if real <= 0 or len(self._policy.ranks) == 1:
@@ -362,7 +365,7 @@ _GRACE: Final = 2.0
 
 
 class SumInFlight:
-    """A pending hierarchical reduction. It implements Handle and the ``finish`` of a TensorSink."""
+    """A handle to a pending sum that runs within each machine first, then across machines."""
 
     def __init__(
         self,
@@ -375,7 +378,7 @@ class SumInFlight:
         priority: int,
         exponent: int,
     ) -> None:
-        """Create the handle.
+        """Create the handle of a pending hierarchical reduction of ``flat``.
 
         Args:
             flat: A buffer whose first ``length`` elements are the tensor.
@@ -490,13 +493,17 @@ class ShardSink:
     average = False  # the service must not divide, since it counts machines
 
     def __init__(self, sink: TensorSink, ranks: int, exponent: int) -> None:
-        """Wrap ``sink`` for ``ranks`` ranks per machine and a shard divided by ``2**exponent``."""
+        """Wrap ``sink`` so that it receives a shard's mean over all ranks.
+
+        ``ranks`` is the number of ranks per machine. The shard was divided by ``2**exponent``
+        before it was summed.
+        """
         self._sink = sink
         self._ranks = ranks
         self._exponent = exponent
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        """Write one piece of the sum of ``members`` machines."""
+        """Write one slice of a shard that has been summed over ``members`` machines."""
         self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
 
     def mark_complete(self) -> None:

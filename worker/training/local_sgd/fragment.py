@@ -129,7 +129,7 @@ class Fragment:
         ]
 
     def register(self) -> None:
-        """Register the tensors of the first round, which checks that the job can sum them."""
+        """Register the delta tensors now, so that a job that cannot sum them fails early."""
         for indices in group_by_type(self.parameters):
             self._find_entry(indices, compress=True)
 
@@ -236,7 +236,11 @@ class Fragment:
     def load_state(
         self, parameters: list[torch.Tensor], common: dict[str, Any], own: list[list[Views]] | None
     ) -> None:
-        """Restore a saved state. Without the per-rank ``own``, use the averages as local deltas."""
+        """Restore the fragment's global weights and pending averages from a checkpoint.
+
+        ``own`` holds this rank's pending parameter deltas. If it is None, the averaged deltas are
+        used in their place.
+        """
         self.clear()
         for index, value in common["values"].items():
             self.add_parameter(index, parameters[index])

@@ -50,7 +50,7 @@ class LocalSteps:
         compression: Compressor | str | None = None,
         offload: bool = False,
     ) -> None:
-        """Validate the arguments of ``gradsum.DiLoCo``, or of LocalSGD if ``outer`` is None."""
+        """Set up DiLoCo, or local SGD if ``outer`` is None, and validate the arguments."""
         every, parts = (
             require_int(sync_every, "sync_every", 1),
             require_int(fragments, "fragments", 1),
@@ -178,7 +178,7 @@ class Stale(torch.optim.Optimizer):
         yield
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Do nothing: ``step()`` uses whatever has accumulated."""
+        """Ignore the number of backward passes: ``step()`` uses all accumulated gradients."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Copy or pickle this as a plain optimizer that is not connected to the job."""

@@ -280,10 +280,11 @@ class RoundSynchronizer(Synchronizer):
         self._votes.load_state_dict((own or common)["votes"])
 
     def save_state(self, optimizer: torch.optim.Optimizer) -> SavedState | None:
-        """Return the synchronization state, plus this rank's weights, buffers and optimizer state.
+        """Return the local SGD state to store in a checkpoint, or None if this rank is inactive.
 
-        The latter are included by reference, because torch.distributed.checkpoint assumes that they
-        are replicated and would store only one rank's copy.
+        It includes references to this rank's weights, buffers and optimizer state. These differ
+        between ranks, but torch.distributed.checkpoint assumes that all ranks have the same ones
+        and saves a single copy. Listing them as per-rank state makes it save every rank's.
         """
         if self.left or self.group.session.outside:
             return None
@@ -346,7 +347,7 @@ class RoundSynchronizer(Synchronizer):
         return dict(enumerate(buffers))
 
     def _write_weights(self, values: dict[int, torch.Tensor]) -> None:
-        """Write ``values`` to their parameters, and drop the unsent updates of all others."""
+        """Overwrite parameters with ``values``, and undo unsent local updates of all others."""
         for fragment in self._fragments:
             for index, parameter in fragment.parameters.items():
                 value = values[index] if index in values else fragment.compute_baseline(index)

@@ -168,7 +168,10 @@ class Synchronizer(StepListener, ABC):
 
     @abstractmethod
     def leave(self) -> None:
-        """Send this rank's last deltas; the others continue without it (E7)."""
+        """Send this rank's last parameter deltas, and stop synchronizing.
+
+        The other ranks continue to train without it (protocol rule E7).
+        """
 
     def shared(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield each parameter with its global value, which is equal on all ranks."""

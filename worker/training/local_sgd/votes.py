@@ -26,7 +26,10 @@ _HEADER: Final = 5
 
 
 class Votes:
-    """Lets ranks agree on whether weights were loaded. Up to ``slots`` votes may be in flight."""
+    """Lets ranks agree on whether to adopt weights that were loaded during local SGD.
+
+    Up to ``slots`` votes may be in flight.
+    """
 
     def __init__(self, group: ReplicaGroup, slots: int) -> None:
         self.count = 0
@@ -105,7 +108,10 @@ class Votes:
                 yield index, self._average(index, values[-1])
 
     def _average(self, index: int, value: torch.Tensor) -> torch.Tensor:
-        """Average a tensor across the active ranks, which an extra element counts."""
+        """Return the mean of a tensor over the ranks that are still training.
+
+        Each rank appends a 1 to the tensor, so that the sum also contains the divisor.
+        """
         flat = torch.cat([value.flatten(), value.new_ones(1)]).to(widen(value.dtype))
         started = self._start_sum(self._group.register([f"loaded.{index}"], flat)[0], flat)
         started.handle.wait()
@@ -117,7 +123,10 @@ class Votes:
         )
 
     def verify(self, step: int | None = None) -> None:
-        """Wait for the votes up to ``step``, or all. Raises MismatchError if checksums differ."""
+        """Check that ranks reported the same training progress, or raise MismatchError.
+
+        This waits for the checksums that were sent up to ``step``, by default for all of them.
+        """
         while self._open and (step is None or self._open[0][0] <= step):
             self._verify_oldest()
 

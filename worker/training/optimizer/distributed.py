@@ -186,7 +186,7 @@ class Distributed(torch.optim.Optimizer):
         client.register_optimizer(self)
 
     def catch_up(self) -> None:
-        """Advance ``windows`` to match the other ranks, after joining a running job."""
+        """Set the count of gradient accumulation windows to the job's, after joining it late."""
         self._gradients.catch_up()
 
     def settle(self) -> None:
@@ -194,7 +194,7 @@ class Distributed(torch.optim.Optimizer):
         self._apply_delayed_steps()
 
     def _apply_delayed_steps(self) -> None:
-        """Make all steps that ``cross_barrier`` has delayed."""
+        """Apply all parameter updates that ``cross_barrier`` has delayed."""
         if self._delayed is not None:
             self._delayed.apply_all()
 

@@ -56,7 +56,10 @@ class DiscardCheck:
         ).start()
 
     def verify(self, window: int, answer: Callable[[float], dict[int, Any]]) -> None:
-        """Wait for the other ranks, and fail the job if any of them did not discard ``window``."""
+        """Fail the job unless all ranks discarded the gradients of accumulation ``window``.
+
+        This waits for the other ranks.
+        """
         deadline = time.monotonic() + self._session.settings.stall_timeout
         while time.monotonic() < deadline:
             try:

@@ -34,7 +34,7 @@ from gradsum.worker.training.optimizer.window import WindowEnd
 
 
 class Pushes:
-    """Submits the gradients of the open accumulation window, indexed in registration order."""
+    """Sends an optimizer's gradients to the servers. They are indexed in registration order."""
 
     waits = False
     """Whether closing an accumulation window blocks until all sums have arrived."""
@@ -47,7 +47,7 @@ class Pushes:
         average: bool,
         compression: CompressionState,
     ) -> None:
-        """Initialize with no reductions in flight.
+        """Prepare to send an optimizer's gradients to the servers.
 
         ``tracked`` lists the optimizer's parameters and ``overlapping`` the optimizers that share
         some of them; both may grow later. With ``average=False``, gradients are summed.
@@ -140,9 +140,10 @@ class Pushes:
             self._submit(index, version, source, sink, grad)
 
     def end(self, end: WindowEnd) -> list[GradientRound]:
-        """Push the remaining gradients of a closed window, and return all of its reductions.
+        """Send a step's remaining gradients, and return all of its pending reductions.
 
-        If a push fails, the rest are declared ABSENT, so that the next window can still succeed.
+        If one cannot be sent, this rank reports that it has no contribution for the rest, so that
+        the next step can still succeed.
         """
         left = end.push[::-1]
         try:

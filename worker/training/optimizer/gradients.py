@@ -164,7 +164,7 @@ class Gradients:
     # -- backward ----------------------------------------------------------------------------
 
     def before_accumulation(self, index: int) -> None:
-        """Finish any sum in flight for a gradient before autograd adds to it (V4)."""
+        """Finish any sum in flight for a gradient before autograd adds to it (protocol rule V4)."""
         tracked = self._tracked[index]
         if tracked.step_pending:
             raise UsageError(
@@ -208,12 +208,12 @@ class Gradients:
             self._no_sync_depth -= 1
 
     def _end_early(self, index: int) -> None:
-        """Close the accumulation window because of an unexpected extra backward pass.
+        """Average the gradients now, because an unexpected extra backward pass has begun.
 
-        The averaged gradients carry over to the next window, and the extra pass adds to them.
-        Averaging them again is correct, because the mean of equal values is that value. All ranks
-        must do this in the same pass. An empty window in between, in which every rank is ABSENT,
-        verifies that.
+        The extra pass adds to the averaged gradients, and the total is averaged again. This is
+        correct, because averaging leaves the part that is equal on all ranks unchanged. All ranks
+        must do this in the same pass, which is verified by an additional reduction to which no rank
+        may contribute.
         """
         fired = [self._tracked[each] for each in self._window.fired]
         cleared = [tracked for tracked in fired if not tracked.has_grad()]  # by model.zero_grad()
@@ -265,7 +265,7 @@ class Gradients:
 
     @property
     def touched(self) -> bool:
-        """Whether a backward pass has produced gradients for this optimizer in the open window."""
+        """Whether backward has produced gradients in the current accumulation window."""
         return self._window.touched and not self._passive
 
     @property
@@ -344,7 +344,10 @@ class Gradients:
         return self._pushes.end(end)
 
     def discard(self, groups: list[dict[str, Any]]) -> None:
-        """Handle ``zero_grad``: close the window if it has gradients, and drop their sums (V1)."""
+        """Discard the accumulated gradients and their pending sums, for ``zero_grad``.
+
+        If there are any, this ends the accumulation window (protocol rule V1).
+        """
         if self.touched:
             self._session.check()
             self.track_parameters(groups)
@@ -372,12 +375,12 @@ class Gradients:
             tracked.mark_consumed()
 
     def catch_up(self) -> None:
-        """Advance the window number to match the other ranks, after joining a running job."""
+        """Set the count of gradient accumulation windows to the job's, after joining it late."""
         begun = max((self._session.begun(t.key) for t in self._tracked), default=0)
         self._window.version = max(self._window.version, begun + 1)
 
     def change_passes(self, passes: int) -> None:
-        """Change the number of backward passes per step, from the next window on."""
+        """Change the number of backward passes per step, from the next accumulation window on."""
         if self._window.touched:
             raise UsageError(
                 "backward_passes_per_step cannot change between backward() and step()",
@@ -388,7 +391,7 @@ class Gradients:
     # -- several optimizers over one parameter -------------------------------------------------
 
     def _link_overlapping(self, fresh: set[int]) -> None:
-        """Find other optimizers that contain the ``fresh`` parameter ids, and suspend them.
+        """Stop other optimizers from sending the gradients of the parameter ids in ``fresh``.
 
         The most recently wrapped optimizer pushes the gradients until another one steps.
         """
@@ -428,7 +431,10 @@ class Gradients:
     # -- the hook counts of window 1 ---------------------------------------------------------
 
     def _report_first_window(self, first: FirstWindow | None) -> None:
-        """Send the first window's hook counts and gradient order to the coordinator."""
+        """Report to the coordinator how often and in which order gradient hooks fired.
+
+        The report covers the first optimizer step.
+        """
         if first is None:
             return
         keys = [tracked.key for tracked in self._tracked]
@@ -438,7 +444,10 @@ class Gradients:
         self._irregular = first.counts.keys() - self._window.filter_counts(first.counts)
 
     def _poll_counts(self) -> None:
-        """Enable pushes during backward if all ranks have reported their hook counts."""
+        """Enable sending gradients during backward, once it is known when each is complete.
+
+        This requires every rank's report of how often its gradient hooks fire per step.
+        """
         merged = self._session.firings(self.group)
         if merged is not None:
             here = {tracked.key: i for i, tracked in enumerate(self._tracked)}
@@ -446,7 +455,7 @@ class Gradients:
             self._window.set_counts(self._window.filter_counts(found))
 
     def _await_counts(self) -> None:
-        """Wait until all ranks have reported the hook counts of their first window."""
+        """Wait until all ranks have reported how often gradient hooks fired in the first step."""
         deadline = time.monotonic() + self._session.settings.stall_timeout
         while self._window.needs_counts:
             self._session.check()

@@ -126,7 +126,10 @@ class PackedGradients:
         return True
 
     def submit_rest(self, *, wanted: bool) -> None:
-        """Submit all incomplete buffers. Unless ``wanted``, declare all their gradients absent."""
+        """Send the gradient buffers that have not been sent in this step, even if incomplete.
+
+        If ``wanted`` is False, drop their gradients and report that this rank contributes nothing.
+        """
         for buffer in self._buffers:
             if buffer.submitted != self.version:
                 if not wanted:

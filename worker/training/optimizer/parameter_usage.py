@@ -155,7 +155,10 @@ class Readers(ForwardOrder):
             self._foreign.setdefault(id(reader), {})[id(parameter)] = parameter
 
     def end(self) -> None:
-        """Stop observing reads. Parameters never seen are updated when the model is called."""
+        """Stop recording which modules read which parameters.
+
+        Parameters that no module read get their delayed updates when the whole model is called.
+        """
         super().end()
         for hook in self._exit_hooks:
             hook.remove()

@@ -168,14 +168,14 @@ class GradientRound(Protocol):
         """Store the averaged gradient in ``.grad``. Call ``wait`` first.
 
         Raises:
-            UsageError: If the gradient was modified while in flight (V4).
+            UsageError: If the gradient was modified while in flight (protocol rule V4).
         """
 
     def mean(self) -> torch.Tensor:
         """Return the averaged gradient, even if ``.grad`` was reassigned. Call ``wait`` first.
 
         Raises:
-            UsageError: If the gradient was modified while in flight (V4).
+            UsageError: If the gradient was modified while in flight (protocol rule V4).
         """
 
     def discard(self) -> None:
@@ -183,7 +183,7 @@ class GradientRound(Protocol):
 
 
 class TensorRound:
-    """The reduction of a gradient that has its own handle, as opposed to a packed one."""
+    """The pending reduction of a gradient that is sent separately, not in a shared buffer."""
 
     __slots__ = ("_handle", "_sink", "_watch", "grad", "tracked", "urgency")
 

@@ -25,7 +25,7 @@ from gradsum.worker.tensors.staging import PushSource
 
 
 class SmallGradient(NamedTuple):
-    """A computed gradient, with its parameter's index in the optimizer and its step's version."""
+    """A gradient waiting to be sent, with its parameter's index and its sum's sequence number."""
 
     number: int
     version: int

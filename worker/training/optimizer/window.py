@@ -16,7 +16,10 @@ from typing import NamedTuple
 
 
 class WindowEnd(NamedTuple):
-    """The indices of the gradients to push or declare ABSENT when window ``version`` closes."""
+    """The gradients to send, and those to report as missing, when accumulation ends.
+
+    They are given by index. ``version`` is the number of the accumulation window.
+    """
 
     version: int
     push: list[int]
@@ -32,6 +35,9 @@ class FirstWindow(NamedTuple):
 
 class Window:
     """The current gradient accumulation window of one optimizer.
+
+    A window consists of the backward passes whose gradients are averaged together, usually those of
+    one optimizer step.
 
     Args:
         passes: Backward passes per step, as declared by the user. No gradient is pushed during
@@ -51,22 +57,24 @@ class Window:
         self.pushed: set[int] = set()
 
     def grow(self, count: int) -> None:
-        """Add ``count`` tensors, starting with the current window (V3)."""
+        """Track ``count`` more gradients, starting with the current accumulation window (protocol
+        rule V3).
+        """
         self._size += count
 
     @property
     def touched(self) -> bool:
-        """Whether any gradient hook has fired in this window."""
+        """Whether any gradient hook has fired in the current accumulation window."""
         return bool(self._ready)
 
     @property
     def fired(self) -> list[int]:
-        """The indices of the gradients accumulated in this window, most recent last."""
+        """The indices of the gradients computed in this accumulation window, most recent last."""
         return list(self._ready)
 
     @property
     def needs_counts(self) -> bool:
-        """Whether the first window has closed but the expected hook counts are still unknown."""
+        """Whether the expected hook calls per gradient are still unknown after the first step."""
         return self._expected is None and not self._recounting and self.version > 1
 
     def set_counts(self, needs: Mapping[int, int]) -> None:
@@ -74,18 +82,19 @@ class Window:
         self._expected = dict(needs)
 
     def filter_counts(self, needs: Mapping[int, int]) -> dict[int, int]:
-        """Return the hook counts that do not exceed ``passes``.
+        """Return the expected hook calls of gradients that can be sent during backward.
 
-        The last accumulation of the other gradients cannot be predicted, so they are pushed when
-        the window closes.
+        Gradients whose hook fired more than ``passes`` times are omitted. Their last accumulation
+        cannot be predicted, so they are sent when the accumulation window closes.
         """
         return {index: count for index, count in needs.items() if count <= self.passes}
 
     def change_passes(self, passes: int) -> None:
-        """Change the number of backward passes per step, and recount hook calls.
+        """Change the number of backward passes per step.
 
-        The next window counts them on this rank, and pushes only when it closes. Gradients that it
-        does not see are always pushed at the close from then on.
+        The next step counts this rank's gradient hook calls again, and sends nothing during
+        backward. Gradients that it does not compute are not sent during later backward passes
+        either.
         """
         self.passes = passes
         if self.version > 1:
@@ -93,20 +102,21 @@ class Window:
             self._recounting = True
 
     def continue_step(self) -> None:
-        """Mark this window as the continuation of one that was closed before its step.
+        """Continue accumulating for a step whose gradients have already been averaged once.
 
-        It pushes only when it closes. Hook calls are recounted in the following window.
+        Nothing is sent during backward for the rest of the step. The next step counts the gradient
+        hook calls again.
         """
         self._expected = None
         self._recounting = self._continued = True
 
     def forget(self) -> None:
-        """Discard the hook calls recorded in this window."""
+        """Discard the gradient hook calls recorded in the current accumulation window."""
         self._count.clear()
         self._ready.clear()
 
     def first_window(self) -> FirstWindow | None:
-        """Return the hook statistics if the open window is the first, else None."""
+        """Return the counts and order of gradient hook calls, or None after the first window."""
         return FirstWindow(dict(self._count), list(self._ready)) if self.version == 1 else None
 
     def has_all_passes(self, index: int) -> bool:
@@ -116,8 +126,8 @@ class Window:
     def is_complete(self, index: int) -> bool:
         """Return whether a gradient has received all expected accumulations.
 
-        Another one would modify data in flight (V4), on this rank or on one that received the
-        expected counts earlier.
+        Another one would modify data in flight (protocol rule V4), on this rank or on one that
+        received the expected counts earlier.
         """
         need = 0 if self._expected is None else self._expected.get(index, 0)
         return need > 0 and self._count.get(index, 0) >= max(need, self.passes)
@@ -146,7 +156,10 @@ class Window:
         return [i for i in given if i not in self.pushed]
 
     def close(self, push: list[int]) -> WindowEnd:
-        """Close the window and open the next. Unsent gradients not in ``push`` become ABSENT."""
+        """End the current gradient accumulation window, and start the next.
+
+        This rank contributes nothing for unsent gradients that are not listed in ``push``.
+        """
         present = self.pushed.union(push)
         absent = [i for i in range(self._size) if i not in present]
         end = WindowEnd(self.version, push, absent)

@@ -49,7 +49,7 @@ def install() -> None:
 
 
 def _keys(optimizers: Sequence[Any]) -> dict[str, int]:
-    """Map the checkpoint key of each optimizer's gradsum entry to its key in ``in_transit``."""
+    """Map the checkpoint key of each optimizer's gradsum state to its key in ``in_transit``."""
     return {f"{KEY}{i or ''}": id(unwrap_optimizer(each)) for i, each in enumerate(optimizers)}
 
 

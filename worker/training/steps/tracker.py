@@ -118,7 +118,7 @@ class StepTracker:
 
     @property
     def listener(self) -> StepListener:
-        """The listener, or one that does nothing if it has been deleted."""
+        """The object to notify of optimizer steps, or a no-op if it was garbage collected."""
         return self._listener() or StepListener()
 
     @property
@@ -135,7 +135,7 @@ class StepTracker:
         self._parameters |= {id(p): p for p in parameters}
 
     def follows(self, optimizer: Optimizer) -> bool:
-        """Return whether the steps of ``optimizer`` are reported."""
+        """Return whether this tracker notifies its listener of the steps of ``optimizer``."""
         if self.optimizer is not None:
             return optimizer is self.optimizer
         return any(id(p) in self._parameters for p in parameters_of(optimizer))
@@ -215,7 +215,7 @@ class _Record:
         return self.scaler or self.find_unscaler()
 
     def take_state(self, name: str, rank: int) -> SavedState | None:
-        """Remove one listener's state from the loaded entry and return it."""
+        """Remove one listener's state from the loaded optimizer checkpoint, and return it."""
         shared, local = unpack_entry(self.loaded, rank)
         rest = {
             key: {each: state for each, state in states.items() if each != name}

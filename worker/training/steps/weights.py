@@ -53,7 +53,7 @@ class WeightWatch:
         self._restored: torch.Tensor | None = None
 
     def sample(self) -> torch.Tensor:
-        """Return a row of samples for each parameter."""
+        """Return a few sampled elements of each parameter, one row per parameter."""
         return sample_weights(self._parameters.values())
 
     def announce_load(self) -> None:
