@@ -52,7 +52,9 @@ class Hello(NamedTuple):
 
 
 class Welcome(NamedTuple):
-    """The coordinator's reply that accepts a Hello. A server's rank is its index (I2)."""
+    """The coordinator's reply that accepts a Hello. A server's rank is its index (protocol rule
+    I2).
+    """
 
     coordinator: str  # id of this coordinator (E9)
     rank: int
@@ -84,7 +86,7 @@ class Waiting(NamedTuple):
 
 
 class Enter(NamedTuple):
-    """Asks the coordinator to admit this worker to a running job at the next fence.
+    """Asks the coordinator to admit this worker to a running job between two steps.
 
     Retried until a plan includes the worker.
     """
@@ -131,7 +133,9 @@ class Gather(NamedTuple):
 
 
 class Gathered(NamedTuple):
-    """The reply to Gather: all values by rank, except from ranks whose data is exhausted (E7)."""
+    """The reply to Gather: all values by rank, except from ranks whose data is exhausted (protocol
+    rule E7).
+    """
 
     req: int
     values: dict[int, bytes]
@@ -169,8 +173,11 @@ class Firings(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Member to coordinator: this member is alive. step: number of fence points passed; idle:
-    seconds since the training thread last called gradsum (used for warnings only)."""
+    """A periodic message that tells the coordinator that a member is alive.
+
+    ``step`` counts the points passed at which the plan may change, usually one per training step.
+    ``idle`` is the seconds since the training thread last called gradsum, used only for warnings.
+    """
 
     token: bytes
     step: int
@@ -191,7 +198,7 @@ class HeartbeatReply(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """Tells the coordinator that this rank's data is exhausted (E7).
+    """Tells the coordinator that this rank's data is exhausted (protocol rule E7).
 
     Once all ranks have sent it, the reply is Gathered with ``{rank: b"last"}`` for the last one.
     """
@@ -200,15 +207,17 @@ class Joined(NamedTuple):
 
 
 class Leave(NamedTuple):
-    """Member to coordinator: this member exits cleanly, and nothing depends on it (E6)."""
+    """Member to coordinator: this member exits cleanly, and nothing depends on it (protocol rule
+    E6).
+    """
 
     reason: str
 
 
 class Left(NamedTuple):
-    """Announces that a rank has left, so rounds that need it cannot complete.
+    """Announces that a rank has left the job, so sums that need it cannot complete.
 
-    Also confirms Leave.
+    It also acknowledges that rank's Leave message.
     """
 
     rank: int
@@ -221,7 +230,7 @@ class Abort(NamedTuple):
 
 
 class Dump(NamedTuple):
-    """Requests flight records.
+    """Asks processes to write their recent protocol events to a file, to diagnose a stall.
 
     A stalled member sends it, and the coordinator forwards it to the others.
     """

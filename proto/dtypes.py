@@ -61,7 +61,7 @@ def size_of(wire: str) -> int:
 
 
 def dense(wire: str, nbytes: int) -> int:
-    """Return the float32 size in bytes of ``nbytes`` of compressed data."""
+    """Return the bytes that ``nbytes`` of compressed data occupy once decoded to float32."""
     return nbytes // size_of(wire) * 4 * numbers_of(wire)
 
 

@@ -51,18 +51,18 @@ class MemberProtocol(ABC):
         self._fetch_due = 0.0
 
     def start(self, now: float) -> None:
-        """Queue the first Hello and start the connect timeout."""
+        """Queue the Hello message that registers this process, and start the connect timeout."""
         self.last_heard = now
         self._heartbeat_due = now + min(HELLO_INTERVAL, self._connect_timeout)
         self.outbox.append(self.hello)
 
     def resend_hello(self) -> None:
-        """Queue Hello again unless the coordinator has accepted it."""
+        """Queue the registration message again, unless the coordinator has accepted it."""
         if self.welcome is None:
             self.outbox.append(self.hello)
 
     def next_deadline(self) -> float:
-        """Return the time at which the next Hello or heartbeat is due."""
+        """Return when the next Hello or heartbeat is due, in monotonic seconds."""
         return self._heartbeat_due
 
     def fetch(self, table: int, now: float) -> None:
@@ -79,7 +79,7 @@ class MemberProtocol(ABC):
         return now - self.last_heard > timeout or self.last_heard == math.inf
 
     def discount_pause(self, seconds: float) -> None:
-        """Exclude time during which this process was blocked from the coordinator's silence."""
+        """Extend the coordinator's timeout by the seconds for which this process was blocked."""
         self.last_heard += seconds
 
     def _send_heartbeat(
@@ -116,7 +116,8 @@ class MemberProtocol(ABC):
     def _accept_message(self, message: Any, now: float) -> bool:
         """Return whether to process a message, and if so record it as a sign of life.
 
-        Messages from a second coordinator are ignored while the first one is alive (E9).
+        Messages from a second coordinator are ignored while the first one is alive (protocol rule
+        E9).
         """
         sender = getattr(message, "coordinator", "")
         if self.welcome is not None and sender not in ("", self.welcome.coordinator):

@@ -15,7 +15,8 @@ from gradsum.proto.limits import MAX_CONTROL, PROTOCOL
 
 
 class Attach(NamedTuple):
-    """A worker's first message to a server, which identifies it as a member of the plan (I2).
+    """A worker's first message to a server, which identifies it as a member of the plan (protocol
+    rule I2).
 
     ``connections`` is the number of data connections. Processes with the same non-empty ``home``
     may be able to share memory; ``probe`` is a reference into the worker's memory to test that.
@@ -35,7 +36,7 @@ class Attach(NamedTuple):
 
 
 class Ticket(NamedTuple):
-    """Part of Accept: admits one data connection, and holds the secrets of its two directions."""
+    """A server's credential for one data connection, with a secret for each direction."""
 
     ticket: bytes
     up: bytes
@@ -55,7 +56,9 @@ class Accept(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """Tells a worker to reconnect to the server (F6); if ``unmapped``, without shared memory."""
+    """Tells a worker to reconnect to the server (protocol rule F6); if ``unmapped``, without shared
+    memory.
+    """
 
     reason: str
     unmapped: bool
@@ -66,7 +69,9 @@ class Ping(NamedTuple):
 
 
 class Credit(NamedTuple):
-    """Flow-control credit, sent in either direction when no data frame can carry it (F1, F2)."""
+    """Flow-control credit, sent in either direction when no data frame can carry it (protocol rules
+    F1, F2).
+    """
 
     seen: int
     hold: int
@@ -76,14 +81,15 @@ class Credit(NamedTuple):
 class Release(NamedTuple):
     """Acknowledgments of sums, sent when no data frame can carry them.
 
-    A worker lists the sums that it has used; a server lists those that all ranks have used (S4).
+    A worker lists the sums that it has used; a server lists those that all ranks have used
+    (protocol rule S4).
     """
 
     entries: bytes
 
 
 class Pull(NamedTuple):
-    """Worker to server: asks which ranks a round is waiting for (S5)."""
+    """Asks a server which ranks have not contributed to a pending sum yet (protocol rule S5)."""
 
     key: int
     slice: int
@@ -100,8 +106,10 @@ class Open(NamedTuple):
 
 
 class Spare(NamedTuple):
-    """Asks a server for a backup of a running value, if it includes more than ``known`` pushes
-    (R3)."""
+    """Asks a server for a backup of a running value, a total that it keeps across steps.
+
+    The backup is wanted only if it includes more than ``known`` pushes (protocol rule R3).
+    """
 
     key: int
     slice: int
@@ -109,7 +117,7 @@ class Spare(NamedTuple):
 
 
 class Standing(NamedTuple):
-    """Tells a server that these ranks no longer contribute to any sum (E7).
+    """Tells a server that these ranks no longer contribute to any sum (protocol rule E7).
 
     The server echoes it.
     """
@@ -139,7 +147,9 @@ class Nack(NamedTuple):
 
 
 class Resend(NamedTuple):
-    """Asks a worker to retransmit a push that the server could not accept earlier (C4)."""
+    """Asks a worker to retransmit a push that the server could not accept earlier (protocol rule
+    C4).
+    """
 
     key: int
     slice: int
@@ -147,10 +157,12 @@ class Resend(NamedTuple):
 
 
 class Report(NamedTuple):
-    """Tells the server that takes over a slice which of its sums this peer has (E4).
+    """Tells the replacement of a lost server which sums of a tensor slice this peer has (protocol
+    rule E4).
 
     ``version`` is the latest that any of the peer's ranks may have used, and ``used`` the latest
-    that all of them have (L2). For a running value, both count the pushes in the newest copy.
+    that all of them have (protocol rule L2). For a running value, both count the pushes in the
+    newest copy.
     """
 
     key: int
@@ -167,7 +179,8 @@ class Reported(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Asks a worker for a sum that other ranks are missing after a server was lost (E4).
+    """Asks a worker for a sum that other ranks are missing after a server was lost (protocol rule
+    E4).
 
     The reply is a GIVEN frame or Dropped.
     """

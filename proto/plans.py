@@ -23,9 +23,10 @@ class ServerInfo(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """A machine whose workers push to a local relay, which sends their sum to the servers (L1).
+    """A machine whose workers push to a local relay, which sends their sum to the servers (protocol
+    rule L1).
 
-    A relay with several shards has one entry for each, all with the same ranks (L5).
+    A relay with several shards has one entry for each, all with the same ranks (protocol rule L5).
     """
 
     number: int  # shared by the relay and its replacements
@@ -78,7 +79,9 @@ class FetchPlan(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """Tells workers to pause at ``step`` so that plan version ``epoch`` can be replaced (E1)."""
+    """Tells workers to pause at ``step`` so that plan version ``epoch`` can be replaced (protocol
+    rule E1).
+    """
 
     number: int
     epoch: int
@@ -86,7 +89,7 @@ class Fence(NamedTuple):
 
 
 class FenceAck(NamedTuple):
-    """A worker's reply to Fence.
+    """A worker's reply to the request to pause at a given step for a plan change.
 
     ``ok`` is False if it has already reached that step, in which case the coordinator schedules a
     later fence.
@@ -98,7 +101,7 @@ class FenceAck(NamedTuple):
 
 
 class AtFence(NamedTuple):
-    """Tells the coordinator that this rank has paused at the fence.
+    """Tells the coordinator that this rank has paused for a plan change.
 
     ``versions`` holds the highest submitted version of each tensor that it has used.
     """
@@ -118,16 +121,16 @@ class Consume(NamedTuple):
 
 
 class Consumed(NamedTuple):
-    """A worker's reply to Consume once those sums have arrived.
+    """Tells the coordinator that a paused worker has all sums due before a plan change.
 
-    It resends later pushes under the new plan.
+    The worker resends any later contributions under the new plan.
     """
 
     number: int
 
 
 class Go(NamedTuple):
-    """Tells workers to resume with ``plan``, which is the old one if the fence was aborted.
+    """Tells paused workers to resume with ``plan``, the old one if the change was aborted.
 
     This commits the plan change.
     """
@@ -137,7 +140,10 @@ class Go(NamedTuple):
 
 
 class Replan(NamedTuple):
-    """An operator's request to change slice size or packing at the next fence. 0 keeps a value."""
+    """An operator's request to change a running job's slice size or packing threshold.
+
+    Both are in bytes, and 0 keeps the current value.
+    """
 
     req: int
     slice_bytes: int

@@ -33,7 +33,7 @@ Message = tuple[bytes, memoryview | None]
 
 
 class Protection(Protocol):
-    """Detects altered messages. An instance either seals or unseals."""
+    """Detects altered messages. An instance protects outgoing ones or verifies incoming ones."""
 
     def seal(self, head: bytes, body: memoryview | None) -> Message:
         """Return the message with its checksum added or its body encrypted."""

@@ -9,7 +9,9 @@ from gradsum.system import machine_limits
 
 
 def count_shards(requested: int | None, *, relay: bool) -> int:
-    """Return the number of shards to start; None chooses by CPU affinity and cgroup quota.
+    """Return the number of server processes (shards) to start on this machine.
+
+    If the requested number is None, choose it from the CPU affinity and cgroup quota.
 
     A busy shard needs a core for sums and another for its I/O threads. A relay leaves at least half
     of the cores to the workers.

@@ -61,7 +61,9 @@ class PackedHandle(Handle, Protocol):
 
     @property
     def summed(self) -> int:
-        """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i (V5)."""
+        """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i (protocol rule
+        V5).
+        """
 
 
 class Result(Protocol):
@@ -109,7 +111,7 @@ class Session(Protocol):
 
     @property
     def pack_bytes(self) -> int:
-        """Tensors smaller than this number of bytes may share a buffer; the same on all ranks."""
+        """The size in bytes below which tensors may share a buffer. It is equal on all ranks."""
 
     @property
     def sharing(self) -> bool:
@@ -117,7 +119,7 @@ class Session(Protocol):
 
     @property
     def relayed(self) -> bool:
-        """Whether the ranks of this machine push to a relay."""
+        """Whether this machine's ranks send to a relay, a local process that sums them first."""
 
     def buffer(self, nbytes: int) -> memoryview:
         """Allocate memory for tensors to push, shared with servers on this host if possible."""
@@ -128,7 +130,7 @@ class Session(Protocol):
     def register(
         self, specs: Sequence[TensorSpec], group: str = "", pool: tuple[str, int] = ("", 0)
     ) -> list[int]:
-        """Register tensors with the coordinator and return their integer keys (I1).
+        """Register tensors with the coordinator and return their integer keys (protocol rule I1).
 
         Args:
             specs: The name, shape, dtype and policy of each tensor.
@@ -196,17 +198,18 @@ class Session(Protocol):
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
         """Report how often each gradient hook fired in an optimizer's first step, and the tensor
-        keys in the order of their last firing (V4, E8)."""
+        keys in the order of their last firing (protocol rules V4, E8).
+        """
 
     def firings(self, group: str) -> dict[int, int] | None:
         """Return the gradient hook calls per step by tensor key, merged over all ranks, or None
         until every rank has reported."""
 
     def mark_step(self, *, call: bool = False) -> None:
-        """Mark the end of a step as a point where the plan may change (E1), unless ``loop`` was
-        called.
+        """Mark the end of a step as a point where the job may switch plans (protocol rule E1).
 
-        With ``call``, mark a blocking collective, which counts in programs without steps.
+        With ``call``, mark a blocking collective instead, for programs without optimizer steps.
+        After ``loop``, only ``pass_point`` marks such points.
         """
 
     def loop(self) -> None:
@@ -217,21 +220,22 @@ class Session(Protocol):
 
     @property
     def roster(self) -> Roster:
-        """The job's membership as of the last fence."""
+        """The job's membership as of the last scheduled plan change."""
 
     @property
     def outside(self) -> bool:
         """Whether this rank waits for admission to a running job."""
 
     def enter(self) -> None:
-        """Block until this rank is admitted to the running job, at its next fence."""
+        """Block until this rank is admitted to the running job, between two of its steps."""
 
     def begun(self, key: int) -> int:
-        """Return how many versions of a tensor were complete when this rank joined the job."""
+        """Return how many times a tensor had been summed or broadcast when this rank joined."""
 
     def join(self) -> int:
-        """Mark this rank's data as exhausted (E7), wait for all ranks to do so, and return the last
-        one."""
+        """Mark this rank's data as exhausted (protocol rule E7), wait for all ranks to do so, and
+        return the last one.
+        """
 
     def next_group(self, kind: str = "opt") -> str:
         """Return a name for the next optimizer or model of this kind, in creation order."""
@@ -246,7 +250,7 @@ class Session(Protocol):
         """Fail the job with ``error``, which is also raised in waiting threads."""
 
     def close(self) -> None:
-        """Leave the job gracefully (E6)."""
+        """Leave the job gracefully (protocol rule E6)."""
 
     def check(self) -> None:
         """Raise the error that has ended the session; UsageError if it was closed or forked."""

@@ -75,11 +75,11 @@ class Coding(ABC):
 
     @property
     def reply_coding(self) -> Coding:
-        """The coding of sums. Its block size divides that of this one."""
+        """The compression format of servers' sums. Its block size divides this format's."""
         return self
 
     def valid(self, coded: Array) -> bool:
-        """Return whether blocks from another process can be decoded."""
+        """Return whether compressed blocks received from another process are well formed."""
         return True
 
     def valid_sum(self, payload: Array, blocks: int) -> bool:
@@ -88,11 +88,14 @@ class Coding(ABC):
         return payload.size == blocks * self.block // coding.block * coding.block_bytes
 
     def add(self, coded: Array, total: Array) -> None:
-        """Add encoded blocks to ``total``."""
+        """Decompress blocks and add their values to ``total``."""
         np.add(total, self.decode(coded), out=total)
 
     def encode_partial(self, total: Array, first: Array) -> Array:
-        """Encode a partial sum in the format of a push. ``first`` is its first contribution."""
+        """Compress a sum over some of the ranks in the format that workers send.
+
+        ``first`` is the first compressed contribution to the sum.
+        """
         return self.encode(total, 0).reshape(-1)
 
     def encode_sum(self, total: Array) -> Array:
@@ -168,6 +171,6 @@ def with_head(head: Array, body: Array) -> Array:
 
 
 def head_of(coded: Array) -> Array:
-    """Return the float32 with which each block begins, as a column."""
+    """Return the float32 header of each compressed block, as a column."""
     found: Array = np.ascontiguousarray(coded[:, :4]).view("<f4")
     return found

@@ -78,7 +78,7 @@ class CodingSpec(NamedTuple):
     momentum: float
 
     def valid(self, payload: Any) -> bool:
-        """Return whether a push from another process can be decoded."""
+        """Return whether a compressed payload received from another process is well formed."""
         given = np.frombuffer(payload or b"", np.uint8)
         return self.coding.valid(given.reshape(-1, self.coding.block_bytes))
 
@@ -153,13 +153,13 @@ def _syntax_error(text: str, position: int, part: str, hint: str) -> ConfigError
 
 
 def wire_of(text: str) -> str:
-    """Return the wire type of a compression string: the string, "/" and the block size."""
+    """Return the format name that peers exchange: the compression string, "/" and block size."""
     return f"{text}/{parse(text).coding.block}"
 
 
 @lru_cache(1024)
 def form_of(wire: str) -> CodingSpec | None:
-    """Parse a wire type. Return None if it is not a coding that this release supports."""
+    """Parse a compressed format's name. Return None if this release does not support it."""
     text, slash, block = wire.rpartition("/")
     if not slash:
         return None

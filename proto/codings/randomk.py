@@ -49,7 +49,11 @@ class RandomK(Coding):
         return self._gather(total, _seeds(first)).reshape(-1)
 
     def reply(self, total: Array, first: Array) -> Array:
-        """Encode the sum as four zero bytes and a push if that is lossless, or else as sparse."""
+        """Compress the sum of all ranks without loss, for the server's reply.
+
+        If all nonzero values are at the indices of the contribution ``first``, use the random-k
+        format after a marker of four zero bytes. Otherwise use the general format of sparse sums.
+        """
         coded = self._gather(total, _seeds(first))
         values = np.ascontiguousarray(coded[:, 4:]).view("<f4")
         if np.count_nonzero(values != 0) != np.count_nonzero(total != 0):

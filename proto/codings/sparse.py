@@ -29,7 +29,7 @@ def _join(*parts: Array | np.int32) -> Array:
 
 
 def valid_sum(payload: Array, blocks: int, block: int) -> bool:
-    """Return whether the payload is a sum of ``blocks`` blocks."""
+    """Return whether the payload is a well-formed encoding of a sum of ``blocks`` blocks."""
     if payload.size < 4 + 2 * blocks or abs(int(payload[:4].view("<i4")[0])) != blocks:
         return False
     if payload[:4].view("<i4")[0] < 0:

@@ -9,7 +9,11 @@ from gradsum.proto.codings.sparse import ENTRY_BYTES, pack_sum, split_sum, valid
 
 
 class TopK(Coding):
-    """Top-k sparsification. The sum is exact and has all ranks' indices, so it exceeds a push."""
+    """Top-k sparsification: sends the elements of largest magnitude in each block.
+
+    The sum is exact. It holds the indices of all ranks, so it can be larger than what one rank
+    sends.
+    """
 
     block = 4096
     chooses = True
@@ -52,7 +56,7 @@ class TopK(Coding):
         self.add(coded, out)
 
     def unpack(self, coded: Array) -> tuple[Array, Array]:
-        """Return the flat indices and the values of blocks, a row for each."""
+        """Decode top-k blocks to their flat indices and values, with one row per block."""
         indices = np.ascontiguousarray(coded[:, : 2 * self.keep]).view("<u2").astype(np.intp)
         indices += self.block * np.arange(len(coded))[:, None]
         return indices, np.ascontiguousarray(coded[:, 2 * self.keep :]).view("<f4")

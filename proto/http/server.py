@@ -46,8 +46,11 @@ class HttpServer:
     """
 
     def __init__(self, host: str, port: int, *, token: str | None, insecure: bool) -> None:
-        """Bind the port. Raise ConfigError if it is in use, or if the address is not loopback and
-        neither a token nor ``insecure`` is set."""
+        """Create an HTTP server and bind its port. Call ``start`` to serve requests.
+
+        Raises ConfigError if the port is in use, or if the address is not loopback and neither a
+        token nor ``insecure`` is set.
+        """
         self._token = token
         self._socket = _listen(host, port, safe=insecure or token is not None)
         self.address = Address(*self._socket.getsockname()[:2])

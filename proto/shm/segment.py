@@ -84,7 +84,10 @@ class _Segment:
 
 
 class _Lease(weakref.ref[Bytes]):
-    """A weak reference to a block. Its callback appends it to a free list, without Python code."""
+    """A weak reference that returns a shared-memory block to the free list once it is unused.
+
+    Its callback runs no Python code.
+    """
 
     __slots__ = ("position",)
     position: tuple[_Segment, int]
@@ -112,9 +115,9 @@ class Arena:
     """Allocates blocks of whole pages, in segments created on demand. Thread-safe."""
 
     def __init__(self, limit: int, segment_bytes: int = 256 << 20) -> None:
-        """Create an arena of at most ``limit`` bytes.
+        """Create an allocator for at most ``limit`` bytes of shared memory.
 
-        Segments are sparse, so large ones cost little.
+        Pages use physical memory only once they are touched, so large segments cost little.
         """
         self._limit = limit
         self._segment_bytes = segment_bytes

@@ -20,8 +20,9 @@ def request(
     keys: Keys | None = None,
     others: tuple[Address, ...] = (),
 ) -> Any:
-    """Send a control message and return the first answer. others: further addresses of the
-    coordinator.
+    """Send a control message to the coordinator and return the first reply.
+
+    ``others`` lists alternative addresses of the coordinator.
 
     Raises Unreachable with the addresses if there is no answer in ``timeout`` seconds.
     """

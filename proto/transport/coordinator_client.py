@@ -40,8 +40,11 @@ class CoordinatorLink:
         heartbeat: float,
         keys: Keys | None,
     ) -> None:
-        """Connect. With several addresses, wait up to a second for one to accept the connection,
-        since messages sent earlier would be lost."""
+        """Open the connections to the coordinator.
+
+        With several addresses, wait up to a second for one to accept, since messages sent earlier
+        would be lost.
+        """
         self._pulse = Liveness(pulse, heartbeat, keys)
         self._dealer = Dealer(
             context, addresses, names, max_message=CONTROL_LIMIT, heartbeat=heartbeat, keys=keys
@@ -52,7 +55,7 @@ class CoordinatorLink:
 
     @property
     def socket(self) -> Socket:
-        """The socket for messages."""
+        """The ZeroMQ socket that carries control messages to and from the coordinator."""
         return self._dealer.socket
 
     @property

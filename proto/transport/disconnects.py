@@ -99,7 +99,7 @@ class Disconnects:
         authenticator: Authenticator | None = None,
         accepted: Callable[[int], None] | None = None,
     ) -> None:
-        """Start monitoring ``router``.
+        """Start monitoring the ZeroMQ socket ``router`` for disconnects.
 
         ``authenticator`` logs failed handshakes, and ``accepted`` is called with the file
         descriptor of each new connection.

@@ -67,8 +67,10 @@ class Pipe:
         poller.register(socket, monitor=self._monitor)
 
     def send(self, head: bytes, body: memoryview | None = None, route: bytes = b"") -> bool:
-        """Queue a message, a large body without a copy. Returns False if the connection is known
-        to be closed, or its queue is full."""
+        """Queue a message for sending, without copying its body if that is large.
+
+        Return False if the connection is known to be closed, or its queue is full.
+        """
         socket = self.socket
         self._poller.used.add(socket)
         try:
@@ -157,7 +159,7 @@ class Dialer:
         return Address(found, port) if found else None
 
     def dial_control(self, address: Address, role: str) -> Pipe:
-        """Open a control connection; with keys, to a process that has the key of ``role``."""
+        """Open a control connection. With keys enabled, the peer must have the key of ``role``."""
         socket = new_dealer(
             self._context, max_message=CONTROL_LIMIT, heartbeat=0, keys=self.keys, to=role
         )
@@ -179,7 +181,7 @@ class Dialer:
         return pipe
 
     def close(self) -> None:
-        """Close the pipes that an exception has left open; their context would wait for them."""
+        """Close any sockets that are still open, so that ZeroMQ does not block at shutdown."""
         for pipe in self._pipes:
             if not pipe.closed:
                 pipe.close()

@@ -61,7 +61,10 @@ class PortGuard:
             self._watched.pop(ends, None)
 
     def release(self, owner: Hashable, now: float) -> None:
-        """Close an owner's connections after TIMEOUT, in which it can read its last messages."""
+        """Schedule the connections of ``owner`` to be closed in ``TIMEOUT`` seconds.
+
+        The delay lets the peer read its last messages.
+        """
         for ends, descriptor in self._trusted.pop(owner, {}).items():
             self._watched[ends] = descriptor, now + TIMEOUT, math.inf
             self.due = min(self.due, now + INTERVAL)

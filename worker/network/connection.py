@@ -54,7 +54,7 @@ class Connection:
         now: float,
         spent: SpentBuffers | None = None,
     ) -> None:
-        """Prepare to connect to a server that has the key of ``role``.
+        """Prepare a connection to a server, which must authenticate with the key of ``role``.
 
         ``feed`` passes events to the protocol core.
         """
@@ -135,7 +135,9 @@ class Connection:
             self._feed(Disconnected(self.info.number), now)
 
     def close(self) -> None:
-        """Close all sockets. Sums in the server's shared memory stay readable (E5)."""
+        """Close all sockets. Sums in the server's shared memory stay readable (protocol rule
+        E5).
+        """
         for pipe in filter(None, (self._control, *self._data)):
             pipe.close()
         self._memory.forget(self._name)

@@ -34,7 +34,7 @@ log = logging.getLogger("gradsum.worker")
 
 
 class CoordinatorHandler:
-    """Drives WorkerProtocol and applies its events.
+    """Exchanges a worker's messages with the coordinator, and applies them to its job state.
 
     ``refresh_address(now)`` is called periodically to follow a coordinator that has moved.
     """
@@ -58,15 +58,15 @@ class CoordinatorHandler:
 
     @property
     def at_fence(self) -> bool:
-        """Whether a fence is in progress, in which case ``tick`` must run after every message."""
+        """Whether a plan change is in progress, so that ``tick`` must run after every message."""
         return self._fence_progress.begun or self._job.step_gate.halted
 
     def next_deadline(self) -> float:
-        """Return the time of the next heartbeat or retry."""
+        """Return when the next heartbeat or retry is due, in monotonic seconds."""
         return min(self._coordinator_protocol.next_deadline(), self._fence_progress.due)
 
     def tick(self, now: float) -> None:
-        """Send a heartbeat, retry unanswered requests, and report progress at a fence."""
+        """Send due heartbeats and retries, and report the progress of any plan change."""
         if now >= self._coordinator_protocol.next_deadline():
             job, core = self._job, self._server_io.core
             table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
@@ -95,7 +95,7 @@ class CoordinatorHandler:
     # -- events -------------------------------------------------------------------------------
 
     def handle_events(self, now: float) -> None:
-        """Log the protocol's queued notes and apply its queued events."""
+        """Log the pending messages of the coordinator protocol, and handle its pending events."""
         job, server_io = self._job, self._server_io
         notes, self._coordinator_protocol.notes = self._coordinator_protocol.notes, []
         for note in notes:
@@ -155,7 +155,10 @@ class CoordinatorHandler:
     # -- fences -------------------------------------------------------------------------------
 
     def _acknowledge_fence(self, fence: Fence, now: float) -> None:
-        """Acknowledge a fence. A newer fence cancels the one at which this rank is blocked (E1)."""
+        """Answer the coordinator's request to pause at a step for a plan change.
+
+        A newer request cancels the one for which this rank is already paused (protocol rule E1).
+        """
         gate = self._job.step_gate
         known, ok = gate.fence, gate.announce(fence)
         self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))

@@ -107,13 +107,13 @@ class IOThread(threading.Thread):
 
     @property
     def core(self) -> Core | None:
-        """The protocol core, or None until this worker has joined a job."""
+        """The state machine for tensor transfers, or None until this worker has joined a job."""
         return self.server_io.core
 
     # -- for other threads --------------------------------------------------------------------
 
     def post(self, work: Op | Callable[[float], None]) -> None:
-        """Submit an operation, or run ``work(now)``, on this thread."""
+        """Queue a tensor operation or a callback ``work(now)`` for the I/O thread, and wake it."""
         self._inbox.append(work)
         if self._sleeping:
             self._sleeping = False  # one wake-up is enough for all work posted until it is awake
@@ -122,13 +122,13 @@ class IOThread(threading.Thread):
                     os.eventfd_write(self._wake, 1)
 
     def submit(self, op: Op) -> None:
-        """Pass an operation to the core. If this thread fails, so does the operation's handle."""
+        """Hand a sum or broadcast to the I/O thread. Its handle fails if the thread does."""
         self._job.handles.add(op.handle)
         self.post(op)
 
     @property
     def relayed(self) -> bool:
-        """Whether this machine has a relay, to which everything is pushed."""
+        """Whether this machine's ranks send to a relay, a local process that sums them first."""
         plan = None if self.core is None else self.core.plan
         return plan is not None and plan.relayed
 
@@ -138,7 +138,7 @@ class IOThread(threading.Thread):
         return {} if servers is None else servers.transports()
 
     def watch(self, condition: Condition, future: Future) -> None:
-        """Resolve the future once ``condition(core)`` holds."""
+        """Resolve the future once ``condition`` is true of the transfer state machine."""
         self.post(lambda now: self._watches.append((condition, future)))
 
     def stop(self) -> None:
@@ -252,7 +252,7 @@ class IOThread(threading.Thread):
     # -- shutdown -----------------------------------------------------------------------------
 
     def abort(self, message: str, now: float) -> None:
-        """Write the flight record and report an error in the user's script to the coordinator."""
+        """Report an error in the user's script to the coordinator, and dump recent events."""
         self._watchdog.write(message, now)
         self._coordinator_protocol.outbox.append(Abort(message))
 

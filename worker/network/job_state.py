@@ -102,7 +102,9 @@ class JobState:
             future.awaited = text
 
     def refuse(self, name: str, error: GradsumError) -> None:
-        """Make later operations on a tensor fail because ranks registered it differently (I1)."""
+        """Make later operations on a tensor fail because ranks registered it differently (protocol
+        rule I1).
+        """
         self.refusals[name] = error
 
     def refused(self, name: str) -> GradsumError | None:

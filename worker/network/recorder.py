@@ -44,8 +44,11 @@ class Recorder(FlightRecorder):
     """Keeps a worker's recent protocol events for diagnosis. Used only by the I/O thread."""
 
     def record_event(self, event: Any, actions: Sequence[Action]) -> None:
-        """Log an event and the core's actions. It compares types, which is faster than ``match``:
-        this runs several times for each slice."""
+        """Record a protocol event and the resulting actions, for diagnosing stalls.
+
+        This runs several times per slice, so it compares types instead of using the slower
+        ``match``.
+        """
         kind = type(event)
         if kind is Frame:
             self._events.append((monotonic(), "sum", *event.header[2:5], event.peer, ""))
@@ -90,10 +93,10 @@ class Recorder(FlightRecorder):
                 self.note(type(event).__name__.lower())
 
     def dump(self, reason: str, core: Core, idle: float, step: int) -> None:
-        """Write the flight record to a file.
+        """Write the flight record, a log of recent protocol events, to a file.
 
-        ``idle`` is the seconds since a training thread last called gradsum, and ``step`` the number
-        of fence points passed.
+        ``idle`` is the seconds since a training thread last called gradsum. ``step`` counts the
+        points passed at which the plan may change.
         """
         plan = core.plan
         if plan is None:  # not in a job yet, so there is nothing that a record could explain

@@ -96,7 +96,7 @@ class ServerConnections:
             self.by_server[action.server].reset(now, action.error)
 
     def _follow_plan(self, now: float) -> None:
-        """Keep one connection for each server of the core's plan."""
+        """Add and remove server connections to match the servers in the current plan."""
         plan = self._core.plan
         if plan is None or plan.epoch == self._epoch:
             return
@@ -146,7 +146,7 @@ class ServerConnections:
             connection.follow_address(now)
 
     def discount_pause(self, seconds: float) -> None:
-        """Extend the servers' timeouts by the time for which this thread was blocked."""
+        """Extend the servers' timeouts by the seconds for which the I/O thread was blocked."""
         for connection in self.by_server.values():
             connection.heard += seconds
             connection.due += seconds if connection.open else 0.0

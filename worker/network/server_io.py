@@ -43,12 +43,12 @@ class StagedOps:
         return bool(self._queues)
 
     def add(self, op: Op) -> None:
-        """Queue an operation behind the others of its stream."""
+        """Queue an operation until its copy from the device completes, in stream order."""
         stream = getattr(op.ready, "stream", None)
         self._queues.setdefault(id(op.ready if stream is None else stream), deque()).append(op)
 
     def pop_ready(self) -> list[Op]:
-        """Remove and return the operations whose bytes are ready."""
+        """Remove and return the operations whose input has been copied to the host."""
         found = []
         for stream, queue in list(self._queues.items()):
             while queue and ((ready := queue[0].ready) is None or ready.done()):
@@ -87,11 +87,11 @@ class ServerIO:
 
     @property
     def plan(self) -> Plan | None:
-        """The plan that the core uses."""
+        """The job's current plan, which lists its members and how tensors are sliced."""
         return None if self.core is None else self.core.plan
 
     def submit(self, op: Op, now: float) -> None:
-        """Pass an operation to the core, or fail it if the job or its tensor has failed."""
+        """Start a sum or broadcast, or fail it if the job or its tensor has already failed."""
         error = self._job.refused(op.name)
         if error is None:
             self.feed(protocol.Submit(op), now)
@@ -109,7 +109,7 @@ class ServerIO:
             self.servers.turn(events, now)
 
     def adopt(self, plan: Plan, now: float) -> bool:
-        """Pass a plan to the core. Returns False if it was known already."""
+        """Switch tensor transfers to a new plan. Return False if it was already known."""
         fresh = self.plan is None or plan.epoch > self.plan.epoch
         self.feed(protocol.Adopt(plan), now)
         return fresh
@@ -123,7 +123,7 @@ class ServerIO:
     # -- the core -----------------------------------------------------------------------------
 
     def feed(self, event: Any, now: float) -> None:
-        """Pass an event to the core, and carry out its actions."""
+        """Pass an event to the transfer state machine, and execute the actions that it returns."""
         actions = (self.core or self._begin()).step(event, now)
         self._recorder.record_event(event, actions)
         for action in actions:

@@ -43,11 +43,11 @@ class StepGate:
     # -- for training threads -----------------------------------------------------------------
 
     def is_fence_point(self, call: bool) -> bool:
-        """Return whether the end of a step, or with ``call`` a blocking collective, is a fence
-        point.
+        """Return whether the job may switch plans at this step end or blocking collective.
 
-        Ranks find a fence by counting these points. Collectives therefore count only before the
-        first step, and only on the main thread, where all ranks call them in the same order.
+        ``call`` is True for a collective. Ranks agree on where to pause by counting these points.
+        Collectives therefore count only before the first step, and only on the main thread, where
+        all ranks call them in the same order.
         """
         if call:
             if self._marked or self.loops:
@@ -57,8 +57,10 @@ class StepGate:
         return not self.loops
 
     def arrive(self, now: float) -> threading.Event | None:
-        """Count a fence point. Return an event to wait on if the plan changes here, otherwise
-        None."""
+        """Count a point in the training loop at which the job may switch plans.
+
+        Return an event to wait on if it switches here, otherwise None.
+        """
         with self._lock:
             waiting = self._gate.waiting
             held = self._gate.arrive()
@@ -68,23 +70,26 @@ class StepGate:
             return self._release if held else None
 
     def leave_soon(self) -> None:
-        """Leave the job at the next fence. It takes no lock, so signal handlers can call it."""
+        """Request to leave the job when workers next pause for a plan change.
+
+        This takes no lock, so signal handlers can call it.
+        """
         self._leaving = time.monotonic() + LEAVE_TIMEOUT
 
     def must_leave(self, now: float) -> bool:
-        """Return whether a request to leave the job has timed out waiting for a fence."""
+        """Return whether a request to leave the job has timed out waiting for a plan change."""
         return now > self._leaving
 
     # -- for the I/O thread -------------------------------------------------------------------
 
     @property
     def step(self) -> int:
-        """Number of fence points passed."""
+        """The number of points passed at which the plan may change, usually one per step."""
         return self._gate.step
 
     @property
     def fence(self) -> int:
-        """The number of the latest fence that was announced."""
+        """The sequence number of the latest announced fence (a pause for a plan change)."""
         return self._gate.number
 
     def begin(self, step: int) -> None:
@@ -92,7 +97,7 @@ class StepGate:
         self._gate.step = step
 
     def announce(self, fence: Fence) -> bool:
-        """Schedule a pause at a fence's step. Return False if this rank has already passed it."""
+        """Schedule a pause for a plan change. Return False if this rank is past its step."""
         with self._lock:
             ok, release = self._gate.announce(fence)
             if release:
@@ -101,21 +106,23 @@ class StepGate:
 
     @property
     def halted(self) -> bool:
-        """Whether the training thread is blocked at a fence.
+        """Whether the training thread is paused for a plan change.
 
-        Lock-free, as it is read per message.
+        This takes no lock, because it is read for every message.
         """
         return self._gate.waiting
 
     def blocking_fence(self) -> int:
-        """Return the number of the fence at which the training thread waits, or 0."""
+        """Return the sequence number of the plan change that training is paused for, or 0."""
         with self._lock:
             fence = self._gate.fence
             return fence.number if self._gate.waiting and fence is not None else 0
 
     def open(self, number: int) -> None:
-        """Resume the training threads blocked at fence ``number``, which completed or was
-        aborted."""
+        """Resume the training threads that are paused for plan change ``number``.
+
+        Call it when the change has completed or was aborted.
+        """
         with self._lock:
             if self._gate.open(number):
                 self._release.set()
@@ -125,6 +132,6 @@ class StepGate:
         self._release.set()
 
     def describe(self) -> dict[str, Any]:
-        """Return the gate's state, for the next heartbeat to the coordinator."""
+        """Return this rank's step progress and any request to leave, for the next heartbeat."""
         self.told = self._leaving < math.inf
         return {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}

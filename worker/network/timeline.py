@@ -29,7 +29,7 @@ Slice = tuple[int, int, int]
 
 
 class _Push(NamedTuple):
-    """A slice that was sent. received: when it was acknowledged."""
+    """The trace record of a sent tensor slice. ``received`` is when it was acknowledged."""
 
     name: str
     left: float
@@ -52,12 +52,12 @@ class Timeline:
     def observe(
         self, core: Core, incarnation: int, feed: Callable[[Any, float], None]
     ) -> Callable[[Any, float], None]:
-        """Start tracing a core. Returns a ``feed`` that also records its events."""
+        """Return a wrapper of the event handler ``feed`` that traces the transfers of ``core``."""
         self._core, self._incarnation = core, incarnation
         return partial(self._record_event, feed)
 
     def record_push(self, frame: Frame) -> None:
-        """Begin the span of a frame that is about to be sent."""
+        """Start the trace span of a data frame that is about to be sent."""
         header, server = frame.header, frame.peer
         self._sent[server] += header.length + FRAME_COST
         if frame.origin is None:
@@ -137,7 +137,7 @@ class TracedHandle(Handle):
         self._timeline = timeline
 
     def wait(self, timeout: float | None = None) -> Outcome:
-        """See ``Handle.wait``. Only waits that block are recorded."""
+        """Wait for the operation, and record a trace span if the call blocks."""
         if self.done():
             return super().wait(timeout)
         start = time.monotonic()

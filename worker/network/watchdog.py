@@ -51,7 +51,7 @@ class Watchdog:
         self._moved = 0.0
 
     def last_progress(self, core: Core, now: float) -> float:
-        """Return the last time at which transfers made progress or nothing was pending."""
+        """Return when transfers last made progress or were idle, in monotonic seconds."""
         waiting = core.operations.waiting()
         counters = core.counters
         mark: tuple[float, ...] = (
@@ -84,25 +84,27 @@ class Watchdog:
                 self._job.finish(op.handle, error)
 
     def report_stall(self, since: float, text: str, now: float) -> None:
-        """Ask all processes of the job to write flight records if the wait since ``since`` is
-        long."""
+        """Ask all of the job's processes to dump their recent events if a wait has stalled.
+
+        ``since`` is the start of the wait, in monotonic seconds.
+        """
         if self._server_io.plan is not None and self._recorder.stalled(since, now):
             self._coordinator_protocol.outbox.append(Dump(text[:MAX_REASON_CHARS]))
             self.write(text, now)
 
     def handle_dump_request(self, reason: str, now: float) -> None:
-        """Write the flight record at the request of another, stalled process, at a limited rate."""
+        """Dump recent protocol events at the request of a stalled peer, at a limited rate."""
         if self._recorder.told(now):
             self.write(reason, now)
 
     def fail(self, error: GradsumError) -> None:
-        """Fail the job on this process, writing a flight record if this is the first failure."""
+        """Fail the job on this process, and dump recent protocol events on the first failure."""
         if self._job.failure is None:
             self.write(error.message, time.monotonic())
         self._job.fail(error)
 
     def write(self, reason: str, now: float) -> None:
-        """Write the flight record."""
+        """Write the flight record, a log of recent protocol events, to a file."""
         core, job = self._server_io.core, self._job
         if core is not None:
             self._recorder.dump(reason, core, job.idle_for(now), job.step_gate.step)

@@ -25,7 +25,7 @@ ALLOWED_BEFORE_WELCOME: Final = (control.Welcome, control.Refusal, control.Waiti
 
 
 class WorkerProtocol(MemberProtocol):
-    """Adds a worker's requests, fences, joining and leaving to the shared member protocol.
+    """The worker's side of the coordinator protocol: requests, plan changes, joining, leaving.
 
     Calls that need the coordinator fail once it has been silent for ``request_timeout`` seconds.
     Training itself continues without it.
@@ -64,7 +64,11 @@ class WorkerProtocol(MemberProtocol):
         self.outbox.append(message)
 
     def leave(self, now: float) -> None:
-        """Send Leave with every heartbeat until confirmed: a lost one would look like a crash."""
+        """Tell the coordinator that this worker is leaving the job.
+
+        The message is resent with every heartbeat until confirmed. If it were lost, the exit would
+        look like a crash.
+        """
         self._leaving = True
         self.outbox.append(LEAVE)
 
@@ -75,7 +79,7 @@ class WorkerProtocol(MemberProtocol):
         self._heartbeat_due = now
 
     def next_deadline(self) -> float:
-        """Return the time at which ``tick`` is next due, or infinity if the job has failed."""
+        """Return when ``tick`` is next due in monotonic seconds, or infinity if the job failed."""
         if self.ended:
             return float("inf")
         fetch_due = self._fetch_due if self._awaiting_plan else float("inf")
@@ -147,8 +151,11 @@ class WorkerProtocol(MemberProtocol):
         super().fetch(table, now)
 
     def receive(self, message: Any, table: int, fence: int, now: float) -> None:
-        """Handle a coordinator message, given this worker's table length and latest fence
-        number."""
+        """Handle a message from the coordinator.
+
+        The caller passes how many registered tensors it knows and its latest plan change number, so
+        that missed updates can be detected.
+        """
         if not self._accept_message(message, now):
             return
         self.unreachable = False
@@ -203,7 +210,9 @@ class WorkerProtocol(MemberProtocol):
         self.hello = self.hello._replace(rank=message.rank)
 
     def _handle_plan(self, message: PlanMessage | plans.Go) -> None:
-        """Queue a plan if it comes from this worker's coordinator (E9) and includes this worker."""
+        """Queue a plan if it comes from this worker's coordinator (protocol rule E9) and includes
+        this worker.
+        """
         self._awaiting_plan, self._fetch_due = False, 0.0
         welcome = self.welcome
         plan = message.plan if isinstance(message, plans.Go) else message

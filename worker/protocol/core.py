@@ -63,7 +63,7 @@ class Core:
         schedule: Schedule = DEFAULT_SCHEDULE,
         delivery: Delivery | None = None,
     ) -> None:
-        """Create a core without a plan.
+        """Create the transfer state machine. It sends nothing until it receives a plan.
 
         ``bounds`` limits the bytes in flight from each server, ``heartbeat`` is the ping interval
         in seconds, and ``allocate`` provides memory for packed buffers.
@@ -127,11 +127,11 @@ class Core:
         return actions
 
     def describe(self, worked: float) -> dict[str, float]:
-        """Return the transfer statistics for heartbeats. ``worked`` is this thread's CPU time."""
+        """Return transfer statistics for heartbeats. ``worked`` is the thread's CPU seconds."""
         return self.counters | self.links.describe(worked)
 
     def transmit(self, now: float) -> list[Frame]:
-        """Return the frames to send now."""
+        """Return the data frames that are ready to be sent to the servers."""
         frames = self.links.transmit(now)
         self.counters["pushed"] = self.links.bytes_sent
         return frames
@@ -148,7 +148,7 @@ class Core:
         return self.links.drain(now)
 
     def next_deadline(self) -> float:
-        """Return when ``transmit`` and ``drain`` are due without an event."""
+        """Return when to call ``transmit`` and ``drain`` at the latest, in monotonic seconds."""
         return min(self.links.due, self._pull_due, self._ping_due)
 
     def joined_everywhere(self) -> bool:
@@ -191,16 +191,17 @@ class Core:
             self._receiver.replay(stream.unit.key, now)
 
     def _open_all(self, now: float) -> None:
-        """Start every round whose inputs are ready, and retry the sums that arrived early."""
+        """Start every transfer whose inputs are ready, and process sums that arrived early."""
         for key in self.operations.keys():
             self._open_round(key, now)
         for key in list(self._receiver.parked):
             self._receiver.replay(key, now)
 
     def _fail_if_root_lost(self, op: Op) -> bool:
-        """Fail a broadcast whose root has left (E3), and return whether it was failed.
+        """Fail a broadcast whose root rank has left the job, and return whether it was failed.
 
-        The next version due is exempt, since the servers may already have the root's data.
+        The tensor's oldest outstanding broadcast is not failed, since the servers may already have
+        the root's data (protocol rule E3).
         """
         plan, stream = self.plan, self.operations.stream(op.key)
         if plan is None or stream is None or stream.unit.policy.kind == SUM:
@@ -219,8 +220,11 @@ class Core:
     # -- plan and table -----------------------------------------------------------------------
 
     def _adopt(self, event: Adopt, now: float) -> None:
-        """Switch to a new plan. Open rounds continue if a lost member forced the change, and
-        restart if it was scheduled at a fence."""
+        """Switch tensor transfers to a new plan.
+
+        Transfers in flight continue if a lost member forced the change, and restart if it was
+        scheduled.
+        """
         plan, operations, before = event.plan, self.operations, self.operations.plan
         if plan.epoch <= operations.epoch:
             return  # a duplicate; Resume ends an aborted fence
@@ -252,7 +256,7 @@ class Core:
             self._receive_records(records, now)
 
     def _update_links(self, plan: Plan, before: Plan | None) -> None:
-        """Keep one link for each server of the plan."""
+        """Add and remove server connections to match the servers in the current plan."""
         links, alive = self.links, {place: plan.servers[place] for place in plan.alive}
         for place, info in enumerate(() if before is None else before.servers):
             if place not in alive or alive[place].incarnation != info.incarnation:
@@ -296,7 +300,8 @@ class Core:
 
     def _recover(self, servers: set[int]) -> None:
         """Retransmit everything that these servers have not answered, after a reconnect or a plan
-        change (C5)."""
+        change (protocol rule C5).
+        """
         self._sender.recover(servers)
         self._failover.recover(servers)
         self._spares.request(servers)
@@ -328,7 +333,7 @@ class Core:
         """Handle a server's control message.
 
         Replies for another plan version are dropped, since requests are resent after a plan change
-        (C5). An early Fetch is kept for later.
+        (protocol rule C5). An early Fetch is kept for later.
         """
         server, epoch = event.server, self.operations.epoch
         try:

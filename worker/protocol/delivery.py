@@ -35,7 +35,7 @@ class Delivery:
     def stable(self, flight: Flight) -> Iterable[Action]:
         """Return the actions to take once all ranks have received a slice's sum.
 
-        A worker has none.
+        This is a hook for subclasses. The default returns no actions.
         """
         return ()
 
@@ -47,16 +47,17 @@ class Delivery:
         return ()
 
     def gone(self, flight: Flight) -> Iterable[Action]:
-        """Return the actions to take when a broadcast's root is lost. A worker has none."""
+        """Return the actions to take when a broadcast's root rank is lost; by default, none."""
         return ()
 
     def handle_unrequested_sum(self, header: Header) -> None:
-        """Handle a sum that arrives before its round is open. A worker does nothing."""
+        """Ignore a sum for a tensor that has not been submitted yet. Subclasses may override it."""
 
 
 def scatter(flight: Flight, header: Header, payload: memoryview | None) -> Iterator[Deliver]:
     """Yield one write per tensor in a slice of a packed buffer, and record each tensor's divisor
-    and whether any rank pushed it (V5)."""
+    and whether any rank pushed it (protocol rule V5).
+    """
     round_, slice_ = flight.round, flight.slice
     op = round_.ops[0]
     if isinstance(op, PackedOp):

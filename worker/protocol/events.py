@@ -66,7 +66,7 @@ class Extend:
 
 @dataclass(slots=True)
 class Departed:
-    """Event: ranks have left the job, so rounds that wait for them cannot complete.
+    """Event: ranks have left the job, so sums that wait for them cannot complete.
 
     ``least`` is the minimum worker count that an elastic job has fallen below, or 0.
     """
@@ -85,22 +85,24 @@ class FailTensor:
 
 @dataclass(slots=True)
 class Pause:
-    """Event: defer new operations at a fence, until the next plan or Resume."""
+    """Event: defer new operations during a plan change, until the next plan or Resume."""
 
 
 @dataclass(slots=True)
 class Resume:
-    """Event: start the operations that were deferred at a fence."""
+    """Event: start the operations that were deferred during a plan change."""
 
 
 @dataclass(slots=True)
 class Join:
-    """Event: this rank's data is exhausted and it stops pushing (E7). Nothing may be in flight."""
+    """Event: this rank's data is exhausted and it stops pushing (protocol rule E7). Nothing may be
+    in flight.
+    """
 
 
 @dataclass(slots=True)
 class Deliver:
-    """Action: write a slice of a sum to its sink. Precedes the operation's Complete."""
+    """Action: write a slice of a sum to its output tensor, before the operation completes."""
 
     sink: Sink
     offset: int
@@ -126,7 +128,9 @@ class Fail:
 
 @dataclass(slots=True)
 class Reconnect:
-    """Action: close and reopen the connections to a server after a protocol error (F6)."""
+    """Action: close and reopen the connections to a server after a protocol error (protocol rule
+    F6).
+    """
 
     server: int
     error: ProtocolError
@@ -134,7 +138,7 @@ class Reconnect:
 
 @dataclass(slots=True)
 class FetchPlan:
-    """Action: ask the coordinator for its plan and the table from ``start`` on."""
+    """Action: ask the coordinator for the plan, and the registered tensors from ``start`` on."""
 
     start: int
 

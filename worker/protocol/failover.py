@@ -31,13 +31,12 @@ class Failover:
         self._owners: dict[tuple[int, int], int] = {}  # by slice: the new owner that was told
 
     def clear(self) -> None:
-        """Discard all failover reports when a new plan starts at a fence."""
+        """Discard all failover reports, when a scheduled plan change takes effect."""
         self.unanswered.clear()
         self._owners.clear()
 
     def redirect(self) -> None:
-        """Point all open and retained rounds at their slices' new servers, after a server is
-        lost."""
+        """Reassign the pending and retained sums of a lost server to its replacements."""
         layout = self._operations.layout
         if layout is None:
             return
@@ -48,7 +47,7 @@ class Failover:
                     flight.slice = slice_
 
     def report_all(self) -> None:
-        """Report this rank's version of every reassigned slice to its new server, once."""
+        """Tell the replacements of a lost server, once, this rank's latest sum of each slice."""
         plan, layout = self._operations.plan, self._operations.layout
         if plan is None or layout is None or not plan.message.lost:
             return
@@ -58,8 +57,10 @@ class Failover:
                     self.report(unit, slice_.number)
 
     def report(self, unit: Unit, index: int) -> None:
-        """Report this rank's version of a slice to its new server, if it moved and the version is
-        known."""
+        """Tell the replacement of a lost server which sum of a slice this rank last received.
+
+        Do nothing if the slice was not reassigned, or its version is not known yet.
+        """
         operations, slice_, place = self._operations, unit.slices[index], (unit.key, index)
         if not slice_.moved or self._owners.get(place) == slice_.server:
             return
@@ -79,19 +80,22 @@ class Failover:
         self._sender.links.tell(slice_.server, self.unanswered[place])
 
     def recover(self, servers: Container[int]) -> None:
-        """Retransmit the failover reports that these servers have not confirmed (C5)."""
+        """Retransmit the failover reports that these servers have not confirmed (protocol rule
+        C5).
+        """
         for place, report in self.unanswered.items():
             if self._owners[place] in servers:
                 self._sender.links.tell(self._owners[place], report)
 
     def confirm_report(self, server: int, record: peer.Reported) -> None:
-        """Stop tracking a report that has reached the slice's owner."""
+        """Stop retransmitting a failover report that the slice's new server has acknowledged."""
         if self._owners.get((record.key, record.slice)) == server:
             self.unanswered.pop((record.key, record.slice), None)
 
     def answer_fetch(self, server: int, record: peer.Fetch) -> None:
         """Send a retained sum to the replacement server, for ranks that have not received it
-        (E5)."""
+        (protocol rule E5).
+        """
         key, index, version = record
         stream = self._operations.stream(key)
         if stream is None or self._owners.get((key, index)) != server:

@@ -32,7 +32,7 @@ class Gate:
         self._later = 0
 
     def arrive(self) -> bool:
-        """Count a fence point and return whether the training thread must block there."""
+        """Count a step, and return whether training must pause there for a plan change."""
         if self.waiting:
             self._later += 1
             return True
@@ -41,7 +41,9 @@ class Gate:
         return self.waiting
 
     def announce(self, fence: Fence) -> tuple[bool, bool]:
-        """Schedule a fence. Return whether it is accepted, and whether to wake the training thread.
+        """Schedule a fence, which pauses training at a given step for a plan change.
+
+        Return whether it is accepted, and whether to wake the training thread.
 
         A newer fence replaces an older one, which releases a thread blocked at the old step.
         """
@@ -56,7 +58,7 @@ class Gate:
         return ahead, release
 
     def open(self, number: int) -> bool:
-        """Clear fences up to ``number``, and return whether to wake the training thread."""
+        """End the pauses for plan changes up to ``number``; return whether to resume training."""
         if number < self.number:
             return False
         self.number = number
@@ -71,7 +73,10 @@ class Gate:
 
 
 class FenceProgress:
-    """Reports a worker's progress through a fence. ``due`` is the time of the next retry."""
+    """Reports a worker's progress through a plan change to the coordinator.
+
+    ``due`` is the time of the next retry, in monotonic seconds.
+    """
 
     def __init__(self) -> None:
         self._phase = ""
@@ -80,16 +85,15 @@ class FenceProgress:
 
     @property
     def begun(self) -> bool:
-        """Whether the core has been paused for the fence."""
+        """Whether new tensor transfers have been paused for the plan change."""
         return self._phase != ""
 
     def reset(self) -> None:
-        """Clear the progress when a fence completes or is replaced."""
+        """Clear the recorded progress when a plan change completes or is superseded."""
         self._phase, self.due = "", NEVER
 
     def next_message(self, number: int, core: Core, now: float) -> AtFence | Consumed | None:
-        """Return the progress report to send to the coordinator for fence ``number``, if one is
-        due."""
+        """Return the report to the coordinator on plan change ``number``, if one is due."""
         target = self.target
         aimed = target is not None and target.number == number
         phase = f"consumed {number}" if aimed else f"at {number}"

@@ -91,7 +91,7 @@ class Handle:
     )
 
     def __init__(self, op: Op, timeout: float, waited: WaitTimer = NULL_TIMER) -> None:
-        """Create a pending handle. Time spent blocked in ``wait`` is added to ``waited``."""
+        """Create a pending operation's handle. Seconds blocked on it are added to ``waited``."""
         self.op = op
         self._waited = waited
         self._timeout = timeout

@@ -28,8 +28,7 @@ MAX_LISTED_RANKS: Final = 16
 
 
 class LongestWait(NamedTuple):
-    """This rank's oldest pending operation: its age, its tensor, and the ranks that the servers
-    report as missing."""
+    """This rank's oldest pending operation: its age in seconds, tensor and missing ranks."""
 
     seconds: float
     tensor: str
@@ -64,7 +63,7 @@ class Operations:
         self._ops.setdefault(op.key, {})[op.version] = op
 
     def hold(self, op: Op) -> bool:
-        """Defer an operation if this rank is paused at a fence (E1).
+        """Defer an operation if this rank is paused for a plan change (protocol rule E1).
 
         Return whether it was deferred.
         """
@@ -115,9 +114,10 @@ class Operations:
         self._actions.append(Fail(op.parent if isinstance(op, PartOp) else op, error))
 
     def fail_round(self, round_: UnitRound, error: Callable[[Op], GradsumError]) -> None:
-        """Fail a round's operations and all later versions, which depend on it (V2).
+        """Fail the operations of one transfer, and all later ones on the same tensors.
 
-        The round stays open on the servers.
+        The later ones cannot run, since a tensor's sums complete in order (protocol rule V2). The
+        sum stays pending on the servers.
         """
         round_.error = error
         for member in round_.stream.unit.members:
@@ -125,7 +125,7 @@ class Operations:
                 self.fail(op, error(op))
 
     def abandon(self, round_: UnitRound, error: Callable[[Op], GradsumError]) -> None:
-        """Fail a round that can never complete, and stop sending or requesting its slices."""
+        """Fail a transfer that can never complete, and stop sending or requesting its slices."""
         self.fail_round(round_, error)
         round_.abandoned = True
         for flight in round_.flights:
@@ -134,7 +134,7 @@ class Operations:
     # -- queries ------------------------------------------------------------------------------
 
     def idle(self) -> bool:
-        """Return whether no operation, round or fence is pending."""
+        """Return whether no operation, transfer or plan change is pending."""
         resting = not self._ops and not self._held and not self._paused
         rounds = (s.round for s in self.streams.values())
         return resting and all(r is None or r.abandoned for r in rounds)
@@ -149,7 +149,7 @@ class Operations:
     def broadcasts_delivered(self) -> bool:
         """Return whether all broadcasts from this rank have reached their receivers.
 
-        They would not be resent after a plan change.
+        A plan change must wait for this, because broadcasts are not resent under the new plan.
         """
         return all(
             stream.round is None
@@ -158,8 +158,10 @@ class Operations:
         )
 
     def submitted(self) -> dict[int, int]:
-        """Return, by tensor key, the highest version that can start without further submissions
-        (E1)."""
+        """Return the sequence number of each tensor's latest fully submitted sum, by tensor key.
+
+        A sum counts if it can start without further submissions from this rank (protocol rule E1).
+        """
         found: dict[int, int] = {}
         for key in [*self.streams, *self._ops]:
             unit = None if self.layout is None else self.layout.unit_of.get(key)
@@ -204,7 +206,7 @@ class Operations:
         return max(begun, *self._ops.get(key, ()), self.base(key))
 
     def base(self, key: int) -> int:
-        """Return the latest version of a tensor whose sum has arrived."""
+        """Return the sequence number of the latest sum of a tensor that has arrived."""
         stream = self._begun(key)
         if stream is not None:
             return stream.base
@@ -228,7 +230,7 @@ class Operations:
         return LongestWait(now - oldest.since, oldest.name[:MAX_NAME_CHARS], ranks)
 
     def progress(self, op: Op) -> Progress:
-        """Return the progress of a pending operation, for the flight record."""
+        """Return the progress of a pending operation, for diagnosing stalls."""
         stream = self._begun(op.key)
         if stream is None:
             return Progress(op.key, {}, ())
@@ -270,8 +272,10 @@ class Operations:
         return stream
 
     def gathered(self, stream: Stream, version: int) -> tuple[Op, ...]:
-        """Return the operations for one version of a buffer, or () until all its tensors are
-        ready."""
+        """Return the operations of all tensors that share a buffer, for one of its sums.
+
+        Return an empty tuple until all of them are ready.
+        """
         first = self._ops.get(stream.unit.key, {}).get(version)
         if first is None:
             return ()

@@ -18,7 +18,7 @@ class PackedOp(Op):
     Attributes:
         tensors: Their offsets in ``source`` and in the sink.
         pushed: Bit i is set if this rank pushes tensor i. The bytes of the others are zero.
-        summed: Bit i is set if any rank pushed tensor i (V5).
+        summed: Bit i is set if any rank pushed tensor i (protocol rule V5).
         parts: The per-tensor operations that are still pending after ``split``.
     """
 
@@ -65,7 +65,7 @@ class PackedOp(Op):
 
 
 class PartOp(Op):
-    """One tensor of a PackedOp that was split. It has no handle."""
+    """The operation on one tensor after a multi-tensor operation was split. It has no handle."""
 
     __slots__ = ("_index", "parent")
 
@@ -83,7 +83,10 @@ class PartOp(Op):
         self._index = index
 
     def merge_outcome(self) -> bool:
-        """Add this part's outcome to its parent's. Return whether it was the last open part."""
+        """Merge this tensor's result into the multi-tensor operation that it was split from.
+
+        Return whether that operation is now complete.
+        """
         parent = self.parent
         parent.members = self.members
         parent.present |= self.present

@@ -7,7 +7,7 @@ from typing import Final
 
 
 class Phase(enum.IntEnum):
-    """The state of one version of one slice."""
+    """The stage that a tensor slice has reached in being sent, summed and received."""
 
     HELD = 0  # not started; on a relay, not all of its ranks have pushed
     QUEUED = 1  # waits for credit

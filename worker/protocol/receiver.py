@@ -52,8 +52,10 @@ class Receiver:
         self._least = 0  # minimum worker count of an elastic job
 
     def record_departures(self, event: Departed, now: float) -> None:
-        """Record that ranks have left, and query all open rounds so that those waiting for them
-        fail."""
+        """Record that ranks have left, and ask the servers which pending sums still need them.
+
+        Those sums fail when the replies arrive.
+        """
         self._spares.guard(event.ranks - self._left, event.ranks)
         self._left, self._least = event.ranks, event.least
         for stream in self._operations.streams.values():
@@ -138,7 +140,7 @@ class Receiver:
                 self._actions.append(Reconnect(frame.peer, error))
 
     def finish(self, round_: UnitRound, now: float) -> None:
-        """Complete the operations of a round, and start the next one."""
+        """Complete the operations of a buffer's finished transfer, and start its next one."""
         stream = round_.stream
         stream.base, stream.round = round_.version, None
         stream.last = round_ if round_.unstable and stream.reads else None
@@ -206,7 +208,8 @@ class Receiver:
         self, server: int, record: peer.Stored | peer.Open | peer.Resend | peer.Nack
     ) -> None:
         """Handle a control record about a pending slice, if it comes from that slice's server
-        (I5)."""
+        (protocol rule I5).
+        """
         stream = self._operations.streams.get(record.key)
         round_ = None if stream is None else stream.round
         if (

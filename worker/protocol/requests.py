@@ -31,7 +31,7 @@ class _Request:
 
 
 class Requests:
-    """Tracks unanswered requests by ID, and unanswered hook count reports by optimizer."""
+    """Tracks a worker's unanswered requests and reports to the coordinator, to retry them."""
 
     def __init__(self) -> None:
         self._asked: dict[int, _Request] = {}
@@ -47,16 +47,19 @@ class Requests:
         return message
 
     def report(self, message: control.WindowReport, now: float) -> None:
-        """Track a hook count report, to retry it until the merged counts arrive."""
+        """Track a report of gradient hook calls, to retry it until the coordinator replies."""
         self._reports[message.group] = message
         self._reports_due = now + REPORT_RETRY_INTERVAL
 
     def confirm_report(self, group: str) -> None:
-        """Stop retrying the hook count report of ``group``."""
+        """Stop resending the report of gradient hook calls for the optimizer ``group``."""
         self._reports.pop(group, None)
 
     def next_deadline(self) -> float:
-        """Return the time of the next request retry. Reports have no timer of their own."""
+        """Return when the next request is due for a retry, in monotonic seconds.
+
+        Reports of gradient hook calls have no timer of their own.
+        """
         return min((request.due for request in self._asked.values()), default=float("inf"))
 
     def due_retries(self, now: float) -> list[Any]:

@@ -28,7 +28,9 @@ def private(nbytes: int) -> memoryview:
 
 
 class Outcome(NamedTuple):
-    """The result of a sum: whether any rank contributed (V5), and the divisor for the mean."""
+    """The result of a sum: whether any rank contributed (protocol rule V5), and the divisor for the
+    mean.
+    """
 
     present: bool
     members: int
@@ -129,7 +131,7 @@ class Op:
 
     @property
     def outcome(self) -> Outcome:
-        """The result, once complete."""
+        """Whether any rank contributed, and the divisor for the mean. Valid once complete."""
         return Outcome(self.present, self.members)
 
     def release_references(self) -> None:
@@ -139,7 +141,7 @@ class Op:
 
 
 class Flight:
-    """The transfer state of one slice in one round.
+    """The transfer state of one tensor slice during one sum or broadcast.
 
     Attributes:
         pushed: Whether it has been sent at least once.
@@ -170,7 +172,9 @@ class Flight:
 
 
 class ReturnedSum:
-    """A sum on its way back to a server that has taken over the slice of a lost one (E4)."""
+    """A received sum that this worker sends to the replacement of a lost server (protocol rule
+    E4).
+    """
 
     __slots__ = ("flight",)
 
@@ -180,7 +184,7 @@ class ReturnedSum:
 
 class UnitRound:
     """The transfer of one version of a tensor or packed buffer, kept while its sum is retained
-    (E5).
+    (protocol rule E5).
 
     Attributes:
         left: The number of slices whose sum has not arrived.
@@ -227,7 +231,7 @@ class UnitRound:
         self.pull_due = self.pull_wait = 0.0
 
     def build_push(self, slice_: Slice, epoch: int) -> Frame:
-        """Return the frame that pushes a slice."""
+        """Return the data frame that sends this rank's contribution to a tensor slice."""
         stream, (index, start, length, server, _) = self.stream, slice_
         kind, encoding, payload = data.PUSH, stream.encoding, None
         if self.dense:
@@ -256,7 +260,9 @@ class UnitRound:
         return Frame(server, header, payload)
 
     def release_source(self) -> None:
-        """Drop the references to the caller's memory, since the sum is complete (E5)."""
+        """Drop the references to the caller's memory, since the sum is complete (protocol rule
+        E5).
+        """
         self.ops = ()
         self.source = None
 
@@ -341,8 +347,10 @@ class Stream:
         return all(given(member.key) for member in members)
 
     def buffer(self, allocate: Allocate) -> memoryview:
-        """Return the buffer for packing, allocated on first use and reused since rounds never
-        overlap."""
+        """Return the buffer into which small tensors are packed, allocating it on first use.
+
+        It can be reused, because only one sum of these tensors is in flight at a time.
+        """
         if self._buffer is None:
             self._buffer = allocate(self.unit.nbytes)
         return self._buffer

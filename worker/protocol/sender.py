@@ -42,7 +42,7 @@ class Sender:
         )
 
     def open_round(self, stream: Stream, now: float) -> bool:
-        """Start a buffer's next round if all its tensors are ready (E8).
+        """Start sending a buffer if all its tensors are ready (protocol rule E8).
 
         Return whether it started.
         """
@@ -61,23 +61,24 @@ class Sender:
         return True
 
     def enqueue(self, flight: Flight, trigger: Trigger) -> None:
-        """Queue the push of a slice, if ``trigger`` applies to it."""
+        """Queue a tensor slice for sending, if the event ``trigger`` is valid in its state."""
         if flight.advance(trigger):
             self.links.queue.push(flight.slice.server, flight.round.priority, flight)
 
     def return_sum(self, flight: Flight) -> None:
-        """Queue a received sum for the new owner of its slice (E4)."""
+        """Queue a received sum for the replacement of a lost server (protocol rule E4)."""
         self.links.queue.push(flight.slice.server, MIN_PRIORITY, ReturnedSum(flight))
 
     def acknowledge(self, flight: Flight) -> None:
-        """Tell the owner of a slice that its sum has been used (S4)."""
+        """Tell a slice's server that this rank has used its sum (protocol rule S4)."""
         stream = flight.round.stream
         entry = RELEASE.pack(stream.unit.key, flight.slice.number, flight.round.version)
         self.links.release((flight.slice.server,), entry, stream.broadcast)
 
     def recover(self, servers: Container[int]) -> None:
         """Retransmit to these servers every push whose sum is missing, and every acknowledgment
-        that they have not confirmed (C5)."""
+        that they have not confirmed (protocol rule C5).
+        """
         for stream in self._operations.streams.values():
             for round_ in filter(None, (stream.last, stream.round)):
                 round_.pull_due = round_.pull_wait = 0.0
@@ -91,7 +92,8 @@ class Sender:
 
     def pull_stalled(self, now: float) -> None:
         """Ask the servers which ranks each stalled sum is waiting for, one slice per server
-        (S5)."""
+        (protocol rule S5).
+        """
         for stream in self._operations.streams.values():
             round_ = stream.round
             if round_ is None or not stream.reads or now < round_.pull_due:

@@ -19,7 +19,10 @@ from gradsum.worker.protocol.rounds import Flight, Stream, UnitRound
 
 
 class Spares:
-    """Fetches backup copies of the servers' running values after a rank leaves."""
+    """Fetches backup copies of the servers' running values after a rank leaves.
+
+    A running value is a total that the servers keep and add to across steps.
+    """
 
     def __init__(self, operations: Operations, links: Links[Any]) -> None:
         self._operations = operations
@@ -29,6 +32,8 @@ class Spares:
     def guard(self, gone: Set[int], left: Set[int]) -> None:
         """Request backups of the running values used by the ranks in ``gone``, if this is the
         lowest remaining rank.
+
+        A running value is a total that the servers keep and add to across steps.
 
         ``left`` holds the departed ranks that are still in the plan.
         """
@@ -44,14 +49,20 @@ class Spares:
         self.request(plan.alive)
 
     def request(self, servers: Container[int]) -> None:
-        """Request the outstanding backups of running values from these servers."""
+        """Request the outstanding backups of running values from these servers.
+
+        A running value is a total that the servers keep and add to across steps.
+        """
         for key, number in self._wanted:
             stream = self._operations.stream(key)
             if stream is not None and (server := stream.unit.slices[number].server) in servers:
                 self._links.tell(server, peer.Spare(key, number, newest(stream, number)[1]))
 
     def keep(self, stream: Stream, header: Header, payload: memoryview | None) -> None:
-        """Store a backup of a running value, unless this rank has a newer copy."""
+        """Store a backup of a running value, unless this rank has a newer copy.
+
+        A running value is a total that the servers keep and add to across steps.
+        """
         self._wanted.pop((header.key, header.slice), None)
         if header.present > newest(stream, header.slice)[1]:
             stream.spare = stream.spare or UnitRound(stream, 0, ())
@@ -60,7 +71,10 @@ class Spares:
 
 def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
     """Return this rank's newest copy of a slice of a running value, and how many pushes it
-    includes."""
+    includes.
+
+    A running value is a total that the servers keep and add to across steps.
+    """
     found: tuple[Flight | None, int] = None, 0
     for round_ in (stream.round, stream.last, stream.spare) if stream is not None else ():
         flight = None if round_ is None else round_.flights[number]
@@ -70,7 +84,10 @@ def newest(stream: Stream | None, number: int) -> tuple[Flight | None, int]:
 
 
 def drop_stale_spares(stream: Stream) -> None:
-    """Free the backups of a running value that newer results have superseded."""
+    """Free the backups of a running value that newer results have superseded.
+
+    A running value is a total that the servers keep and add to across steps.
+    """
     for flight in () if stream.spare is None else stream.spare.flights:
         if newest(stream, flight.slice.number)[0] is not flight:
             flight.sum = None

@@ -15,7 +15,7 @@ from gradsum.settings.table import Settings
 
 
 class _LauncherHints(NamedTuple):
-    """Launcher-specific replacements for the OWN_RANK and IN_ALL phrases in error hints."""
+    """Launcher-specific advice that replaces the generic phrases in errors about joining a job."""
 
     own_rank: str
     in_all: str = IN_ALL

@@ -131,7 +131,7 @@ class LocalSession:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        """Pass the input to the sink, since the sum over one rank is the input itself."""
+        """Return ``source`` as the sum through ``sink``, since this is the only rank."""
         self.check()
         spec = self._table[key]
         if version != self._versions[key] + 1:
@@ -162,11 +162,14 @@ class LocalSession:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> PackedHandle:
-        """Raise ProtocolError: without a layout nothing is packed."""
+        """Reject a submission of packed tensors with ProtocolError.
+
+        A single-process job never packs tensors into shared buffers, so this must not be called.
+        """
         raise ProtocolError("a process that trains alone has no packed units")
 
     def _add(self, key: int, wire: str, source: memoryview) -> memoryview:
-        """Add ``source`` to a running value and return the new total."""
+        """Add ``source`` to a total that is kept across calls, and return the new total."""
         pushed = np.frombuffer(source, wire) if source.nbytes else np.empty(0, wire)
         with np.errstate(all="ignore"):
             self._values[key] = pushed + self._values.get(key, 0)
@@ -189,7 +192,7 @@ class LocalSession:
         self.check()
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
-        """Store an optimizer's gradient hook counts for ``firings``."""
+        """Store how often each of an optimizer's gradient hooks fired in its first step."""
         self._firings[group] = dict(counts)
 
     def firings(self, group: str) -> dict[int, int] | None:
@@ -237,7 +240,7 @@ class LocalSession:
         """Do nothing, since there are no other ranks to notify of a failure."""
 
     def fail(self, error: GradsumError) -> None:
-        """Do nothing, since job-wide errors come from mismatches between ranks."""
+        """Ignore a request to fail the job, since a single rank cannot disagree with others."""
 
     def close(self) -> None:
         """Close the session, so that later calls raise UsageError."""

@@ -15,7 +15,10 @@ from gradsum.settings.runs import Run, make_id
 
 
 def resolve_run_id(run: Run, machine: str, timeout: float) -> str:
-    """Return the ID of a run, or "" if it has none. Raises Unreachable."""
+    """Return the ID shared by the workers of one launch, or "" if there is none.
+
+    Raises Unreachable if the launcher's rendezvous store is needed and does not respond.
+    """
     if run.store is None:
         return run.id
     host, port = run.store

@@ -142,14 +142,14 @@ class Session:
         return self.job.closed
 
     def request_flight_record(self, reason: str) -> None:
-        """Ask the I/O thread to write the flight record within a second.
+        """Ask the I/O thread to dump its recent protocol events to a file within a second.
 
         Safe in signal handlers.
         """
         self.io_thread.recorder.ask(reason)
 
     def leave_soon(self) -> None:
-        """Request a graceful exit at the next fence, which the coordinator schedules for it."""
+        """Request to leave the job gracefully, at a step that the coordinator chooses."""
         self.job.step_gate.leave_soon()
 
     # -- failure and shutdown -----------------------------------------------------------------
@@ -194,7 +194,7 @@ class Session:
         self.io_thread.post(end)
 
     def close(self) -> None:
-        """Leave the job gracefully (E6). Later calls do nothing."""
+        """Leave the job gracefully (protocol rule E6). Later calls do nothing."""
         if self.closed or os.getpid() != self._pid:
             return
         self.job.closed = True
@@ -252,7 +252,7 @@ class Session:
             raise
 
     def wait_until(self, condition: Condition, limit: float, what: str) -> None:
-        """Wait until ``condition(core)`` holds on the I/O thread."""
+        """Block until the I/O thread finds ``condition`` true of the transfer state machine."""
         future = self.job.create_future(what)
         self.io_thread.watch(condition, future)
         self.job.wait(future, limit)
@@ -406,7 +406,8 @@ class Session:
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:
         """Send the gradient hook counts and order of an optimizer's first step to the coordinator
-        (V4, E8)."""
+        (protocol rules V4, E8).
+        """
         self.check()
         message = control.WindowReport(group, counts, tuple(order))
         self.io_thread.post(lambda now: self.protocol.report(message, now))
@@ -446,13 +447,14 @@ class Session:
         self.check()
 
     def begun(self, key: int) -> int:
-        """Return how many versions of a tensor were complete when this rank joined the job."""
+        """Return how many times a tensor had been summed or broadcast when this rank joined."""
         return self.job.clocks.get(key, 0)
 
     def pass_fence_point(self) -> None:
-        """Mark a point where the plan may change, and block while it does (E1).
+        """Mark a point where the plan may change, and block while it does (protocol rule E1).
 
-        Raises SystemExit if this process was asked to leave, since all its sums have arrived (E6).
+        Raises SystemExit if this process was asked to leave. Exiting here is safe, because all its
+        sums have arrived (protocol rule E6).
         """
         self.check()
         step_gate, now = self.job.step_gate, time.monotonic()
@@ -466,7 +468,7 @@ class Session:
             raise SystemExit(0)
 
     def _wait_at_fence(self, release: threading.Event) -> None:
-        """Block at a fence until the new plan takes effect, or raise StallTimeout."""
+        """Pause training until the new plan takes effect, or raise StallTimeout."""
         self.check()  # an earlier failure set a previous event, not this one
         self.io_thread.post(lambda now: None)
         limit = self.settings.stall_timeout
@@ -478,8 +480,8 @@ class Session:
         self.check()
 
     def join(self) -> int:
-        """Mark this rank's data as exhausted (E7), wait for all ranks to do so, and return the last
-        one.
+        """Mark this rank's data as exhausted (protocol rule E7), wait for all ranks to do so, and
+        return the last one.
 
         The other ranks continue in the meantime, still dividing by the world size.
         """

@@ -43,7 +43,7 @@ class Destination(Protocol):
         """
 
     def mark_complete(self) -> None:
-        """Start any copy to the device. Called on the I/O thread after the last write."""
+        """Start copying the complete sum to its device, if any. Called on the I/O thread."""
 
     def finish(self) -> torch.Tensor:
         """Return the target tensor with the sum, safe to use on the caller's stream."""

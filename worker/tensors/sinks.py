@@ -140,7 +140,7 @@ class TensorSink:
                 write_halves(piece, payload, self._wire, divisor, exponent)
 
     def mark_complete(self) -> None:
-        """Start any copy to the device, once all pieces have been written."""
+        """Start copying the complete result to the target's device, unless that is the CPU."""
         self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
@@ -162,7 +162,7 @@ class BitSink:
         self._bytes[offset : offset + len(payload)] = payload
 
     def mark_complete(self) -> None:
-        """Start any copy to the device, once all pieces have been written."""
+        """Start copying the complete result to the target's device, unless that is the CPU."""
         self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
