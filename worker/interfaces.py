@@ -209,7 +209,7 @@ class Session(Protocol):
         """Mark the end of a step as a point where the job may switch plans (protocol rule E1).
 
         With ``call``, mark a blocking collective instead, for programs without optimizer steps.
-        After ``loop``, only ``pass_point`` marks such points.
+        After ``loop``, only ``pass_fence_point`` marks such points.
         """
 
     def loop(self) -> None:
