@@ -148,7 +148,7 @@ class _ActorGroup:
             )
 
     def run(self, place: int, command: str, options: tuple[str, ...], files: Files) -> str:
-        """Start a daemon in a bundle of the group; return its address."""
+        """Start a daemon as a Ray actor in the placement group, and return its address."""
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         where = PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=place)
@@ -233,6 +233,6 @@ def _key_directory(files: Files) -> tempfile.TemporaryDirectory[str]:
 
 
 def _read(folder: Path, role: str) -> Files:
-    """Return the secret of a role, and all public keys."""
+    """Load the secret key of ``role`` and the public keys of all roles."""
     paths = [folder / f"{role}.secret", *(folder / "allowed").iterdir()]
     return {str(path.relative_to(folder)): path.read_text() for path in paths}

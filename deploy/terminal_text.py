@@ -25,7 +25,7 @@ LINE_END: Final = "\n"
 
 
 class Span(NamedTuple):
-    """A piece of a line in one style of STYLES."""
+    """A segment of a terminal line and the name of its display style in STYLES."""
 
     text: str
     style: str = ""

@@ -27,7 +27,7 @@ def _create_group(options: Any, pg_options: Any) -> Any:
 
 
 def register() -> None:
-    """Register the backend, if this build of torch has torch.distributed. Never raises."""
+    """Register the gradsum backend with torch.distributed, if that is available. Never raises."""
     try:
         dist = import_module("torch.distributed")
         if not dist.is_available() or hasattr(dist.Backend, "GRADSUM"):

@@ -45,12 +45,15 @@ class Contender(NamedTuple):
 
 
 class TensorSet(Protocol):
-    """The kind of tensors to sum, and how gradsum sums them."""
+    """The interface to the tensors that the benchmark sums through gradsum."""
 
     contender: Contender
 
     def tensors(self) -> list[torch.Tensor]:
-        """Return the current tensors. Later calls may return other objects."""
+        """Return the benchmark's tensors.
+
+        Do not cache them: an optimizer may replace its gradients.
+        """
 
 
 class PlainTensors:

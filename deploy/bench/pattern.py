@@ -36,15 +36,20 @@ _LIMITS: Final = {"fp16": 2048, "bf16": 256}
 
 
 class SumPattern(NamedTuple):
-    """The prime moduli of the benchmark's test pattern: P for base values and S for stamps."""
+    """The two prime moduli that keep the benchmark's test values small enough to sum exactly.
+
+    ``bases`` (P) bounds the values common to all ranks, and ``stamps`` (S) each rank's offset.
+    """
 
     bases: int
     stamps: int
 
     @classmethod
     def of(cls, wire: str, size: int) -> SumPattern:
-        """Return the primes for sums over ``size`` ranks. Raise ValueError if these sums would not
-        be exact."""
+        """Choose a test pattern whose sum over ``size`` ranks is exact in the dtype ``wire``.
+
+        Raise ValueError if there are too many ranks for that dtype.
+        """
         if not 1 <= size <= MAX_RANKS[wire]:
             raise ValueError(
                 f"{size} ranks: sums are exact for 1 to {MAX_RANKS[wire]} with {wire} on the wire"

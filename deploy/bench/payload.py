@@ -50,7 +50,10 @@ class Payload:
     def check(
         self, tensors: Sequence[torch.Tensor], round_number: int, divisor: int = 1
     ) -> Mismatch:
-        """Compare every element with the sum over all ranks, divided once in float32."""
+        """Verify a benchmark round, and return the number of wrong elements and the first of them.
+
+        The expected value is the sum over all ranks, divided by ``divisor`` in float32.
+        """
         first, elements = Mismatch(0), 0
         for t, (tensor, base) in enumerate(zip(tensors, self._bases, strict=True)):
             stamps = sum(self._numbers.stamp(r, round_number, t) for r in range(self._size))

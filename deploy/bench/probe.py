@@ -33,7 +33,10 @@ class MachineRates(NamedTuple):
 
 
 def probe() -> MachineRates:
-    """Measure all rates, which takes about a second. Raises Unreachable if the stream fails."""
+    """Measure this machine's TCP, memory copy and addition throughput, in about a second.
+
+    Raise Unreachable if the loopback TCP connection fails.
+    """
     source = np.ones(_MEMORY // 4, dtype=np.float32)
     target = source.copy()
     return MachineRates(

@@ -25,7 +25,7 @@ _PROBES: Final = {
 
 
 class BenchConfig(NamedTuple):
-    """The measured configuration.
+    """The configuration of a benchmark run, as shown in its report.
 
     Attributes:
         servers: 0 if unknown.
@@ -43,7 +43,7 @@ class BenchConfig(NamedTuple):
 
 
 class TimingStats(NamedTuple):
-    """The results of one contender: times in seconds, goodput in 10^9 bytes per second.
+    """The timings of one benchmarked all-reduce, in seconds, and its goodput in GB/s.
 
     Attributes:
         rounds: the time of each timed round.
@@ -74,7 +74,7 @@ def link_bytes(name: str, job: BenchConfig) -> float:
 def report(
     job: BenchConfig, measured: Mapping[str, Any], probe: Mapping[str, float] | None = None
 ) -> dict[str, Any]:
-    """Return the report for ``--json``.
+    """Build the benchmark report that ``gradsum bench --json`` prints.
 
     Args:
         measured: the file that rank 0 writes with ``--result``.

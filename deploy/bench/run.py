@@ -173,7 +173,7 @@ def _job(args: argparse.Namespace, total_bytes: int) -> BenchConfig:
 
 
 def command(args: argparse.Namespace, total_bytes: int, result: Path) -> list[str]:
-    """Return the launcher's command line."""
+    """Return the ``gradsum launch`` command line that starts the benchmark's processes."""
     worker = [sys.executable, "-m", "gradsum.deploy.bench.worker"]
     worker += ["--bytes", str(total_bytes), "--tensors", str(args.tensors)]
     worker += ["--rounds", str(args.warmup + args.rounds), "--warmup", str(args.warmup)]

@@ -66,7 +66,7 @@ class CpuUsage(NamedTuple):
 
 
 class RankResults(NamedTuple):
-    """One rank's results, a row per contender."""
+    """One rank's round times, CPU usage and error counts for each benchmarked all-reduce."""
 
     seconds: torch.Tensor  # float64 [contenders, rounds]
     usage: torch.Tensor  # float64 [contenders, rounds, len(Usage)]
@@ -74,7 +74,7 @@ class RankResults(NamedTuple):
 
 
 class JobResults(NamedTuple):
-    """The job's results, a row per contender."""
+    """The round times, CPU usage and error counts of all ranks for each benchmarked all-reduce."""
 
     seconds: torch.Tensor  # float64 [contenders, rounds]: the slowest rank's
     usage: Mapping[str, torch.Tensor]  # float64 [contenders, ranks]
@@ -119,7 +119,7 @@ def _report_mismatch(name: str, n: int, wrong: Mismatch) -> None:
 
 
 def combine(mine: RankResults, warmup: int = 0) -> JobResults:
-    """Combine the results of all ranks."""
+    """Combine the benchmark results of all ranks, taking the slowest rank's time for each round."""
     seconds = _rows("bench.seconds", mine.seconds).amax(dim=0)
     column = dict(zip(CpuUsage._fields, mine.usage[:, warmup:].unbind(dim=-1), strict=True))
     machine = column["machine_seconds"].sum(dim=1)
@@ -147,7 +147,7 @@ def links() -> dict[str, str]:
 
 
 def results(names: Sequence[str], total: JobResults) -> dict[str, Any]:
-    """Return the contents of the ``--result`` file."""
+    """Return the benchmark measurements that rank 0 writes to the ``--result`` file."""
     return {
         "contenders": {
             name: {"seconds": total.seconds[row].tolist(), "wrong": int(total.wrong[row])}

@@ -19,7 +19,7 @@ Bounds = Mapping[tuple[str, str], float]
 
 
 class Offset(NamedTuple):
-    """How far a clock is ahead of the reference.
+    """The estimated seconds by which one process's clock is ahead of the reference clock.
 
     Attributes:
         error: the largest possible error in seconds; None if it cannot be bounded.
@@ -33,7 +33,9 @@ class Offset(NamedTuple):
 
 
 def bounds(frames: Iterable[tuple[str, float, str, float]]) -> dict[tuple[str, str], float]:
-    """Return the minimum apparent delay for each pair of clocks.
+    """Return the smallest receive time minus send time for each pair of clocks.
+
+    No frame arrives before it is sent, so this is an upper bound on the clocks' offset.
 
     Args:
         frames: (sender's clock, send time, receiver's clock, receive time), in seconds.
@@ -78,8 +80,10 @@ def _offset(
 
 
 def _tightest(reference: str, clocks: Iterable[str], least: Bounds) -> dict[str, float]:
-    """Return the shortest paths from the reference, with bounds as distances. These may be
-    negative, hence the algorithm of Bellman and Ford."""
+    """Return the tightest bound on each clock's offset from the reference clock, in seconds.
+
+    Pairwise bounds are chained as shortest paths, with Bellman-Ford since they may be negative.
+    """
     found = {reference: 0.0}
     for _ in clocks:
         for (source, target), taken in least.items():

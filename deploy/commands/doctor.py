@@ -47,7 +47,7 @@ _WANTED_SHM = 64 * _MIB  # bytes in /dev/shm, through which torch's DataLoader p
 
 
 class Finding(NamedTuple):
-    """The result of a check.
+    """The result of one ``gradsum doctor`` check.
 
     Attributes:
         level: ok, warn or fail.
@@ -61,7 +61,7 @@ class Finding(NamedTuple):
 
 
 class CheckContext(NamedTuple):
-    """The input of the checks.
+    """The inputs shared by all ``gradsum doctor`` checks.
 
     Attributes:
         timeout: seconds for each network access.

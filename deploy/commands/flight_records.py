@@ -50,7 +50,7 @@ class FlightRecord:
 
 
 def gather(folder: Path) -> tuple[list[FlightRecord], dict[Path, str]]:
-    """Return the records in a directory, and for each file that cannot be used the reason.
+    """Load the flight records in a directory. Return them and the reason for each skipped file.
 
     Raises ConfigError for a directory without such files.
     """
@@ -101,7 +101,7 @@ def _frozen(value: Any) -> Any:
 
 
 def newest_job(found: Sequence[FlightRecord]) -> list[FlightRecord]:
-    """Return the latest record of each process of the job that has written last."""
+    """Select the most recently recorded job, and return each process's latest flight record."""
     ordered = sorted(found, key=lambda record: record.head.wall)
     last = next((r.head for r in reversed(ordered) if r.head.members), None)
     chosen: dict[tuple[str, int | None], FlightRecord] = {}

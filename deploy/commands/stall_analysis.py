@@ -53,7 +53,7 @@ class Straggler(NamedTuple):
 
 
 class RankWait(NamedTuple):
-    """Rank ``who`` waits for ``rank``."""
+    """A wait found in the flight records: rank ``who`` is blocked on ``rank`` (None if unknown)."""
 
     who: int
     since: float
@@ -91,7 +91,9 @@ class StallAnalysis:
                 self._missing_ranks.setdefault(name, set()).update(set(round_.missing) - others)
 
     def missing(self) -> list[Straggler]:
-        """Return the missing ranks, the one with the longest wait first."""
+        """Return the stragglers that block other ranks, the one that caused the longest wait
+        first.
+        """
         groups: dict[tuple[int | None, str], list[RankWait]] = {}
         for wait in (*self._tensor_waits(), *self._barrier_waits()):
             groups.setdefault((wait.rank, wait.what), []).append(wait)

@@ -59,7 +59,7 @@ class TraceFile:
 
 @dataclass(frozen=True, slots=True)
 class Arrow:
-    """A frame that was recorded by its sender and its receiver."""
+    """A network frame whose send and receive events were both traced, drawn as a timeline arrow."""
 
     source: TraceFile
     departure: Event
@@ -166,7 +166,7 @@ def pair(sources: Sequence[TraceFile]) -> list[Arrow]:
 
 
 def clocks(sources: Sequence[TraceFile]) -> dict[str, Offset]:
-    """Return the offset of each clock from that of the first source."""
+    """Estimate the offset of each traced process's clock from that of the first trace file."""
     least = bounds(
         (
             arrow.source.about["clock"],

@@ -44,7 +44,7 @@ _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ER
 
 @dataclass(slots=True)
 class Child:
-    """A started process.
+    """A worker or daemon process that the launcher has started.
 
     Attributes:
         label: the prefix of its output.

@@ -41,7 +41,7 @@ class ChildMonitor:
         self._selector = selectors.DefaultSelector()
 
     def add(self, child: Child) -> None:
-        """Watch a process that was started."""
+        """Start monitoring a child process's output and exit."""
         self.children.append(child)
         for number, pipe in ((1, child.process.stdout), (2, child.process.stderr)):
             if pipe is not None:

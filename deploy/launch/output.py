@@ -52,7 +52,7 @@ class Lines:
 
     @property
     def unfinished(self) -> bytes:
-        """The text after the last line end."""
+        """The buffered output that no newline has terminated yet."""
         return _final(self._rest)
 
     def close(self) -> list[bytes]:
@@ -86,7 +86,7 @@ class Console:
         self._bar_time = -BAR_INTERVAL
 
     def line(self, stream: int, label: str, text: bytes) -> None:
-        """Print one line. A progress bar on the terminal moves down."""
+        """Print a line of a child's output with its label, and redraw any progress bar below it."""
         bar = self._bar
         if unnumbered := _UNNUMBERED.match(text):
             text = text[unnumbered.end() :]

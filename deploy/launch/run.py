@@ -96,7 +96,10 @@ class Launch:
 
     @property
     def relayed(self) -> bool:
-        """Whether the workers here push to a relay: on request, or if other machines take part."""
+        """Whether this machine's workers sum locally through a relay before sending to the servers.
+
+        They do so on request, or if the job spans several machines.
+        """
         several = self.layout.workers > 1 and (self.layout.launchers > 1 or self.join)
         wanted = self.relay_shards != 1 or (several and not self.servers)
         return self.local == "relay" or (self.local == "auto" and wanted)
@@ -369,8 +372,10 @@ class _Launcher:
 
     @property
     def _restartable(self) -> bool:
-        """Whether restarts remain and no worker has finished, which would mean that the job is
-        ending."""
+        """Whether a failed child process may be restarted.
+
+        It may if the restart limit is not reached and no worker has finished training yet.
+        """
         return self._restarts < self._launch.max_restarts and not self._done
 
     def _restart(self, child: Child) -> bool:

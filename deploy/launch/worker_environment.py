@@ -47,8 +47,11 @@ DEFAULT_MASTER_PORT = 29_500  # torchrun's default; several launchers cannot agr
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The launchers of a job: this is number ``launcher`` of ``launchers``, each with ``workers``
-    workers. On this host it is number ``host_index`` of ``host_launchers`` launchers."""
+    """This launcher's position in the job, from which its workers' ranks are derived.
+
+    It has index ``launcher`` among ``launchers``, each with ``workers`` workers, and index
+    ``host_index`` among the ``host_launchers`` on its host.
+    """
 
     workers: int
     launchers: int = 1
@@ -66,8 +69,11 @@ class Layout:
 
 
 def layout(workers: int, nodes: int | None, node: int | None, env: Mapping[str, str]) -> Layout:
-    """Return the layout given by --nnodes and --node-rank, else by an outer launcher such as srun,
-    else a single launcher. Raises ConfigError."""
+    """Determine this launcher's index and the number of launchers in the job.
+
+    They come from --node-rank and --nnodes, else from an outer launcher such as srun. The default
+    is a single launcher. Raise ConfigError if they are invalid.
+    """
     outer = {} if nodes == 1 or node is not None else _outer(env)
     if nodes is None and node is None and "world_size" in outer:
         host_launchers, host_index = outer.get("local_size", 1), outer.get("local_rank", 0)
@@ -103,8 +109,10 @@ def _outer(env: Mapping[str, str]) -> dict[str, int]:
 
 
 def choose_run_id(where: Layout, env: Mapping[str, str]) -> str:
-    """Return a new run ID for a single launcher. For several, return the ID of the srun or mpirun
-    that started them, or ""."""
+    """Return the ID that distinguishes this launch of a job from other launches.
+
+    A single launcher generates one. Several share the ID of their srun or mpirun, or else get "".
+    """
     if where.launchers == 1:
         return uuid.uuid4().hex
     return runs.find_run(clean(env), where.launchers).id

@@ -29,7 +29,10 @@ class CoreRequirement:
 
 
 def read_costs(path: Path = MEASURED, *, encrypted: bool = False) -> Processors:
-    """Read the costs with or without encryption. Raises ConfigError for an invalid file."""
+    """Load the measured CPU costs of sending and receiving from a JSON file.
+
+    ``encrypted`` selects the costs with encryption. Raise ConfigError if the file is invalid.
+    """
     try:
         roles = json.loads(textfile.read(path))["encrypted" if encrypted else "plain"]
         worker, server = (
@@ -68,7 +71,10 @@ def count_cores(
 
 
 def describe_needs(needs: tuple[CoreRequirement, ...], rate: float) -> Iterator[str]:
-    """Yield the table of cores. A protocol thread can use one core, which limits its process."""
+    """Yield a table of the cores, processes and threads needed to saturate ``rate`` bytes/s.
+
+    Each process has one protocol thread, so it can use only one core for protocol work.
+    """
     yield "to fill one link in both directions:"
     rows = []
     for need in needs:

@@ -53,12 +53,12 @@ class RateWindow:
 
     @property
     def step_seconds(self) -> float | None:
-        """The mean time of the recent steps; None until two reports are a step apart."""
+        """The mean recent step time in seconds, or None until heartbeats span at least one step."""
         return None if len(self._passed) < 2 else _mean(self._passed[0], self._passed[-1])
 
     @property
     def last_step_seconds(self) -> float | None:
-        """The mean time of the steps between the last two reports."""
+        """The mean step time in seconds between a worker's last two progress reports."""
         return None if len(self._passed) < 2 else _mean(self._passed[-2], self._passed[-1])
 
     def per_second(self, name: str) -> float | None:
@@ -134,7 +134,8 @@ class JobTracker:
 
     def _waits(self, status: Status, working: set[int], now: float) -> Iterator[WaitView]:
         """Yield the tensor waits that workers report, then the coordinator's pending gathers and
-        fence."""
+        plan-change barrier (fence).
+        """
         for entry in status.get("waits") or ():
             what = f"tensor {entry['tensor']}"
             yield WaitView(what, tuple(entry["ranks"]), tuple(entry["missing"]), entry["seconds"])

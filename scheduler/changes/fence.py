@@ -29,7 +29,7 @@ doubles with each refusal, since steps may be faster than messages."""
 
 
 class Change(NamedTuple):
-    """The settings to change at a fence. None keeps a value; packing is always recomputed."""
+    """A requested change to a job's plan. None keeps a setting; tensors are always repacked."""
 
     slice_bytes: int | None = None
     pack_bytes: int | None = None
@@ -51,7 +51,10 @@ class _OpenFence:
 
 
 class Fences:
-    """The open fence of a job, and the queued changes."""
+    """Queues a job's plan changes and tracks the fence in progress.
+
+    A fence is a barrier at an agreed training step, at which all ranks switch to a new plan.
+    """
 
     def __init__(self, last: int = 0) -> None:
         self._queue: deque[Change] = deque()
@@ -62,12 +65,14 @@ class Fences:
 
     @property
     def current(self) -> Fence | None:
-        """The fence currently in progress, or None."""
+        """The plan-change barrier (fence) currently in progress, or None."""
         return self._open.fence if self._open else None
 
     @property
     def number(self) -> int:
-        """Number of the open fence, 0 for none."""
+        """The sequence number of the plan-change barrier (fence) in progress, or 0 if there is
+        none.
+        """
         return self._open.fence.number if self._open else 0
 
     @property
@@ -77,12 +82,12 @@ class Fences:
 
     @property
     def busy(self) -> bool:
-        """Whether a fence is open or requested."""
+        """Whether a plan-change barrier (fence) is open or requested."""
         return self._open is not None or bool(self._queue)
 
     @property
     def waiting(self) -> int:
-        """Number of queued changes."""
+        """The number of plan changes that are queued and have not started."""
         return len(self._queue)
 
     def record_step(self, step: int) -> None:
@@ -96,7 +101,9 @@ class Fences:
             self._queue.append(change)
 
     def open(self, epoch: int) -> Fence | None:
-        """Open and return a fence for the next queued change, if one can be opened."""
+        """Open and return a plan-change barrier (fence) for the next queued change, if one can
+        be opened.
+        """
         if self._open or not self._queue:
             return None
         self.abandoned = None
@@ -108,7 +115,10 @@ class Fences:
         return Fence(self.last, epoch, self.top + ahead)
 
     def ack(self, rank: int, message: FenceAck) -> Fence | None:
-        """Record a rank's reply to a fence. If it refused, return a new fence at a later step."""
+        """Record whether a rank agrees to pause for a plan change at the proposed step.
+
+        If it refuses, return a new proposal (a fence) for a later step.
+        """
         self.record_step(message.step)
         state = self._open
         if state is None or state.committed or message.number != state.fence.number:
@@ -126,7 +136,7 @@ class Fences:
         return state.fence
 
     def arrive(self, rank: int, message: AtFence) -> Consume | None:
-        """Record that a rank has reached the fence.
+        """Record that a rank has reached the plan-change barrier (fence).
 
         If the target versions are already known, return the Consume message to resend.
         """
@@ -164,13 +174,15 @@ class Fences:
         return Consume(state.fence.number, target)
 
     def consumed(self, rank: int, message: Consumed) -> None:
-        """Record that a rank has received all sums up to the fence's target versions."""
+        """Record that a rank has received all sums up to the plan-change fence's target
+        versions.
+        """
         state = self._open
         if state is not None and message.number == state.fence.number and state.target is not None:
             state.consumed.add(rank)
 
     def complete(self, active: Set[int]) -> bool:
-        """Return whether every active rank has consumed the fence's target versions."""
+        """Return whether all active ranks have received every sum that precedes the plan change."""
         state = self._open
         if state is None or state.committed or state.target is None or not active:
             return False
@@ -178,7 +190,7 @@ class Fences:
 
     @property
     def target(self) -> dict[int, int]:
-        """The version of each tensor, by key, at which the new plan starts (V3)."""
+        """The version of each tensor, by key, at which the new plan starts (protocol rule V3)."""
         return (self._open.target if self._open else None) or {}
 
     def commit(self) -> None:
@@ -187,11 +199,14 @@ class Fences:
             self._open.committed = True
 
     def close(self) -> None:
-        """Discard the completed fence so that the next one can open."""
+        """Discard the completed plan-change barrier (fence) so that the next one can open."""
         self._open = None
 
     def abort(self) -> int:
-        """Drop queued changes and abandon an uncommitted fence. Return its number, or 0."""
+        """Drop queued changes and abandon an uncommitted plan-change barrier (fence).
+
+        Return its number, or 0.
+        """
         self._queue.clear()
         if self._open is None or self._open.committed:
             return 0
@@ -200,14 +215,17 @@ class Fences:
         return self.abandoned.number
 
     def fence_to_resend(self, rank: int, step: int) -> Fence | None:
-        """Return the open fence if it must be resent to ``rank``, which is at ``step``."""
+        """Return the open plan-change barrier (fence) if it must be resent to ``rank``, which is
+        at ``step``.
+        """
         state = self._open
         if state is None or state.committed or rank in state.versions:
             return None
         return state.fence if rank not in state.acked or step >= state.fence.step else None
 
     def overdue(self, now: float, limit: float) -> bool:
-        """Return whether a rank has waited at the fence for ``limit`` seconds.
+        """Return whether a rank has waited at the plan-change barrier (fence) for ``limit``
+        seconds.
 
         Call this on every event: it also starts the timer.
         """
@@ -219,7 +237,9 @@ class Fences:
         return now - state.since >= limit
 
     def awaited(self, active: Set[int]) -> list[int]:
-        """Return the active ranks that have yet to reach the fence or consume its versions."""
+        """Return the ranks that block a plan change: they have not paused yet, or still await
+        sums.
+        """
         state = self._open
         if state is None:
             return []

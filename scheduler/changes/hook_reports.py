@@ -19,7 +19,7 @@ from gradsum.scheduler.plan.table import Table
 
 
 class HookReports:
-    """Collects each rank's gradient hook counts and order, and merges them per group."""
+    """Merges the ranks' reports of how often and in which order their gradient hooks fire."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -28,7 +28,10 @@ class HookReports:
         self._orders: dict[str, tuple[int, ...]] = {}
 
     def add(self, rank: int, report: WindowReport) -> Firings | None:
-        """Store a rank's hook report. If its group is already merged, return the merged counts."""
+        """Store a rank's report of how often and in which order its gradient hooks fired.
+
+        If the reports for this tensor group were already merged, return the merged counts.
+        """
         done = self._done.get(report.group)
         if done is None:
             self._reports.setdefault(report.group, {}).setdefault(rank, report)
@@ -44,12 +47,15 @@ class HookReports:
         self._done[group], self._orders[group] = Firings(group, counts), order
 
     def knows(self, report: WindowReport) -> bool:
-        """Return whether all keys of a report are in the table."""
+        """Return whether every tensor in a rank's gradient hook report is registered."""
         size = len(self._table)
         return all(0 <= key < size for key in (*report.counts, *report.order))
 
     def merge_complete(self, needed: Set[int]) -> list[Firings | MismatchError]:
-        """Merge each group that all ``needed`` ranks have reported; return counts or errors."""
+        """Merge the gradient hook reports of each tensor group that all ``needed`` ranks reported.
+
+        Return the merged hook counts, or errors.
+        """
         found: list[Firings | MismatchError] = []
         for group in [g for g, sent in self._reports.items() if sent and needed <= sent.keys()]:
             reports = self._reports.pop(group)
@@ -90,7 +96,9 @@ class HookReports:
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The keys of packable tensors by group, in the order their gradients become ready (E8)."""
+        """The keys of packable tensors by group, in the order their gradients become ready
+        (protocol rule E8).
+        """
         merged: dict[int, None] = {}
         for order in self._orders.values():
             merged.update(dict.fromkeys(order))

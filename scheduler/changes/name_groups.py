@@ -35,7 +35,7 @@ class NameGroups:
         return rank in self._ahead
 
     def admit(self, rank: int) -> None:
-        """Reset a late-joining rank's state so that it skips registrations already compared."""
+        """Exempt a rank that joins a running job from the tensor name checks already completed."""
         self._ahead[rank] = dict(self._equal)
         for turns in self._turns.values():
             turns.pop(rank, None)

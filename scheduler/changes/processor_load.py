@@ -36,7 +36,7 @@ class ProcessorLoad:
 
     @property
     def undecided(self) -> bool:
-        """Whether the first samples show a high load, but are too few to rely on."""
+        """Whether the first CPU load samples are high, but too few to call the job CPU-bound."""
         return len(self._samples) < MIN_SAMPLES and max(self._samples, default=0.0) >= BUSY
 
     @property
@@ -46,8 +46,11 @@ class ProcessorLoad:
         return len(samples) >= MIN_SAMPLES and samples[len(samples) // 4] >= BUSY
 
     def limit_growth(self, slice_bytes: int) -> int:
-        """Return the largest slice size to try next. Threads that wake up for every frame can
-        saturate a machine whose links are full, too, so further growth has to raise the rate."""
+        """Return the largest slice size, in bytes, to try next: the current size or twice that.
+
+        Doubling requires saturated CPUs. From BREAK_EVEN bytes on, the last change must also have
+        raised throughput, because a job that is limited by its links can saturate the CPUs too.
+        """
         pays = slice_bytes < BREAK_EVEN or median(self._rates or [0.0]) > GAIN * self._rate_before
         return 2 * slice_bytes if self.saturated and pays else slice_bytes
 
@@ -58,11 +61,13 @@ class ProcessorLoad:
         self._rates.clear()
 
     def due(self, now: float) -> bool:
-        """Return whether it is time for a sample."""
+        """Return whether the next CPU load sample is due."""
         return now >= self._next
 
     def add_sample(self, load: float, rate: float, now: float) -> None:
-        """Record the load of the busiest machine, from 0 to 1, and the fastest member's rate."""
+        """Record the busiest machine's CPU load (0 to 1) and the fastest member's rate in
+        bytes/s.
+        """
         self.peak = max(self.peak, rate) if self.busy or self.undecided else rate
         self._next = now + SAMPLE_INTERVAL
         self._samples.append(load)

@@ -75,7 +75,9 @@ class Reconfiguration:
         self._hook_reports = hook_reports
 
     def resume(self, fence: Fence | None) -> None:
-        """Restore state after a coordinator restart, abandoning any fence that was open."""
+        """Restore state after a coordinator restart, abandoning any plan-change barrier (fence)
+        that was open.
+        """
         if fence is not None and fence.number > self.current.fence:
             self.fences.abandoned, self._abandoned = fence, fence.number
         self._needs_rebalance = self._config.elastic  # members may have been lost meanwhile
@@ -94,7 +96,10 @@ class Reconfiguration:
         return self._server_outage[1]
 
     def advance(self, now: float) -> set[int]:
-        """Open, complete or abandon a fence as needed. Return the ranks that leave the job."""
+        """Open, complete or abandon a plan-change barrier (fence) as needed.
+
+        Return the ranks that leave the job.
+        """
         if self.proposal or self._server_outage:
             return set()
         if self._table.running and self.fences.busy:
@@ -120,19 +125,27 @@ class Reconfiguration:
         return set()
 
     def _is_due(self, workers: list[Member], now: float) -> bool:
-        """Return whether a fence is needed to release a worker or to rebalance after a loss."""
+        """Return whether a plan-change barrier (fence) is needed to release a worker or to
+        rebalance after a loss.
+        """
         if any(worker.info.get(LEAVES) for worker in workers):
             return True
         loops = all(worker.info.get(LOOPS) for worker in workers)
         return self._needs_rebalance and loops and now >= self._retry_at
 
     def _request_rebalance(self) -> None:
-        """Request a fence at which to rebalance, repack, and let workers join or leave."""
+        """Request a plan-change barrier (fence) at which to rebalance, repack, and let workers
+        join or leave.
+        """
         if not frozen_reason(self._table):
             self.fences.request(Change())
 
     def _keep_slices(self) -> None:
-        """Abandon the fence and reject joining workers, since a running value freezes the plan."""
+        """Cancel the pending plan change and reject the workers that are waiting to join.
+
+        This is needed when servers hold state across steps (running values), which cannot be
+        resliced.
+        """
         self.abandon(frozen_reason(self._table), "info")
         for member in self._members.workers.values():
             if member.ready:
@@ -161,12 +174,14 @@ class Reconfiguration:
             self._request_rebalance()  # rebalance shares and samples over the remaining members
 
     def evict(self, rank: int) -> None:
-        """Propose a plan without ``rank`` immediately, without waiting for a fence (E2)."""
+        """Propose a plan without ``rank`` immediately, without waiting for a fence (protocol
+        rule E2).
+        """
         self._begin_forced_epoch()
         self.proposal = without_rank(self.proposal or self.current, rank)
 
     def reassign_lost_servers(self, now: float, error: PeerLost) -> bool:
-        """Propose a plan that reassigns the slices of lost servers (E2, E4).
+        """Propose a plan that reassigns the slices of lost servers (protocol rules E2, E4).
 
         Return False if no server is left. The job then fails with ``error`` unless a new one
         arrives in time.
@@ -186,14 +201,18 @@ class Reconfiguration:
         return True
 
     def add_server(self, now: float) -> None:
-        """Put a new server to use: immediately if no other is left, else at the next fence."""
+        """Put a new server to use: immediately if no other is left, else at the next plan-change
+        barrier (fence).
+        """
         if self._server_outage is not None:
             self.reassign_lost_servers(now, self._server_outage[1])
         else:
             self._request_rebalance()
 
     def add_relay(self, relay: Member) -> None:
-        """Put a new relay to use: immediately if it replaces one, else at the next fence (L4)."""
+        """Put a new relay to use: immediately if it replaces one, else at the next plan-change
+        fence (protocol rule L4).
+        """
         self.lost_relays.replaced(relay.rank)
         plan = self.proposal or self.current
         if all(machine.number != relay.rank for machine in plan.machines):
@@ -210,7 +229,9 @@ class Reconfiguration:
             self.auto_replan.on_fence_abandoned()
 
     def remind(self, rank: int, step: int) -> None:
-        """Resend the fence announcement or cancellation that a rank at ``step`` may have missed."""
+        """Resend the plan-change fence announcement or cancellation that a rank at ``step`` may
+        have missed.
+        """
         fence, over = self.fences.fence_to_resend(rank, step), self.fences.abandoned
         if fence is not None and rank in self._members.training_ranks:
             self._outbox.worker(rank, fence)
@@ -218,7 +239,9 @@ class Reconfiguration:
             self._outbox.worker(rank, Go(over.number, self.current))
 
     def replan(self, message: Replan) -> UsageError | None:
-        """Request another slice size or packing at the next fence; returns the error if invalid."""
+        """Request another slice size or packing at the next plan-change barrier (fence); returns
+        the error if invalid.
+        """
         error = check_replan(message, self._table, self.fences.waiting)
         if error is None:
             self.fences.request(Change(message.slice_bytes or None, message.pack_bytes or None))
@@ -238,7 +261,8 @@ class Reconfiguration:
         self.fences.consumed(member.rank, message)
 
     def enter(self, member: Member, message: Enter) -> None:
-        """Schedule a joining worker's admission for the next fence, or send it an error.
+        """Schedule a joining worker's admission for the next plan-change barrier (fence), or send
+        it an error.
 
         The other workers' training loops must be able to hand over their state.
         """
@@ -323,7 +347,7 @@ def admission_error(table: Table, workers: Iterable[Member]) -> UsageError | Non
 
 
 def release_leaving_workers(config: Config, members: Membership, outbox: Outbox) -> set[int]:
-    """Release the workers that were asked to leave, if enough others remain (E6)."""
+    """Release the workers that were asked to leave, if enough others remain (protocol rule E6)."""
     workers = members.workers
     leaving = {rank for rank in members.training_ranks if workers[rank].info.get(LEAVES)}
     stay = members.ranks(*PARTICIPATING) - leaving

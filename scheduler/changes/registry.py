@@ -192,7 +192,9 @@ class Registry:
         return next((clash for clash in clashes if clash is not None), None) or specs
 
     def _aligned(self, rank: int, spec: TensorSpec) -> TensorSpec:
-        """Return ``spec``, with the first version taken from the table if the rank joined late."""
+        """Return a tensor's spec, giving a late-joining rank the initial version already
+        registered.
+        """
         key = self.table.key(spec.name) if self.groups.joined_late(rank) else None
         return spec if key is None else spec._replace(first=self.table[key].first)
 
@@ -304,7 +306,7 @@ class Registry:
         return Rejected(error, others)
 
     def missing(self, name: str, ranks: Set[int]) -> list[int]:
-        """Return the ranks of its domain that have not registered this tensor."""
+        """Return the ranks that take part in this tensor but have not registered it."""
         key = self.table.key(name)
         lacking = ranks - self._claims.get(name, {}).keys()
         return sorted(lacking if key is None else self.table[key].policy.domain(lacking))
@@ -322,7 +324,7 @@ class Registry:
 
 
 def _describe_difference(spec: TensorSpec, other: TensorSpec) -> str:
-    """Return the description of one side of a mismatch, with every field in which it differs."""
+    """Describe a tensor's ``spec`` for a mismatch error, showing how it differs from ``other``."""
     text = spec.describe()
     if text != other.describe():
         return text

@@ -31,7 +31,7 @@ def _first_slices(config: Config, members: Membership) -> int:
 
 
 def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMessage:
-    """Return a job's initial plan, without tensors. ``Rollout.start`` sets its epoch."""
+    """Return a job's initial plan, without tensors. ``Rollout.start`` assigns its version."""
     workers = [member for _, member in sorted(members.workers.items())]
     servers = [member for _, member in sorted(members.servers.items())]
     shares = weights(*machines(members))
@@ -68,7 +68,7 @@ class Rollout:
         self._since = 0.0  # when the plan was first sent
 
     def start(self, plan: PlanMessage, now: float) -> None:
-        """Give the plan the next epoch and send it to the servers."""
+        """Assign the next version number to a plan and send it to the servers."""
         self._epoch += 1
         self.pending = plan._replace(epoch=self._epoch)
         self._since = now
@@ -77,7 +77,7 @@ class Rollout:
 
     @property
     def epoch(self) -> int:
-        """The highest epoch used so far."""
+        """The highest plan version assigned so far."""
         return self._epoch
 
     def resume(self, plan: PlanMessage | None, epoch: int, now: float) -> None:
@@ -93,7 +93,7 @@ class Rollout:
                     self._outbox.peer(server.peer, self.for_server(self.pending, server))
 
     def resend_if_due(self, now: float) -> None:
-        """Resend the plan if that is due."""
+        """Resend the pending plan to servers that have not acknowledged it, if a retry is due."""
         if self.pending is not None and now >= self._repeat:
             self.send(now)
 
@@ -109,7 +109,9 @@ class Rollout:
         return [server for server in servers if not server.busy and now - server.back >= limit]
 
     def for_server(self, plan: PlanMessage, server: Member) -> PlanMessage:
-        """Return the plan with the tokens of the clients that may connect to ``server`` (I2)."""
+        """Return the plan with the tokens of the clients that may connect to ``server``
+        (protocol rule I2).
+        """
         relays, workers = self._members.relays.members, self._members.workers
         if server.is_relay:
             here = {rank for m in plan.machines if m.number == server.rank for rank in m.ranks}
@@ -121,9 +123,9 @@ class Rollout:
         return plan._replace(tokens=tuple(sorted(found.items())))
 
     def ack(self, server: int, epoch: int) -> PlanMessage | None:
-        """Record the acknowledgment of a server's incarnation.
+        """Record that a server process has acknowledged the pending plan.
 
-        Return the plan if it was the last.
+        Return the plan once all servers have done so.
         """
         if self.pending is None or epoch != self.pending.epoch:
             return None
@@ -139,7 +141,9 @@ class Rollout:
         return plan
 
     def _named(self, plan: PlanMessage) -> dict[int, Member]:
-        """Return the plan's servers and relays that are still present, by incarnation."""
+        """Return the plan's servers and relays that are still in the job, keyed by process
+        incarnation.
+        """
         relays = (machine.relays[-1].incarnation for machine in plan.machines)
         named = {*(server.incarnation for server in plan.servers), *relays}
         return {

@@ -24,12 +24,14 @@ class StepTimes:
         self._since: dict[int, Passed] = {}
 
     def reset(self, after: int) -> None:
-        """Count only steps that begin at ``after`` or later."""
+        """Restart the step time measurement, ignoring training steps before step number
+        ``after``.
+        """
         self._after = after
         self._since.clear()
 
     def take(self, passed: Mapping[int, Passed | None]) -> StepsMeasured | None:
-        """Return the slowest rank's mean step time since the last sample.
+        """Return the slowest rank's mean step time since the last sample, in seconds.
 
         Returns None until every rank has completed another step.
         """

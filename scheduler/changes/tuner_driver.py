@@ -46,7 +46,7 @@ class TunerDriver:
 
     @property
     def begun(self) -> bool:
-        """Whether the search has begun. From then on only the tuner changes the slice size."""
+        """Whether autotuning has started. From then on only the tuner changes the slice size."""
         return self._tuner is not None
 
     def sample(self, passed: Mapping[int, Passed | None], *, busy: bool) -> StepsMeasured | None:
@@ -82,7 +82,9 @@ class TunerDriver:
             self._tuner.step(Applied(self._current), self._now)
 
     def on_fence_abandoned(self, step: int) -> None:
-        """Tell the tuner that the fence at ``step`` was abandoned, and discard that step's time."""
+        """Tell the tuner that the plan-change barrier (fence) at ``step`` was abandoned, and
+        discard that step's time.
+        """
         self._step_times.reset(step + 1)
         if self._tuner is not None:
             self._tuner.step(ProposalAbandoned(), self._now)

@@ -64,7 +64,7 @@ DUMP_INTERVAL: Final = 5.0
 class CoordinatorCore:
     """The state machine of a coordinator that runs one job at a time.
 
-    ``coordinator`` is its ID (E9), and ``make_token`` returns 16 unguessable bytes.
+    ``coordinator`` is its ID (protocol rule E9), and ``make_token`` returns 16 unguessable bytes.
     """
 
     def __init__(self, config: Config, coordinator: str, make_token: Callable[[], bytes]) -> None:
@@ -105,7 +105,9 @@ class CoordinatorCore:
 
     @property
     def name(self) -> str:
-        """This coordinator's ID (E9)."""
+        """The ID by which members distinguish this coordinator from any other (protocol rule
+        E9).
+        """
         return self._id
 
     @property
@@ -120,16 +122,16 @@ class CoordinatorCore:
 
     @property
     def deferred(self) -> list[tuple[bytes, Hello]]:
-        """The routing IDs and Hello messages of processes whose admission is deferred."""
+        """The ZeroMQ routing IDs and Hello messages of processes whose admission is deferred."""
         return self._rendezvous.deferred
 
     def who(self, peer: bytes) -> str:
-        """Return the name of the member with this routing ID, or "" if there is none."""
+        """Return the name of the member with this ZeroMQ routing ID, or "" if there is none."""
         member = self.members.by_peer(peer)
         return "" if member is None else member.name
 
     def next_deadline(self) -> float | None:
-        """Return when the next Tick is due, or None if none is scheduled."""
+        """Return the time at which timeouts must next be checked, or None if none is pending."""
         return self._next_tick
 
     @property
@@ -191,7 +193,7 @@ class CoordinatorCore:
         """Return the journal record for a tensor registration without applying it.
 
         Returns None for other events. New tensors must be journaled before the event is processed,
-        and must not be registered if that write fails (I1).
+        and must not be registered if that write fails (protocol rule I1).
         """
         if not isinstance(event, Received) or not isinstance(event.message, Register):
             return None

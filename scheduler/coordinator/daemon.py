@@ -216,7 +216,10 @@ class CoordinatorDaemon:
         journal: JournalFile | None,
         service: ServiceCore | None = None,
     ) -> None:
-        """Bind the sockets. If given, the multi-job ``service`` replaces the single-job core."""
+        """Set up the coordinator's state machine and bind its sockets.
+
+        If ``service`` is given, that multi-job state machine is used instead of a single-job one.
+        """
         http = open_for(settings)  # first: if this fails, an open socket would block term()
         keys = keys_of(settings, "coordinator")
         self._authenticator = None if keys is None else Authenticator(context, keys)

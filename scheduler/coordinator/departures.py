@@ -132,7 +132,9 @@ class Departures:
                 self.lose(worker, error.message, now)
 
     def _done_without(self, lost: Member) -> bool:
-        """Return whether the rest of an elastic job finished after ``lost`` disconnected."""
+        """Return whether an elastic job's other workers finished after worker ``lost``
+        disconnected.
+        """
         if not self._config.elastic or lost.closed is None or self._members.ranks(*PARTICIPATING):
             return False
         workers = self._members.workers.values()

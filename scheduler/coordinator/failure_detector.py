@@ -57,7 +57,9 @@ class FailureDetector:
     # -- heartbeats and probes -----------------------------------------------------------------
 
     def record_message(self, member: Member, now: float) -> None:
-        """Record a message from ``member``, renewing its lease and canceling any liveness probe."""
+        """Record that ``member`` sent a message: reset its liveness timeout and cancel any
+        probe.
+        """
         silent = now - member.heard
         if member.told == "busy":
             self._outbox.log("info", f"{member.title} is back after {silent:.1f} s")
@@ -105,8 +107,11 @@ class FailureDetector:
                 self._check(member, now)
 
     def _check(self, member: Member, now: float) -> None:
-        """Evict a member whose connection stays closed, that is silent for the lease, or that is
-        busy for longer than ``stall_timeout``."""
+        """Evict a member if it has failed.
+
+        It has failed if it does not reconnect, is silent for longer than the lease timeout, or
+        answers probes but sends no heartbeats for longer than ``stall_timeout``.
+        """
         config, silent = self._config, now - member.heard
         if not member.present:  # the eviction of another member ended the job
             return
@@ -138,7 +143,9 @@ class FailureDetector:
         self._outbox.log("warning", text)
 
     def check_reachability(self, now: float) -> None:
-        """Evict either the server or the workers when they cannot reach each other (E9)."""
+        """Evict either the server or the workers when they cannot reach each other (protocol
+        rule E9).
+        """
         members, job = self._members, self._phases.job
         workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):

@@ -35,7 +35,7 @@ from gradsum.scheduler.members.reply_cache import ReplyCache
 
 
 class RunningJob:
-    """The state of a job whose first plan is ``plan``."""
+    """The coordinator's state for a job that has started. ``plan`` is its initial plan."""
 
     def __init__(
         self,
@@ -78,7 +78,8 @@ class RunningJob:
     def resume(self, durable: DurableState) -> None:
         """Restore the job after a coordinator restart.
 
-        An open fence is abandoned, and retried requests get their original replies.
+        An open plan-change barrier (fence) is abandoned, and retried requests get their original
+        replies.
         """
         late = {seat.rank: seat.incarnation for seat in durable.seats.values() if seat.late}
         self.registry.restore(durable.named, durable.equal, late)
@@ -98,12 +99,18 @@ class RunningJob:
 
     @property
     def left(self) -> set[int]:
-        """Ranks that left and whose contributions are missing; none in an elastic job."""
+        """The ranks that have left a fixed-size job, so that collectives needing them must fail.
+
+        The set is empty for an elastic job, which continues without them.
+        """
         return set() if self._config.elastic else self._members.left
 
     @property
     def survives(self) -> bool:
-        """Whether the job is elastic and has at least ``min_workers``, exhausted ones included."""
+        """Whether the job can continue after a loss: it is elastic and still has ``min_workers``.
+
+        Workers that have run out of data count too.
+        """
         here = self._members.ranks(*PARTICIPATING)
         return self._config.elastic and len(here) >= self._config.min_workers
 

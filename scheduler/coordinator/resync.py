@@ -70,7 +70,10 @@ class Resync:
         return phases.rollout.for_server(plan, member) if plan else None
 
     def answer(self, member: Member, message: Heartbeat, now: float) -> None:
-        """Record a heartbeat and reply with the current epoch, table length and fence number."""
+        """Record a heartbeat and reply with the plan version, tensor count and fence number.
+
+        The member uses them to detect updates that it has missed.
+        """
         if message.token != member.token:
             self.refuse(member.peer)
             return
@@ -127,7 +130,7 @@ class Resync:
 def _contradiction(
     member: Member, message: Heartbeat, job: RunningJob, epoch: int
 ) -> ProtocolError | None:
-    """Return an error if a member's epoch or tensor table contradicts the coordinator's."""
+    """Return an error if a member's plan version or tensor table contradicts the coordinator's."""
     if message.epoch > epoch:
         return ProtocolError(
             f"{member.name} is at plan version {message.epoch}, but this coordinator's "

@@ -80,7 +80,7 @@ def describe(
 
 
 def _brief(info: dict[str, Any]) -> dict[str, Any]:
-    """Return the counters named in ``BRIEF`` whose value is one or two numbers."""
+    """Reduce a member's counters to the main ones (``BRIEF``) that hold one or two numbers."""
     return {name: info[name] for name in BRIEF if _numbers(info.get(name))}
 
 

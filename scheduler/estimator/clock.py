@@ -25,12 +25,15 @@ class VirtualClock:
         self._events: list[tuple[float, int, Event]] = []
 
     def at(self, when: float, event: Event) -> None:
-        """Schedule an event; a time in the past means now."""
+        """Schedule a callback at a simulated time in seconds. A time in the past means now."""
         self._count += 1
         heapq.heappush(self._events, (max(when, self.now), self._count, event))
 
     def run(self, done: Callable[[], bool]) -> None:
-        """Run events until ``done()`` is true. Raise Deadlock if the events run out first."""
+        """Run the simulation until ``done()`` is true.
+
+        Raise Deadlock if its events run out first.
+        """
         while not done():
             if not self._events:
                 raise Deadlock(f"the simulation ran out of events after {self.now:.6f} s")

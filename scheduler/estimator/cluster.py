@@ -25,7 +25,7 @@ that are not in its cache."""
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """``count`` identical machines with links of ``rate`` bytes/s.
+    """A group of ``count`` identical simulated machines with links of ``rate`` bytes/s.
 
     Each sums the fraction ``part`` of all bytes.
     """
@@ -70,7 +70,7 @@ class Cluster:
         relays: bool = True,
         processors: Processors | None = None,
     ) -> Cluster:
-        """Return a cluster in which all links have the same rate."""
+        """Return a simulated cluster in which all links have the same rate, in bytes/s."""
         return cls(
             (rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays, processors
         )
@@ -82,16 +82,19 @@ class Cluster:
 
     @property
     def alone(self) -> bool:
-        """Whether the workers share one machine, whose server sums everything without a relay."""
+        """Whether all simulated workers share one machine, whose server sums without a relay."""
         return self.per_machine > 1 and len(self.workers) + len(self.servers) == 1
 
     @property
     def relayed(self) -> bool:
-        """Whether the workers of each machine push to a relay."""
+        """Whether each simulated machine sums its workers' gradients locally, in a relay."""
         return self.relays and self.per_machine > 1 and not self.alone
 
     def slice_bytes(self, nbytes: int) -> int:
-        """Return the slice size that gradsum would choose here for ``nbytes`` of gradients."""
+        """Return the slice size in bytes that gradsum would choose on this simulated cluster.
+
+        ``nbytes`` is the total size of the gradients.
+        """
         if self.alone:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
@@ -101,7 +104,9 @@ class Cluster:
         return ideal_slices(rate / max(load, 1), senders, self.cpu.frame, nbytes, busy=load >= BUSY)
 
     def _estimate_load(self, rate: float, size: int) -> float:
-        """Return the ratio of the cores needed to saturate the links to the cores available."""
+        """Estimate the simulated CPU load: cores needed to saturate the links per available
+        core.
+        """
         cpu = self.cpu
         needs = [role.total.cores(rate, size) for role in (cpu.worker, cpu.server)]
         needed = sum(needs) * len(self.workers) if cpu.shared else max(needs)

@@ -7,13 +7,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """CPU seconds per frame and per byte: the mean of sending and receiving."""
+    """The modeled CPU seconds per network frame and per byte, averaged over send and receive."""
 
     frame: float = 0.0
     byte: float = 0.0
 
     def seconds(self, frames: float, nbytes: float) -> float:
-        """Return the time for ``frames`` frames with ``nbytes`` bytes in total."""
+        """Return the modeled CPU seconds to send or receive ``frames`` frames totaling
+        ``nbytes``.
+        """
         return frames * self.frame + nbytes * self.byte
 
     def cores(self, rate: float, slice_bytes: int) -> float:
@@ -23,20 +25,20 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCosts:
-    """The CPU costs of a process's protocol thread and of its ZeroMQ I/O threads."""
+    """The CPU costs of a simulated process's protocol thread and of its ZeroMQ I/O threads."""
 
     protocol: Cost = Cost()
     io: Cost = Cost()
 
     @property
     def total(self) -> Cost:
-        """The combined CPU cost of the protocol and I/O threads."""
+        """The combined CPU cost of a simulated process's protocol and I/O threads."""
         return Cost(self.protocol.frame + self.io.frame, self.protocol.byte + self.io.byte)
 
 
 @dataclass(frozen=True, slots=True)
 class Processors:
-    """The CPU costs of workers and servers, and the threads and cores available to them.
+    """The CPU costs, threads and cores of simulated workers and servers.
 
     Attributes:
         shards: Processes per server or relay.
@@ -58,7 +60,7 @@ class Processors:
 
     @property
     def frame(self) -> float:
-        """The CPU seconds per frame of the worker's or server's protocol thread, whichever is
-        higher.
+        """The CPU seconds per frame of the slower simulated protocol thread, worker's or
+        server's.
         """
         return max(self.worker.protocol.frame, self.server.protocol.frame)

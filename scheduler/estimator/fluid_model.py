@@ -24,7 +24,10 @@ TIMED: Final = 4  # steps after that, whose mean is the result
 
 
 def service_cost(workers: int, servers: int, rate: float) -> float:
-    """Return the seconds per gradient byte with links of ``rate`` bytes/s (BytePS, section 3)."""
+    """Return the ideal seconds per gradient byte when summing through the servers.
+
+    Links carry ``rate`` bytes/s. The formula is from section 3 of the BytePS paper.
+    """
     n, k = workers, min(servers, workers)
     if n == 1:
         return 1 / rate if servers else 0.0
@@ -38,7 +41,7 @@ def ring_cost(workers: int, rate: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """The gradients of one layer or bucket, which can be sent from time ``ready`` on."""
+    """A simulated transfer of one layer's or bucket's gradients, available from time ``ready``."""
 
     ready: float
     layers: tuple[int, ...]
@@ -48,7 +51,7 @@ class Sent:
 def iteration(
     profile: Profile, cost: float, *, urgent: bool, barrier: bool, buckets: bool = False
 ) -> float:
-    """Return the steady-state step time in seconds.
+    """Estimate the steady-state training step time in seconds on an ideal simulated link.
 
     Args:
         profile: The model.
@@ -94,7 +97,7 @@ def _buckets(profile: Profile, ready: list[float]) -> list[Sent]:
 def _carry(
     sent: list[Sent], cost: float, free: float, count: int, urgent: bool
 ) -> tuple[list[float], float]:
-    """Return the arrival time of each layer's sum, and the time at which the link becomes idle.
+    """Simulate one step's transfers. Return when each layer's sum arrives and the link is idle.
 
     Transfers of different steps never overlap, since the next forward pass needs all sums.
     """
@@ -123,17 +126,22 @@ def _carry(
 
 
 def optimum(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Return the step time with priority scheduling, instant preemption and no overhead."""
+    """Estimate the seconds per step with priority scheduling, instant preemption and no
+    overhead.
+    """
     return iteration(profile, service_cost(workers, servers, rate), urgent=True, barrier=False)
 
 
 def fifo(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Return the step time with FIFO transfers to the servers and a barrier between steps."""
+    """Estimate the seconds per step with FIFO transfers to servers and a barrier between steps."""
     return iteration(profile, service_cost(workers, servers, rate), urgent=False, barrier=True)
 
 
 def all_reduce(profile: Profile, workers: int, servers: int, rate: float) -> float:
-    """Return the step time of DistributedDataParallel on an ideal ring. ``servers`` is ignored."""
+    """Estimate the seconds per step of DistributedDataParallel on an ideal ring.
+
+    ``servers`` is ignored.
+    """
     cost = ring_cost(workers, rate)
     return iteration(profile, cost, urgent=False, barrier=True, buckets=True)
 

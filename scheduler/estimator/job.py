@@ -41,7 +41,9 @@ class SimulatedJob:
     units_of: tuple[tuple[int, ...], ...]
 
     def priority(self, unit: int) -> int:
-        """Return the priority of a tensor or packed buffer: the index of its earliest layer."""
+        """Return a simulated tensor's or buffer's send priority: the index of its earliest
+        layer.
+        """
         return min(self.layers_of[unit])
 
     def frames(self, piece: SliceVersion, copies: float) -> float:
@@ -50,17 +52,17 @@ class SimulatedJob:
 
     @property
     def units(self) -> dict[int, Unit]:
-        """The tensors and packed buffers, by key."""
+        """The simulated job's tensors and packed buffers, by key."""
         return self.layout.units
 
     @property
     def window(self) -> int:
-        """Bytes that one sender may have in flight to one receiver."""
+        """The bytes that a simulated sender may have in flight to one receiver."""
         return Bounds().window(self.slice_bytes)
 
     @property
     def slack(self) -> int:
-        """Bytes by which a sender may lead the slowest one."""
+        """The bytes by which a simulated sender may lead the slowest one before it is throttled."""
         return Bounds().slack(self.slice_bytes)
 
 

@@ -27,7 +27,7 @@ class SliceReceiver(Protocol):
     machine: SimulatedMachine
 
     def arrive(self, sender: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a slice that the network delivers."""
+        """Handle a tensor slice that the simulated network delivers."""
 
 
 class _Lane(NamedTuple):
@@ -50,7 +50,9 @@ class SendPort:
         thread: BatchingThread,
         queue: TransferQueue[SliceVersion],
     ) -> None:
-        """Attach ``queue`` to ``thread``, which both sends and receives."""
+        """Create a simulated send port whose ``queue`` is drained by ``thread``, which also
+        receives.
+        """
         self.thread = thread
         self._number = number
         self._clock = clock
@@ -65,32 +67,37 @@ class SendPort:
     def open(
         self, lane: int, receiver: SliceReceiver, *, out: float, into: float, frames: float
     ) -> None:
-        """Add a receiver with one window of initial credit.
+        """Open a simulated connection to a receiver, with one flow control window of credit.
 
-        Each slice counts ``out`` times on this machine's link, ``into`` times on the receiver's,
-        and ``frames`` times for the thread.
+        It stands for several real connections, so each slice is charged ``out`` times to this
+        machine's link, ``into`` times to the receiver's, and ``frames`` times to the thread.
         """
         self._lanes[lane] = _Lane(receiver, out, into, frames)
         self._queue.open(lane, self._job.window)
 
     def push(self, lane: int, piece: SliceVersion, priority: int) -> None:
-        """Queue a slice for the receiver of ``lane``."""
+        """Queue a tensor slice for sending on the simulated connection with index ``lane``."""
         self._queue.push(lane, priority, piece)
 
     def take(
         self, lane: int, piece: SliceVersion, event: Callable[[], None], added: float = 0.0
     ) -> None:
-        """Run ``event`` once the thread has received a slice and summed ``added`` copies of it."""
+        """Simulate the CPU time to receive a slice and sum ``added`` copies, then call
+        ``event``.
+        """
         self.thread.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
 
     def _count_traffic(self, lane: int, piece: SliceVersion) -> Traffic:
-        """Count a slice's frames and bytes. Within a machine, bytes stay in shared memory."""
+        """Return the frames and network bytes that a simulated slice transfer represents.
+
+        Bytes that stay within a machine use shared memory and are not counted.
+        """
         receiver, _, _, copies = self._lanes[lane]
         remote = 1 - 1 / self._machine.count if receiver.machine is self._machine else 1
         return self._job.frames(piece, copies), remote * copies * piece.slice.length
 
     def apply_grant(self, lane: int, grant: Grant) -> None:
-        """Apply credit from a receiver and resume sending."""
+        """Apply flow control credit from a simulated receiver and resume sending."""
         before = self._queue.arrived
         self._queue.grant(self._queue.lanes[lane], *grant)
         self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
@@ -138,7 +145,7 @@ class SimulatedClient:
         received: Callable[[SliceVersion], None],
         workers: int = 1,
     ) -> None:
-        """Create a client for ``workers`` identical workers.
+        """Create a simulated client that sends slices on behalf of ``workers`` identical workers.
 
         ``received`` is called with each sum.
         """
@@ -154,19 +161,21 @@ class SimulatedClient:
         self.port = SendPort(rank, clock, network, machine, job, thread, queue)
 
     def connect(self, shards: Sequence[ServerEndpoint]) -> None:
-        """Connect to the servers, or to the machine's relay, with one window of credit each."""
+        """Open simulated connections to the servers or the local relay, with initial send
+        credit.
+        """
         self._shards = shards
         for shard in shards:
             copies = self.workers * self.machine.count / shard.machine.count
             self.port.open(shard.number, shard, out=self.workers, into=copies, frames=1)
 
     def push(self, piece: SliceVersion) -> None:
-        """Queue a slice for its server."""
+        """Queue a gradient slice for the simulated server that sums it."""
         lane = piece.slice.server if len(self._shards) > 1 else 0  # a relay takes every slice
         self.port.push(lane, piece, self._job.priority(piece.unit))
 
     def arrive(self, shard: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a sum that the network delivers."""
+        """Handle a summed slice that the simulated network delivers to this client."""
         self.port.take(shard, piece, lambda: self._receive(shard, piece, offset))
 
     def _receive(self, shard: int, piece: SliceVersion, offset: int) -> None:
@@ -177,8 +186,9 @@ class SimulatedClient:
 
 
 class SimulatedServer:
-    """Sends each sum once all pushes have arrived, and grants credit as a real server does (F1,
-    F2).
+    """A simulated server, which returns a slice's sum once all clients have pushed it.
+
+    It grants flow control credit as a real server does (protocol rules F1, F2).
     """
 
     def __init__(
@@ -211,7 +221,7 @@ class SimulatedServer:
             self._added.append(copies - machines)
 
     def arrive(self, rank: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a push that the network delivers."""
+        """Handle a gradient slice that the simulated network delivers to this server."""
         self.port.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
 
     def _receive(self, rank: int, piece: SliceVersion, offset: int) -> None:
@@ -226,17 +236,19 @@ class SimulatedServer:
         self.port.thread.pump()
 
     def _complete(self, piece: SliceVersion) -> None:
-        """Send the sum of a slice that all clients have pushed."""
+        """Send the sum of a slice that all simulated clients have pushed."""
         self._answer(piece)
 
     def _answer(self, piece: SliceVersion) -> None:
-        """Queue a sum for all clients."""
+        """Queue a summed slice for sending to all simulated clients."""
         priority = self._job.priority(piece.unit)
         for reader in self._clients:
             self.port.push(reader.rank, piece, priority)
 
     def _grants(self) -> None:
-        """Send changed credit to the clients, and schedule a recheck while one is throttled."""
+        """Send flow control credit to the simulated clients, and recheck later if one is
+        throttled.
+        """
         self._skew.update(self._inflows, self._clock.now)
         for client in self._clients:
             self._tell(client)
@@ -262,7 +274,7 @@ class SimulatedServer:
 
 
 class SimulatedRelay(SimulatedServer):
-    """Sums the slices of one machine's workers and pushes a single copy to the servers.
+    """A simulated relay, which sums one machine's gradients and sends one copy to the servers.
 
     It shares a thread with the machine's server. Local transfers cost only CPU time.
     """
@@ -277,7 +289,7 @@ class SimulatedRelay(SimulatedServer):
         thread: BatchingThread,
         workers: SimulatedClient,
     ) -> None:
-        """Create the relay of machine ``rank`` for ``workers``, on the ``thread`` of its server."""
+        """Create the simulated relay of machine ``rank``, sharing the ``thread`` of its server."""
         super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, thread, [workers])
         self.upstream = SimulatedClient(rank, clock, network, machine, job, thread, self._answer)
         workers.connect([self])
@@ -287,7 +299,7 @@ class SimulatedRelay(SimulatedServer):
 
 
 class SimulatedWorker:
-    """Runs forward and backward passes as profiled, pushes gradients and waits for their sums.
+    """A simulated worker, which replays a model profile, pushes gradients and awaits their sums.
 
     A layer's forward pass waits for its own sums; with a barrier, the first layer waits for all.
     Gradients are sent when their layer's backward pass ends, and a packed buffer when its last
@@ -308,7 +320,9 @@ class SimulatedWorker:
         thread: BatchingThread,
         workers: int = 1,
     ) -> None:
-        """Create a worker that represents ``workers`` identical workers of one machine."""
+        """Create a simulated worker that represents ``workers`` identical workers of one
+        machine.
+        """
         self.client = SimulatedClient(
             rank, clock, network, machine, job, thread, self._received, workers=workers
         )
@@ -324,7 +338,7 @@ class SimulatedWorker:
         self._stopped: float | None = None
 
     def begin(self) -> None:
-        """Start the next training step."""
+        """Start the simulated worker's next training step."""
         self.begins.append(self._clock.now)
         self._version += 1
         self._unready = {key: len(layers) for key, layers in self._job.layers_of.items()}
@@ -332,7 +346,9 @@ class SimulatedWorker:
         self._forward()
 
     def _forward(self) -> None:
-        """Run the next layer's forward pass, if its parameters have arrived."""
+        """Simulate the next layer's forward pass, if the gradient sums that it needs have
+        arrived.
+        """
         layers = self._job.profile.layers
         if self._layer == len(layers):
             self._layer -= 1
@@ -354,7 +370,7 @@ class SimulatedWorker:
         self._clock.at(self._clock.now + after, self._ready)
 
     def _ready(self) -> None:
-        """Push the gradients of the current layer and continue the backward pass."""
+        """Push the current layer's gradients and continue the simulated backward pass."""
         for key in self._job.units_of[self._layer]:
             self._owed[self._layer] += 1
             self._unready[key] -= 1
@@ -374,7 +390,7 @@ class SimulatedWorker:
             self.client.push(SliceVersion(key, each, self._version))
 
     def _received(self, piece: SliceVersion) -> None:
-        """Record the sum of a slice, and resume the forward pass if it was waiting for it."""
+        """Record a slice's sum, and resume the simulated forward pass if it was waiting for it."""
         self._missing[piece.unit] -= 1
         if not self._missing[piece.unit]:
             for layer in self._job.layers_of[piece.unit]:

@@ -14,7 +14,7 @@ from gradsum.scheduler.estimator.clock import Event, VirtualClock
 
 
 class LinkDirection:
-    """One direction of a link."""
+    """The sending or receiving direction of a simulated network link."""
 
     def __init__(self, rate: float) -> None:
         self.rate = rate
@@ -22,7 +22,7 @@ class LinkDirection:
         self.carried = 0.0  # bytes in total
 
     def reserve(self, now: float, nbytes: float) -> tuple[float, float]:
-        """Occupy the link for a frame, and return the start and end times of its transfer."""
+        """Occupy the simulated link for a frame, and return its start and end times in seconds."""
         begin = max(now, self.free)
         self.free = begin + nbytes / self.rate
         self.carried += nbytes
@@ -30,7 +30,7 @@ class LinkDirection:
 
 
 class SimulatedMachine:
-    """A machine with a duplex link of ``rate`` bytes/s, representing ``count`` identical ones."""
+    """A simulated machine that represents ``count`` real ones with links of ``rate`` bytes/s."""
 
     def __init__(self, rate: float, count: float = 1) -> None:
         self.count = count
@@ -39,10 +39,10 @@ class SimulatedMachine:
 
 
 class Network:
-    """Delivers frames between machines."""
+    """A simulated network that delivers frames between machines, modeling bandwidth and latency."""
 
     def __init__(self, clock: VirtualClock, latency: float) -> None:
-        """Create a network that adds ``latency`` seconds to each transfer between machines."""
+        """Create a simulated network with a latency of ``latency`` seconds between machines."""
         self._clock = clock
         self._latency = latency
 
@@ -54,7 +54,9 @@ class Network:
         into: float,
         deliver: Event,
     ) -> None:
-        """Send a frame of ``out`` bytes on the sender's link and ``into`` on the receiver's."""
+        """Simulate a transfer of ``out`` bytes on the sender's link and ``into`` on the
+        receiver's.
+        """
         if source is target:
             elsewhere = 1 - 1 / source.count  # one machine of the group is the receiver itself
             out, into = out * elsewhere, into * elsewhere
@@ -70,5 +72,7 @@ class Network:
         self._clock.at(begin + self._latency, enter)
 
     def tell(self, deliver: Event) -> None:
-        """Deliver a control message after the network latency, without using bandwidth."""
+        """Deliver a simulated control message after the network latency, without using
+        bandwidth.
+        """
         self._clock.at(self._clock.now + self._latency, deliver)

@@ -21,7 +21,9 @@ BACKWARD: Final = 2.0  # time of a backward pass relative to its forward pass
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """One layer: the element count of each parameter, and its forward and backward seconds."""
+    """A simulated model's layer: its parameters' element counts, and forward and backward
+    seconds.
+    """
 
     name: str
     tensors: tuple[int, ...]
@@ -36,23 +38,23 @@ class Layer:
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """A model's layers in forward order."""
+    """The description of a model for simulation: its layers, in forward order."""
 
     name: str
     layers: tuple[Layer, ...]
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all parameters."""
+        """The total size of the simulated model's parameters in bytes."""
         return sum(layer.nbytes for layer in self.layers)
 
     @property
     def seconds(self) -> float:
-        """Computation time of one step."""
+        """The simulated model's forward and backward compute time per training step, in seconds."""
         return sum(layer.forward + layer.backward for layer in self.layers)
 
     def paced(self, seconds: float) -> Profile:
-        """Return a copy scaled to ``seconds`` of computation per step."""
+        """Return a copy of the model profile, scaled to ``seconds`` of computation per step."""
         factor = seconds / self.seconds
         return replace(
             self,
@@ -63,7 +65,10 @@ class Profile:
         )
 
     def shrunk(self, nbytes: int) -> Profile:
-        """Return a copy with all tensors scaled to a total of about ``nbytes``, for slow links."""
+        """Return a copy of the model profile with its tensors scaled to about ``nbytes`` in total.
+
+        A smaller model keeps steps short on slow links.
+        """
         factor = nbytes / self.nbytes
         return replace(
             self,
@@ -77,7 +82,10 @@ class Profile:
 
 
 def _layers(rows: Iterator[tuple[str, tuple[int, ...], float]]) -> tuple[Layer, ...]:
-    """Build layers from (name, tensors, multiplications), scaled to one second per step."""
+    """Build a simulated model's layers from (name, tensor sizes, multiplication count) tuples.
+
+    Their compute times are scaled to a total of one second per step.
+    """
     every = list(rows)
     total = sum(work for _, _, work in every) * (1 + BACKWARD)
     return tuple(
@@ -158,7 +166,10 @@ def profile(name: str) -> Profile:
 
 
 def parse(text: str, origin: str) -> Profile:
-    """Parse a JSON list of {"name", "tensors": [elements], "forward": s, "backward": s}.
+    """Parse a model profile for simulation from JSON.
+
+    The format is a list of {"name", "tensors": [elements], "forward": seconds, "backward":
+    seconds}.
 
     Raises:
         ConfigError: If the profile is invalid. The message names ``origin`` and the layer.

@@ -96,7 +96,7 @@ def simulate(
 
 
 def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
-    """Model the shards of a server as one thread that is as fast as all of them."""
+    """Create one simulated thread that is as fast as all processes of a server together."""
     cpu, thread = cluster.cpu, EagerThread if cluster.per_machine > 1 else BatchingThread
     costs, shards = cpu.server, cpu.shards
     pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
@@ -105,7 +105,7 @@ def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -
 
 
 def _create_worker_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
-    """Model one worker of a machine, and charge the machine's cores for all of them."""
+    """Create a simulated worker's thread, which uses CPU time for all workers of its machine."""
     costs, count = cluster.cpu.worker, cluster.per_machine
     together = Cost(count * costs.total.frame, count * costs.total.byte)
     pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)

@@ -20,7 +20,9 @@ class Cores:
         self._free = 0.0
 
     def reserve(self, now: float, seconds: float) -> float:
-        """Queue ``seconds`` of CPU work and return its completion time."""
+        """Queue ``seconds`` of simulated CPU work and return the simulated time at which it
+        ends.
+        """
         self._free = max(self._free, now) + seconds / self._count
         return self._free
 
@@ -35,7 +37,7 @@ class BatchingThread:
         adds: float = inf,
         pools: Sequence[tuple[Cores, Cost, float]] = (),
     ) -> None:
-        """Create an idle thread.
+        """Create an idle simulated thread.
 
         Args:
             clock: The simulation's clock.
@@ -53,18 +55,21 @@ class BatchingThread:
         self._planned = False
 
     def serve(self, send: Callable[[], Traffic | None]) -> None:
-        """Register a send queue. ``send()`` sends one frame and returns its traffic, or None."""
+        """Register a source of outgoing frames with this simulated thread.
+
+        ``send()`` sends one frame and returns its (frames, bytes), or None if it cannot send.
+        """
         self._senders.append(send)
 
     def take(self, traffic: Traffic, event: Event, added: float = 0.0) -> None:
-        """Schedule ``event`` for when the thread has received ``traffic`` and summed ``added``
-        bytes.
+        """Simulate the CPU time to receive ``traffic`` and sum ``added`` bytes, then call
+        ``event``.
         """
         self._charge(traffic, added)
         self._clock.at(self._free, event)
 
     def pump(self) -> None:
-        """Send all frames that may be sent, as soon as the thread is free."""
+        """Send all frames that flow control allows, as soon as the simulated thread is free."""
         if self._planned:
             return
         while self._free <= self._clock.now:
@@ -94,7 +99,7 @@ class EagerThread(BatchingThread):
     """
 
     def pump(self) -> None:
-        """Send all frames that have credit now, ahead of any received frames."""
+        """Send all simulated frames that flow control allows, before handling received ones."""
         for send in self._senders:
             while traffic := send():
                 self._charge(traffic)

@@ -62,11 +62,14 @@ class JournalFile:
             )
 
     def close(self) -> None:
-        """Release the file for another coordinator."""
+        """Close and unlock the journal file, so that another coordinator can open it."""
         os.close(self._file)
 
     def append(self, record: Any) -> None:
-        """Queue a record that ``durable`` includes already; ``flush`` writes it."""
+        """Queue a journal record for the next ``flush``.
+
+        The caller has applied it to ``durable``.
+        """
         self._waiting.append(record)
 
     def write_registration(self, named: Named) -> None:

@@ -46,7 +46,9 @@ _AUTO: Final = "auto (the default)"
 
 
 class DelayedRefusal(NamedTuple):
-    """A refusal that is delayed by one heartbeat in case the conflicting member is dead.
+    """A decision to reject a process that conflicts with a member, but only after one heartbeat.
+
+    The delay gives time to detect that the member is dead and is being replaced.
 
     With ``waits``, the process instead waits until the conflict is gone.
     """
@@ -61,8 +63,8 @@ Decision = int | Refusal | DelayedRefusal | Left | None
 def decode(data: bytes | memoryview) -> Any:
     """Decode a control message, or raise ProtocolError.
 
-    A Hello of another protocol version may have a different layout. Only its version is kept, plus
-    host and pid for the log if they are at their usual positions.
+    A registration request (Hello) of another protocol version may have a different layout. Only its
+    version is kept, plus host and pid for the log if they are at their usual positions.
     """
     value = unpack(data)
     if isinstance(value, tuple) and len(value) > 1 and value[0] == "Hello":
@@ -74,7 +76,8 @@ def decode(data: bytes | memoryview) -> Any:
 
 
 def require_role(role: str, message: Any, *, several: bool = False) -> None:
-    """Raise ProtocolError if a key of ``role`` is not authorized to send ``message`` (S6).
+    """Raise ProtocolError if a key of ``role`` is not authorized to send ``message`` (protocol rule
+    S6).
 
     In a multi-job service (``several``), status queries also require the admin key.
     """
@@ -135,7 +138,9 @@ def refuse_protocol(hello: Hello) -> Refusal | None:
 
 
 def refuse_malformed(hello: Hello) -> Refusal | None:
-    """Return a refusal if a Hello has the wrong protocol version or invalid fields, else None."""
+    """Return a refusal if a registration request (Hello) has the wrong protocol version or
+    invalid fields, else None.
+    """
     if refusal := refuse_protocol(hello):
         return refusal
     if hello.role not in (SERVER, WORKER, RELAY):
@@ -235,8 +240,10 @@ def _refuse_mismatch(members: Membership, hello: Hello) -> Refusal | None:
 
 
 def _agree(one: str, other: str) -> bool:
-    """Return whether two workers' ``local`` settings are compatible. "" (auto) is compatible with
-    anything but "group", whose workers make additional collective calls.
+    """Return whether two workers agree on how to sum within a machine (the ``local`` setting).
+
+    "" (auto) is compatible with anything but "group", whose workers make additional collective
+    calls.
     """
     return one == other or ("" in (one, other) and "group" not in (one, other))
 

@@ -20,7 +20,9 @@ from gradsum.scheduler.members.member import SERVER
 
 
 class Service(NamedTuple):
-    """Journal record of the coordinator's ID (E9), the job size, and the lock holder."""
+    """Journal record of the coordinator's ID (protocol rule E9), the job size, and the lock
+    holder.
+    """
 
     coordinator: str
     workers: int
@@ -29,7 +31,7 @@ class Service(NamedTuple):
 
 
 class Highest(NamedTuple):
-    """Journal record of the highest incarnation, epoch and fence number used so far."""
+    """Journal record of the highest process incarnation, plan version and fence number so far."""
 
     incarnation: int
     epoch: int
@@ -56,7 +58,7 @@ class Named(NamedTuple):
     """Journal record of a tensor registration.
 
     ``specs`` are the new table entries from index ``start`` on, and ``keys`` are the keys of all
-    requested names in order (I1).
+    requested names in order (protocol rule I1).
     """
 
     rank: int
@@ -78,7 +80,9 @@ class Equal(NamedTuple):
 
 
 class Taught(NamedTuple):
-    """Journal record of a group's merged gradient hook counts (V4) and order (E8)."""
+    """Journal record of how often and in which order a group's gradient hooks fire (protocol
+    rules V4, E8).
+    """
 
     group: str
     counts: dict[int, int]

@@ -13,7 +13,7 @@ from gradsum.scheduler.tuning.tune_record import TuneRecord
 
 
 class Received(NamedTuple):
-    """A decoded control message."""
+    """Event: the coordinator has received and decoded a control message."""
 
     peer: bytes
     message: Any
@@ -48,13 +48,13 @@ class ConnectionsRefused(NamedTuple):
 
 
 class WriteRecord(NamedTuple):
-    """Write a record to the journal before any action that follows."""
+    """Action: write a record to the journal before performing any later action."""
 
     record: Any
 
 
 class Send(NamedTuple):
-    """Send a control message."""
+    """Action: send a control message from the coordinator to a connected process."""
 
     peer: bytes
     message: Any
@@ -83,7 +83,7 @@ class JobOver(NamedTuple):
 
 
 class SaveTuning(NamedTuple):
-    """Store a tuning result, which the next job of this kind tries first."""
+    """Action: save an autotuning result, which the next similar job tries first."""
 
     record: TuneRecord
 

@@ -80,17 +80,23 @@ class Config:
 
     @property
     def silence(self) -> float:
-        """Seconds of silence after which a member is suspected."""
+        """Seconds without a message after which the coordinator suspects that a member has
+        failed.
+        """
         return max(self.suspect, 2 * self.beat)
 
     @property
     def reconnect(self) -> float:
-        """Seconds that a member has to reconnect: its next heartbeat comes within this time."""
+        """Seconds that a disconnected member has to reconnect: one heartbeat interval plus a
+        margin.
+        """
         return self.beat + 0.25
 
     @property
     def busy(self) -> float:
-        """Seconds that a member may be silent while its process is alive."""
+        """Seconds that a member may go without heartbeats while it still answers liveness
+        probes.
+        """
         return max(self.lease, self.stall_timeout)
 
 

@@ -158,8 +158,9 @@ def _small(info: dict[str, Any]) -> bool:
 
 
 def _shallow(value: Any, levels: int) -> bool:
-    """Return whether a value is at most ``levels`` deep: msgpack reads deeper values than it can
-    write.
+    """Return whether a value is nested at most ``levels`` deep.
+
+    msgpack can decode values that are too deeply nested for it to encode again.
     """
     if isinstance(value, dict):
         return levels > 0 and all(_shallow(item, levels - 1) for item in value.values())

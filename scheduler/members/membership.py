@@ -62,11 +62,11 @@ class Membership:
         self._tokens: dict[bytes, Member] = {}
 
     def by_peer(self, peer: bytes) -> Member | None:
-        """Return the member that is bound to a routing ID."""
+        """Return the member that is bound to a ZeroMQ routing ID."""
         return self._peers.get(peer)
 
     def holds(self, token: bytes) -> bool:
-        """Return whether a member has this token."""
+        """Return whether this authentication token was issued to a member of the job."""
         return token in self._tokens
 
     def everyone(self) -> Iterator[Member]:
@@ -124,7 +124,10 @@ class Membership:
         return len({member.machine for member in self.everyone()}) == 1
 
     def rebind(self, token: bytes, peer: bytes) -> Member | None:
-        """Bind a reconnected member to its new routing ID. Return None for an unknown token."""
+        """Bind a reconnected member to its new ZeroMQ routing ID.
+
+        Return None for an unknown token.
+        """
         member = self._tokens.get(token) if token else None
         if member is None or not member.present:
             return None
@@ -134,7 +137,7 @@ class Membership:
         return member
 
     def known(self, peer: bytes, hello: Hello) -> Member | None:
-        """Return the existing member that resent this Hello, or None.
+        """Return the existing member that resent this registration request (Hello), or None.
 
         It is matched by connection or token, or by process identity if its Welcome was lost. A
         member known to have its token must send it, since after a reboot another process may have
@@ -240,7 +243,7 @@ class Membership:
         return self.workers if member.is_worker else self.servers
 
     def restore(self, seat: Seat, closed: float, now: float, *, proven: bool) -> None:
-        """Add a member from the journal, without a routing ID until it reconnects.
+        """Add a member from the journal, without a ZeroMQ routing ID until it reconnects.
 
         ``proven`` means that its job is running, so it must have received its token.
         """

@@ -11,8 +11,10 @@ from gradsum.scheduler.members.membership import Membership
 
 
 class Outbox:
-    """The actions of one step. Messages to members that left, are lost, or have not reconnected to
-    a restarted coordinator are dropped."""
+    """Collects the messages and other actions that the coordinator emits for one event.
+
+    Messages to members that left, are lost, or have not reconnected after a restart are dropped.
+    """
 
     def __init__(self, members: Membership) -> None:
         self._members = members
@@ -36,7 +38,7 @@ class Outbox:
         self._present((self._members.workers[rank],), message)
 
     def workers(self, message: Any, but: Container[int] = ()) -> None:
-        """Queue a message for all workers in the plan, exhausted or not, except ``but``."""
+        """Queue a message for all workers in the plan except ``but``, even those out of data."""
         group = self._members.workers.items()
         here = (m for r, m in group if r not in but and m.state is not MemberState.JOINING)
         self._present(here, message)

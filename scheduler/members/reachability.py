@@ -29,10 +29,11 @@ class Partition(NamedTuple):
 def find_partitions(
     members: list[Member], servers: dict[int, Member], limit: float, now: float
 ) -> list[Partition]:
-    """Return the servers that a worker or relay has not heard from for ``limit`` seconds.
+    """Find the servers that a worker or relay has not heard from for ``limit`` seconds.
 
-    A member that has been cut off for half of ``limit`` counts too, because reports arrive one
-    after another. While a server is busy, and for as long as it was, its links are not blamed.
+    Each result lists all members cut off for at least half of ``limit``, because their reports
+    arrive at different times. Silence is ignored while a server is too busy to send heartbeats, and
+    for equally long afterward.
     """
     found = []
     reported = {name for member in members for name in _silent(member)}

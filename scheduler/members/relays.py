@@ -97,7 +97,8 @@ class Relays:
     ) -> tuple[Machine, ...]:
         """Return the relay entries for the next plan, given the current ones in ``before``.
 
-        Only relays can push stripes, so each machine uses one shard if a worker has no relay.
+        If any worker has no relay, each machine uses only one relay process, because only relays
+        can split a tensor's slices among several processes.
         """
         known = {machine.number: machine for machine in before}
         there = [worker for worker in workers if worker.state in PARTICIPATING]
@@ -123,10 +124,10 @@ def _shard_id(hello: Hello) -> tuple[str, int]:
 
 
 def _serves(relay: Member, worker: Member) -> bool:
-    """Return whether ``worker`` pushes to ``relay``.
+    """Return whether ``worker`` sends its gradients through ``relay``.
 
-    A launcher's relay exits with that launcher, so it serves only workers that request a relay,
-    whose own launchers have standby relays.
+    A relay started by a launcher exits with it. It therefore serves only workers that requested a
+    relay, because their own launchers keep a standby to replace it.
     """
     asks = (RELAYED,) if relay.hello.launcher else ("", RELAYED)
     return worker.machine == relay.machine and worker.hello.local in asks

@@ -73,14 +73,19 @@ class Rendezvous:
         return None
 
     def greet(self, member: Member, now: float) -> None:
-        """Tell a new member who is missing; tell all if that is due."""
+        """Tell a new member which processes have yet to register, and tell all members if that
+        is due.
+        """
         if now >= self._repeat:
             self.announce(now)
         else:
             self._outbox.peer(member.peer, Waiting(self._recent_text(now)))
 
     def receive(self, peer: bytes, hello: Hello, now: float) -> Member | None:
-        """Register or reconnect the sender of a Hello. Return None if refused or deferred."""
+        """Register or reconnect the sender of a registration request (Hello).
+
+        Return None if refused or deferred.
+        """
         member = self._members.known(peer, hello)
         if member is not None:
             return self._members.rebind(member.token, peer)
@@ -159,5 +164,5 @@ class Rendezvous:
 
     @property
     def deferred(self) -> list[tuple[bytes, Hello]]:
-        """The routing IDs and Hello messages of processes whose admission is deferred."""
+        """The ZeroMQ routing IDs and Hello messages of processes whose admission is deferred."""
         return [(peer, hello) for peer, (hello, *_) in self._deferred.items()]

@@ -12,19 +12,21 @@ MAX_REPLIES: Final = 16  # replies kept per sender, which has one or two request
 
 
 class ReplyCache:
-    """Recent replies by sender, identified by token or, for non-members, by routing ID."""
+    """Recent replies by sender, identified by token or, for non-members, by ZeroMQ routing ID."""
 
     def __init__(self, limit: int = 4096) -> None:
         self._senders: OrderedDict[bytes, OrderedDict[int, Any]] = OrderedDict()
         self._limit = limit
 
     def get(self, sender: bytes, req: int) -> Any | None:
-        """Return the reply to this request, or None."""
+        """Return the cached reply to a retried request, or None if there is none."""
         mine = self._senders.get(sender)
         return None if mine is None else mine.get(req)
 
     def keep(self, sender: bytes, req: int, answer: Any) -> Any:
-        """Store and return a reply; the oldest ones are dropped beyond the limits."""
+        """Cache a reply for retried requests and return it, evicting the oldest if the cache is
+        full.
+        """
         mine = self._senders.setdefault(sender, OrderedDict())
         self._senders.move_to_end(sender)
         mine[req] = answer

@@ -23,7 +23,10 @@ Report = tuple[float, str, tuple[int, ...]]
 
 
 def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
-    """Return, for each set of stragglers, the waiting ranks, the tensor and the duration."""
+    """Summarize the stalls that workers report in heartbeats, longest first.
+
+    Each entry has the stragglers, the ranks that wait for them, the tensor and the seconds waited.
+    """
     found: dict[tuple[int, ...], dict[str, Any]] = {}
     for member in members:
         report = _report(member.info.get(WAITS))

@@ -45,7 +45,9 @@ def local_plan(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
 
 
 def local_server_index(shard: Machine, generation: int) -> int:
-    """Return the index of ``shard.relays[generation]`` in its machine's local server list.
+    """Return the server index by which local workers address one process of their relay.
+
+    That process is ``shard.relays[generation]``.
 
     Indices are interleaved, so that replacing one shard does not move the others.
     """
@@ -59,7 +61,8 @@ def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
 
 
 def absent_id(rank: int, shard: int) -> int:
-    """Return the ID by which a relay shard reports that a rank has called ``join()`` (E7).
+    """Return the ID by which a relay shard reports that a rank has called ``join()`` (protocol rule
+    E7).
 
     Each shard reports separately, since another may still have pushes of that rank to forward.
     """
@@ -99,7 +102,7 @@ def server_peers(message: PlanMessage) -> dict[int, Peer]:
 def after_fence(
     number: int, ranks: Iterable[int], relay: ServerInfo, before: Machine | None = None
 ) -> Machine:
-    """Return a machine's entry for the plan that follows a fence.
+    """Build the record of a machine's ranks and relay for the next plan.
 
     ``before`` is its previous entry, whose lost relays become empty placeholders.
     """

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A PlanMessage with lookup tables.
+    """A job's members and its assignment of tensor slices to servers, indexed for lookup.
 
     Attributes:
         members: The incarnation of each rank.
-        versions: The version of each tensor key at the last fence (V3).
+        versions: The version of each tensor key at the last fence (protocol rule V3).
         peers: The workers and relays that connect to ``servers``, with their ranks.
         relays: All relay shards, by peer ID.
         shards: In a machine's local plan, the shards of its relay.
@@ -83,7 +83,10 @@ class Plan:
 
     @property
     def servers(self) -> tuple[ServerInfo, ...]:
-        """The servers; slices refer to them by position."""
+        """The plan's summation servers.
+
+        Each tensor slice names its server by an index into this list.
+        """
         return self.message.servers
 
     @property
@@ -92,7 +95,10 @@ class Plan:
         return bool(self.shards)
 
     def carries(self, peer: int, policy: Policy) -> bool:
-        """Return whether slices of this policy use ``peer``, not another relay shard (L5)."""
+        """Return whether ``peer`` handles the slices with this policy.
+
+        A relay with several processes divides the slices among them (protocol rule L5).
+        """
         if not isinstance(policy, StripePolicy):
             return True
         relay = self.relays[peer]
@@ -109,7 +115,7 @@ class Plan:
     def follows(self, other: Plan | None) -> bool:
         """Return whether this plan replaces ``other`` without a fence, as it does after a failure.
 
-        Open rounds and their contributions then carry over (E2).
+        Open rounds and their contributions then carry over (protocol rule E2).
         """
         return (
             other is not None
@@ -130,7 +136,11 @@ class Plan:
         return [index for index in range(len(self.servers)) if index not in dead]
 
     def base(self, key: int, table: Table) -> int:
-        """Return a tensor's version at the last fence. The first push has the next version."""
+        """Return the version (round number) at which a tensor stood at the last planned
+        reconfiguration.
+
+        Its first push after that has the next version.
+        """
         return self.versions.get(table.tensor_key(key), table[key].first - 1)
 
     def layout(self, table: Table) -> Layout:

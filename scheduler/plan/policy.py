@@ -28,7 +28,8 @@ class Policy(NamedTuple):
         window: Only 1 is supported.
         slack: Only 0 is supported.
         op: With ``"round"``, a push returns the sum of all ranks' pushes of the same version. With
-            ``"state"``, it is added to a running value on the server and returns that value (R1).
+            ``"state"``, it is added to a running value on the server and returns that value
+            (protocol rule R1).
         route: Only ``"service"`` is supported.
         pack: Small tensors with the same group name may share a buffer. ``""`` disables packing.
         ranks: The participating ranks (the domain) in ascending order. ``()`` means all ranks.
@@ -114,7 +115,9 @@ def validate_policy(policy: Policy, tensor: str) -> None:
 
 
 def _require_seed(policy: Policy, tensor: str) -> None:
-    """Raise UsageError unless a running value is a sum with a valid root to initialize it."""
+    """Raise UsageError unless a running value (a total kept on the servers) is a sum with a
+    valid root to initialize it.
+    """
     root = policy.root
     if policy.kind != SUM:
         raise UsageError(

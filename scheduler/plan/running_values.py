@@ -19,7 +19,8 @@ MAX_ADDERS: Final = 4096
 
 
 def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int) -> None:
-    """Raise UsageError if ``spec`` is a running value that this job cannot support.
+    """Raise UsageError if ``spec`` is a running value (a total kept on the servers) that this job
+    cannot support.
 
     Args:
         spec: The tensor to check.
@@ -49,7 +50,9 @@ def validate_running_value(spec: TensorSpec, plan: PlanMessage | None, size: int
 
 
 def _validate_dtype(spec: TensorSpec) -> None:
-    """Raise UsageError if a running value uses half precision or compression."""
+    """Raise UsageError if a running value (a total kept on the servers) uses half precision or
+    compression.
+    """
     if spec.dtype in HALVES or spec.dtype == "complex32":
         raise UsageError(
             f"the running value {spec.name!r} is {spec.dtype}, where small additions get lost",

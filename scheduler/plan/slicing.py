@@ -64,7 +64,10 @@ class Unit(NamedTuple):
 
     @property
     def packed(self) -> bool:
-        """Whether several tensors share this unit (a mask then says which are present)."""
+        """Whether this buffer holds several small tensors.
+
+        A bitmask in each push marks those present.
+        """
         return len(self.members) > 1
 
 
@@ -190,7 +193,9 @@ class Layout:
         return tuple(slices)
 
     def _assign(self, key: int, length: int, unit: Shares | None) -> tuple[int, bool]:
-        """Return a slice's server, and whether a server lost since the last fence owned it."""
+        """Return a slice's server, and whether a server lost since the last plan-change barrier
+        (fence) owned it.
+        """
         server, moved = self._shares.assign(length, unit), False
         for (gone, known, _), successors in zip(self._lost, self._successors, strict=True):
             if server == gone:

@@ -31,22 +31,27 @@ SliceId = tuple[int, int]
 
 
 def count_stripes(machines: Iterable[Machine]) -> int:
-    """Return the least common multiple of the relays' shard counts, capped at MAX_STRIPES."""
+    """Return into how many groups (stripes) slices are divided for distribution over relay shards.
+
+    This is the least common multiple of the relays' shard counts, capped at MAX_STRIPES.
+    """
     return min(math.lcm(*{machine.shards for machine in machines}), MAX_STRIPES)
 
 
 class StripePolicy(Policy):
-    """A tensor's policy with the number of a stripe appended; it is never sent.
+    """A tensor's policy restricted to one stripe, a subset of slices that one relay shard forwards.
 
-    Its domain is always explicit, because only some peers push it: like any tensor of a subgroup,
-    it does not count when the progress of peers is compared (F2).
+    It is never sent. It always lists its ranks explicitly, so that flow control ignores it when
+    comparing the progress of peers, only some of which push it (protocol rule F2).
     """
 
     __slots__ = ()
 
     @classmethod
     def of(cls, policy: Policy, stripe: int) -> StripePolicy:
-        """Restrict a policy to one stripe."""
+        """Return a copy of ``policy`` for one stripe: a subset of slices that one relay shard
+        forwards.
+        """
         ranks = policy.ranks or cast("tuple[int, ...]", range(MAX_RANKS))
         return tuple.__new__(cls, (*policy._replace(ranks=ranks), stripe))
 
@@ -72,7 +77,7 @@ class _Striped(Layout):
 
 
 class InnerLayout(_Striped):
-    """The layout inside a machine: each slice goes to the current process of its shard."""
+    """Assigns each tensor slice to the relay process that sums it within a machine."""
 
     def __init__(
         self, table: Table, stripes: int, shards: Sequence[Machine], **options: Any
@@ -91,10 +96,11 @@ class InnerLayout(_Striped):
 
 
 class OuterLayout(_Striped):
-    """The layout between machines, with one unit for each stripe of a tensor or packed buffer.
+    """Assigns the slices that sharded relays forward to the servers.
 
-    The first of them keeps the key; the others add multiples of KEY_STRIDE. ``outer`` maps the id
-    of a slice inside a machine to its id here, and ``inner`` maps it back.
+    Each tensor or packed buffer is split into stripes, subsets of slices that one shard forwards.
+    The first keeps the tensor's key; the others add multiples of KEY_STRIDE. ``outer`` maps a
+    slice's ID inside a machine to its ID here, and ``inner`` maps it back.
     """
 
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:

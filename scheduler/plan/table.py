@@ -72,7 +72,7 @@ class TensorSpec(NamedTuple):
 
 
 class Table:
-    """Append-only list of specs; a tensor's key is its index."""
+    """The append-only list of a job's registered tensors. A tensor's key is its index."""
 
     def __init__(self) -> None:
         self.nbytes = 0  # of all tensors together, as they are sent
@@ -88,7 +88,10 @@ class Table:
         return self._specs[key if key < KEY_STRIDE else self.tensor_key(key)]
 
     def tensor_key(self, key: int) -> int:
-        """Return the key of the tensor that a stripe belongs to; other keys are unchanged."""
+        """Map the key of a stripe (a subset of a tensor's slices) to the key of its tensor.
+
+        A tensor's own key is returned unchanged.
+        """
         return key if key < len(self._specs) else key % KEY_STRIDE
 
     def get(self, key: int) -> TensorSpec | None:

@@ -83,7 +83,10 @@ class _Meter:
     """Samples throughput over periods in which data is continuously in flight."""
 
     def __init__(self, keep: int, min_arrivals: int) -> None:
-        """Retain ``keep`` samples, each at least ``min_arrivals`` times its largest arrival."""
+        """Create a throughput meter that retains the latest ``keep`` samples.
+
+        A sample must cover at least ``min_arrivals`` times the bytes of its largest acknowledgment.
+        """
         self.samples: deque[float] = deque(maxlen=keep)
         self._min_arrivals = min_arrivals
         self.begin(0.0)
@@ -168,7 +171,9 @@ class Uplink:
         self._since, self._empty = None, not left
 
     def forget_trips(self) -> None:
-        """Discard the round-trip samples, which are too long once the slice size shrinks."""
+        """Discard the round-trip time samples, which are overestimates once slices become
+        smaller.
+        """
         self._trips.clear()
 
     def _update_estimates(self) -> None:
@@ -185,7 +190,9 @@ class Uplink:
             self.bound = int(rates[-1 - len(rates) // RATE_SAMPLES] * (QUEUE_DELAY + trip))
 
     def timeout(self, in_flight: int) -> float:
-        """Return the seconds without progress after which a connection counts as dead (C2)."""
+        """Return the seconds without progress after which a connection counts as dead (protocol
+        rule C2).
+        """
         expected = in_flight / min(self._rates.samples, default=FALLBACK_RATE)
         return min(MIN_TIMEOUT + TIMEOUT_FACTOR * expected, MAX_TIMEOUT)
 
@@ -203,6 +210,9 @@ class Uplink:
         )
 
     def describe(self, worked: float) -> dict[str, float]:
-        """Return the measurements for heartbeats. ``worked`` is the sending thread's CPU time."""
+        """Return the link statistics for a heartbeat.
+
+        ``worked`` is the sending thread's CPU seconds.
+        """
         work = self._work.update(worked, self._frames, self._nbytes)
         return {"uplink": self.rate, "capacity": self.capacity, "work": work}

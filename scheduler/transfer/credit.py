@@ -42,7 +42,7 @@ class Bounds(NamedTuple):
         return usual if self.credit is None else self.credit
 
     def slack(self, slice_bytes: int, pipe: int = 0) -> int:
-        """Return the bytes by which a sender may lead the slowest one."""
+        """Return the bytes by which a sender may lead the slowest one before it is throttled."""
         usual = max(AHEAD * (slice_bytes + FRAME_COST), min(pipe, MAX_PIPE))
         return usual if self.skew is None else self.skew
 
@@ -70,7 +70,9 @@ class Inflow:
 
 
 class Skew:
-    """Tracks the two slowest active senders, which others may lead by ``slack`` bytes (F2)."""
+    """Tracks the two slowest active senders, which others may lead by ``slack`` bytes (protocol
+    rule F2).
+    """
 
     def __init__(self, slack: int) -> None:
         self.slack = slack

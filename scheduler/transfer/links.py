@@ -90,7 +90,9 @@ class Links(Generic[T]):
         self.resize(0)
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
-        """Size the credit windows for a new plan: ``slices`` slices, or as configured if 0."""
+        """Set the flow control windows for a new plan to ``slices`` slices, or as configured if
+        0.
+        """
         if slice_bytes < self._slice_bytes:
             self.uplink.forget_trips()
         self._slice_bytes, self._slices = slice_bytes, slices
@@ -107,7 +109,7 @@ class Links(Generic[T]):
         self._skew.slack = self._bounds.slack(self._slice_bytes, pipe)
 
     def describe(self, worked: float) -> dict[str, float]:
-        """Return the measurements for heartbeats. ``worked`` is this thread's CPU time."""
+        """Return the link statistics for a heartbeat. ``worked`` is this thread's CPU seconds."""
         return self.uplink.describe(worked) | self.queue.describe()
 
     # -- connections ---------------------------------------------------------------------------
@@ -132,15 +134,20 @@ class Links(Generic[T]):
             self.uplink.interrupt(self.queue.in_flight)
 
     def clear(self) -> None:
-        """Drop queued items, records and releases, which belong to the previous epoch."""
+        """Drop all queued data and control messages except pings, as a plan change makes them
+        obsolete.
+        """
         for link in self.by_peer.values():
             link.lane.heap.clear()
             link.records = [each for each in link.records if type(each) is peer.Ping]
             link.releases.clear()
 
     def check_progress(self, number: int, now: float) -> None:
-        """Advance the progress timer when a peer's ping arrives (C2). Raises ProtocolError if the
-        peer is responsive but has acknowledged none of the bytes in flight for too long."""
+        """Check that data sent to a peer is still being acknowledged. Call it for each ping
+        (protocol rule C2).
+
+        Raise ProtocolError if the peer sends pings but has acknowledged no data for too long.
+        """
         link = self.by_peer[number]
         lane, elapsed, link.pinged = link.lane, now - link.pinged, now
         if lane.seen != link.stalled_at:
@@ -250,7 +257,10 @@ class Links(Generic[T]):
         return frames
 
     def drain(self, now: float) -> dict[int, list[Any]]:
-        """Return the records to send now, by peer, and update ``due``."""
+        """Remove and return the control records to send now, by peer.
+
+        Set ``due`` to the next send time.
+        """
         envelopes: dict[int, list[Any]] = {}
         self.due = now if self._more else math.inf
         pending, self._pending = self._pending, {}

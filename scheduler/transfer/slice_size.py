@@ -49,9 +49,9 @@ def slices_for(
     """Return a new slice size for workers with these link rates, or None to keep ``current``.
 
     The size is kept if a link is not measured yet, or if the change is too small to justify a
-    fence. ``peak`` is the highest rate of any member while CPU-bound: rates then vary with the CPU
-    time that each member gets, and the low ones say little about the links. See ``ideal_slices``
-    for the other arguments.
+    plan-change barrier (fence). ``peak`` is the highest rate of any member while CPU-bound: rates
+    then vary with the CPU time that each member gets, and the low ones say little about the links.
+    See ``ideal_slices`` for the other arguments.
     """
     slowest = min(rates, default=0.0)
     if slowest <= 0:
@@ -108,8 +108,9 @@ def _least_size(rate: float, workers: int, work: float, nbytes: float) -> float:
 
 
 def _round_size(nbytes: float, least: float) -> int:
-    """Return the power of two nearest to ``nbytes``, or ``least`` rounded up by at most 25% if that
-    is larger.
+    """Round a slice size of ``nbytes`` to the nearest power of two.
+
+    If that is below the minimum ``least``, return the minimum rounded up by at most 25%.
     """
     near = 1 << round(math.log2(nbytes))
     if least <= near:

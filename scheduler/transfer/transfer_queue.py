@@ -129,7 +129,10 @@ class TransferQueue(Generic[T]):
         self.idle = not blocked
 
     def charge(self, lane: Lane[T], priority: int, nbytes: int, zeros: int = 0) -> None:
-        """Count a frame of ``nbytes`` as sent, of which ``zeros`` are not transmitted."""
+        """Deduct a sent frame of ``nbytes`` from its destination's flow control credit.
+
+        ``zeros`` of those bytes are zeros that were omitted from the transmission.
+        """
         lane.sent += nbytes
         lane.frames.append((lane.sent, priority, nbytes - zeros))
         lane.in_flight += nbytes - zeros

@@ -25,14 +25,17 @@ JITTER: Final = 1e-4  # added to the covariance's diagonal, where values have va
 
 
 class Posterior(NamedTuple):
-    """Predicted mean and standard deviation of each point."""
+    """The Gaussian process's predicted mean and standard deviation for each candidate setting."""
 
     mean: Array
     deviation: Array
 
 
 def predict(tried: Array, values: Sequence[float], noise: Sequence[float], at: Array) -> Posterior:
-    """Return the posterior at the rows of ``at``. ``noise`` is each value's standard deviation."""
+    """Fit a Gaussian process to the measurements and return its posterior at the rows of ``at``.
+
+    ``noise`` is the standard deviation of each measurement.
+    """
     y = np.asarray(values, dtype=np.float64)
     center = float(y.mean())
     scale = max(float(y.std()), float(np.median(noise)), 1e-3)

@@ -52,7 +52,7 @@ RETRY_DELAY: Final = 10.0  # seconds before an abandoned proposal is retried
 
 
 class Setting(NamedTuple):
-    """The tuned values: sizes in bytes, the window in slices."""
+    """A configuration that the autotuner can try: sizes in bytes, the send window in slices."""
 
     slice_bytes: int
     window: int
@@ -80,7 +80,7 @@ Event = StepsMeasured | Applied | ProposalAbandoned
 
 
 class SearchState(enum.Enum):
-    """State of the search, as the status shows it."""
+    """The phase of the autotuner's search, as shown in the job's status."""
 
     SEARCHING = "searching"
     SETTLED = "settled"
@@ -112,7 +112,7 @@ class Tuner:
     """Searches for a job's fastest setting by Bayesian optimization."""
 
     def __init__(self, current: Setting, guess: Setting | None = None) -> None:
-        """Start from ``current``.
+        """Create an autotuner whose search starts from the job's ``current`` setting.
 
         ``guess``, the result of a similar earlier job, is tried first.
         """
@@ -138,7 +138,9 @@ class Tuner:
 
     @property
     def points(self) -> tuple[Trial, ...]:
-        """The trials of the current search, in order."""
+        """The settings measured in the current autotuning search, with their step times, in
+        order.
+        """
         return tuple(self._points.values())
 
     @property

@@ -39,7 +39,7 @@ class Recorder(FlightRecorder):
         self._sums = 0
 
     def saw(self, event: Event) -> None:
-        """Record an event that the engine has processed."""
+        """Add an event that the server has processed to the flight recorder."""
         counters = self._engine.counters
         pushes, sums = counters["pushes"], counters["sums"]
         if type(event) is Frame:
@@ -53,7 +53,7 @@ class Recorder(FlightRecorder):
         self._pushes, self._sums = pushes, sums
 
     def record_frames(self, frames: Sequence[Frame]) -> None:
-        """Record sums that were sent."""
+        """Add the summed slices that were sent to workers to the flight recorder."""
         for frame in frames:
             self._events.append((monotonic(), "sum", *frame.header[2:5], frame.peer, ""))
 
@@ -69,7 +69,10 @@ class Recorder(FlightRecorder):
                 self.note("reset")
 
     def dump(self, reason: str, coordinator: str, number: int | None) -> None:
-        """Write the flight record to disk. ``coordinator`` is its ID, or "" if not known yet."""
+        """Write the flight record to disk.
+
+        ``coordinator`` is the coordinator's ID, or "" if unknown.
+        """
         engine = self._engine
 
         def about() -> dict[str, Any]:

@@ -85,8 +85,11 @@ class Listeners:
     def _listen(
         self, settings: Settings, context: Context, limit: int, offset: int
     ) -> tuple[Any, Address]:
-        """Bind a free port. In a range, data and control ports alternate, so that a peer of a lost
-        process never reconnects to a socket of the other kind."""
+        """Bind a socket to a free port, and return the socket and its address.
+
+        Within ``port_range``, data and control ports alternate, so that a client reconnecting to a
+        dead server's port never reaches the wrong kind of socket.
+        """
         if settings.port_range is None:
             return self._bind(settings, context, limit, 0)
         ports = port_numbers(settings.port_range)[offset::2]
@@ -131,7 +134,9 @@ class Listeners:
             poller.register(sock)
 
     def take_refusals(self, events: Collection[Any]) -> None:
-        """Log peers that failed authentication, and pass new connections to the port guard."""
+        """Log failed authentications, and watch new connections for handshakes that never
+        complete.
+        """
         for disconnects in self._disconnects:
             if disconnects.monitor in events:
                 disconnects.take()
@@ -150,10 +155,10 @@ class Listeners:
 
 
 def _authenticator(context: Context, keys: Keys) -> Authenticator:
-    """Create the key authenticator.
+    """Create the authenticator that checks the keys of connecting peers.
 
-    It is imported lazily, because importing asyncio takes a tenth of the time needed to replace a
-    lost relay.
+    Its module is imported lazily because it loads asyncio, which would add about 10% to the time
+    needed to replace a lost relay.
     """
     from gradsum.proto.transport.authenticator import Authenticator
 
@@ -175,7 +180,7 @@ class Shard:
         tell: Callable[[str], object] = id,
         link: LinkShare | None = None,
     ) -> None:
-        """Bind the sockets and create the engine.
+        """Set up a server or relay process: bind its sockets and create its protocol state machine.
 
         Args:
             settings: The process's settings.

@@ -69,7 +69,7 @@ class Workers:
         dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
     ) -> None:
-        """Start without connections.
+        """Create a server's connection manager, with no workers connected yet.
 
         Args:
             data: The data socket.

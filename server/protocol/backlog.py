@@ -16,7 +16,7 @@ TIMEOUT: Final = 10.0  # seconds a message may wait for its plan before the conn
 
 
 class Backlog:
-    """Early messages by peer, in order of arrival.
+    """Buffers each peer's messages that arrive before the plan or tensor that they refer to.
 
     Args:
         parking: Memory budget for the buffered payloads.
@@ -40,7 +40,7 @@ class Backlog:
         self._fetch()
 
     def pop(self, rank: int) -> list[Frame | Records]:
-        """Remove and return the messages of a peer."""
+        """Remove and return a peer's buffered messages, in order of arrival."""
         self._since.pop(rank, None)
         parked = self.messages.pop(rank, [])
         self._parking.release(sum(len(m.payload or b"") for m in parked if isinstance(m, Frame)))

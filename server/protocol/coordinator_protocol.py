@@ -80,7 +80,10 @@ class ServerProtocol(MemberProtocol):
         self.outbox.append(control.Leave("shutdown"))
 
     def tick(self, now: float, epoch: int, table: int, digest: bytes, info: dict[str, Any]) -> None:
-        """Queue a Hello or heartbeat if one is due. Raise Unreachable if this server must exit."""
+        """Queue a registration request (Hello) or heartbeat if one is due.
+
+        Raise Unreachable if this server must exit.
+        """
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info)
 
     def _handle_connect_timeout(self, now: float) -> None:
@@ -187,7 +190,10 @@ class ServerProtocol(MemberProtocol):
 
 
 def place_in(message: plans.PlanMessage, incarnation: int) -> Adopt | None:
-    """Return the Adopt event for a server or relay, or None if the plan does not include it."""
+    """Return the event that makes this server or relay switch to a new plan.
+
+    Return None if the plan does not include this process.
+    """
     for place, info in enumerate(message.servers):
         if info.incarnation == incarnation:
             return Adopt(Plan.of(message), place)

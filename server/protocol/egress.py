@@ -43,7 +43,9 @@ class Egress:
                 links.queue.push(rank, done.priority, item)
 
     def recover(self, rank: int) -> None:
-        """Queue every sum that a peer has not acknowledged for retransmission (C5)."""
+        """Queue every sum that a peer has not acknowledged for retransmission (protocol rule
+        C5).
+        """
         for slot in self._state.slots.values():
             if slot.done is not None and rank in slot.done.owed:
                 self.links.queue.push(rank, slot.done.priority, (slot, slot.done))
@@ -79,9 +81,9 @@ class Egress:
                 self.request_deferred(slot)
 
     def announce_stable(self, slot: Slot, version: int) -> None:
-        """Notify the peers of a slice that ``version`` is stable, i.e.
+        """Notify a slice's peers that all receivers have consumed the result of round ``version``.
 
-        consumed by all readers. The root of a broadcast waits for this notification.
+        The root of a broadcast waits for this notification.
         """
         entry = RELEASE.pack(slot.key, slot.index, version)
         self.links.release(slot.roster.audience, entry, slot.unit.policy.kind != SUM)
@@ -96,21 +98,27 @@ class Egress:
     # -- requests ------------------------------------------------------------------------------
 
     def answer_pull(self, slot: Slot, rank: int, version: int) -> None:
-        """Tell a waiting peer why the sum of ``version`` is incomplete, if it is (S5)."""
+        """Tell a waiting peer why the sum of ``version`` is incomplete, if it is (protocol rule
+        S5).
+        """
         if slot.gathering is not None:
             self.links.tell(rank, peer.Open(slot.key, slot.index, version, ()))
         elif (answer := slot.explain_wait(version, self._level)) is not None:
             self.links.tell(rank, answer)
 
     def send_spare(self, slot: Slot, rank: int, record: peer.Spare) -> None:
-        """Send a rank a backup of a running value, or an empty reply if it is up to date (R3)."""
+        """Send a rank a backup of a running value (a total kept on the servers), or an empty
+        reply if it is up to date (protocol rule R3).
+        """
         if slot.gathering is not None:
             self._postpone(rank, slot, record)
         elif (spare := slot.make_spare(rank, record.known)) is not None:
             self.enqueue(slot, spare)
 
     def request_deferred(self, slot: Slot) -> None:
-        """Ask peers to resend the pushes that the slot could not accept on arrival (C4)."""
+        """Ask peers to resend the pushes that the slot could not accept on arrival (protocol
+        rule C4).
+        """
         for rank, version in slot.deferred.items():
             self.links.tell(rank, peer.Resend(slot.key, slot.index, version))
         slot.deferred.clear()

@@ -77,7 +77,7 @@ class Engine:
         level: Callable[[ShardState], Level] = Level,
         link: LinkShare | None = None,
     ) -> None:
-        """Create an engine without a plan.
+        """Create a server's protocol state machine, which sums nothing until it receives a plan.
 
         Args:
             bounds: Flow control limits.
@@ -140,7 +140,9 @@ class Engine:
         return self.counters | self.links.describe(worked)
 
     def admits(self, attach: peer.Attach) -> bool:
-        """Return whether a connection request has a valid server, member and token (I2, I4)."""
+        """Return whether a connection request has a valid server, member and token (protocol
+        rules I2, I4).
+        """
         plan = self.plan
         return (
             plan is not None
@@ -180,7 +182,9 @@ class Engine:
         return actions
 
     def transmit(self, now: float) -> list[Frame]:
-        """Return the sums to send now."""
+        """Dequeue and return the frames of completed sums that flow control allows to be sent
+        now.
+        """
         links, shared = self.links, self._link
         if shared is None:
             frames = links.transmit(now)
@@ -211,7 +215,9 @@ class Engine:
         self._recover(event.rank)
 
     def _recover(self, rank: int) -> None:
-        """Resend a peer's pending sums and requests after a reconnection or a forced epoch (C5)."""
+        """Resend a peer's pending sums and requests after a reconnect or a failover to a new
+        plan (protocol rule C5).
+        """
         self._egress.recover(rank)
         self._takeover.recover(rank)
 
@@ -315,7 +321,10 @@ class Engine:
             self._disconnect(rank, error)
 
     def _receive_record(self, rank: int, epoch: int, record: Any) -> None:
-        """Dispatch a control record. Drop one of an old epoch, which its sender resends (C5)."""
+        """Dispatch a control record.
+
+        Drop it if its plan is outdated, as the sender will resend it (protocol rule C5).
+        """
         if epoch < self.state.epoch:
             return
         if epoch > self.state.epoch:
@@ -338,7 +347,9 @@ class Engine:
             self._takeover.open_stable(slot, record.version)
 
     def _mark_absent(self, sender: int, record: peer.Standing) -> None:
-        """Continue open rounds without ranks that have called ``join()`` (E7)."""
+        """Stop waiting for pushes from ranks that have run out of data and called ``join()``
+        (protocol rule E7).
+        """
         self.links.tell(sender, record)
         ranks = set(record.ranks) if self.plan and sender in self.plan.relays else {sender}
         if not ranks <= self.state.exhausted:

@@ -40,10 +40,10 @@ class Level:
         raise ProtocolError(f"{type(event).__name__} was sent to a server that is not a relay")
 
     def reset(self) -> None:
-        """Discard per-round state when the plan changes at a fence (E1)."""
+        """Discard per-round state when the plan changes at a fence (protocol rule E1)."""
 
     def on_exhausted(self) -> None:
-        """Handle ranks that have run out of data and called ``join()`` (E7)."""
+        """Handle ranks that have run out of data and called ``join()`` (protocol rule E7)."""
 
     def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
         """Close a round that has all contributions. Return its sum, or None if that is pending."""
@@ -62,20 +62,27 @@ class Level:
     def mark_consumed(self, slot: Slot, done: CompletedRound) -> bool:
         """Record that this process's readers have consumed a sum.
 
-        Return whether it is now stable, i.e. consumed by all readers in the job (S4).
+        Return whether it is now stable, i.e. consumed by all readers in the job (protocol rule S4).
         """
         return True
 
     def is_stable(self, slot: Slot, version: int) -> bool:
-        """Return whether all readers in the job have consumed a version that was released here."""
+        """Return whether all receivers in the job have consumed a sum that this process has
+        freed.
+        """
         return True
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
-        """Return whether a takeover must fetch the last sum even if its readers have it (E4)."""
+        """Return whether recovering a lost process's slice requires a copy of its last sum, even
+        if all of this process's receivers already have it (protocol rule E4).
+        """
         return False
 
     def mark_stable(self, slot: Slot, version: int) -> None:
         """Record a rank's report that all readers have consumed ``version``."""
 
     def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
-        """Handle the end of a slice's takeover. ``done`` is its last sum, if that was fetched."""
+        """Handle a slice that has been recovered from a lost process and accepts pushes again.
+
+        ``done`` is its last sum, if that was fetched.
+        """

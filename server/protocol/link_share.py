@@ -36,13 +36,18 @@ class LinkShare:
         clocks[self._offset + 1] = 0.0
 
     def _active_clocks(self, now: float) -> list[float]:
-        """Return the virtual clocks of the other servers that transferred data recently."""
+        """Return the fair-queuing clocks (weighted link usage) of the other recently active
+        servers.
+        """
         clocks, since = self._clocks, now - IDLE_TIMEOUT
         offsets = range(0, len(clocks), 2)
         return [clocks[at] for at in offsets if at != self._offset and clocks[at + 1] > since]
 
     def may_send(self, rate: float, now: float) -> bool:
-        """Return whether this server is within its share. ``rate`` is in bytes/s, 0 if unknown."""
+        """Return whether this server may send without exceeding its job's share of the link.
+
+        ``rate`` is the link's bandwidth in bytes/s, or 0 if unknown.
+        """
         busy = self._active_clocks(now)
         return not busy or self._clocks[self._offset] - min(busy) <= max(
             MAX_LEAD_BYTES, rate * MAX_LEAD_SECONDS
@@ -53,7 +58,7 @@ class LinkShare:
         (self._local_ranks.add if here else self._local_ranks.discard)(rank)
 
     def charge(self, rank: int, nbytes: int, now: float) -> None:
-        """Advance this server's virtual clock for bytes sent to or received from a worker."""
+        """Count bytes sent to or received from a worker against this job's share of the link."""
         if rank in self._local_ranks:
             return
         clocks, offset = self._clocks, self._offset

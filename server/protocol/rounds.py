@@ -28,7 +28,7 @@ from gradsum.server.reduce.buffers import wider
 
 
 class Rounds:
-    """Adds incoming pushes to the slots of ``state`` and passes completed sums to ``egress``."""
+    """Adds incoming pushes to the per-slice sums in ``state`` and sends results via ``egress``."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Rounds:
         self.parking = parking
 
     def receive(self, frame: Frame) -> None:
-        """Add a push to its slot unless it is a duplicate, stale or early.
+        """Add a pushed slice to its sum, unless the push is a duplicate, stale or early.
 
         Raises:
             ProtocolError: If the push is invalid. No slot is modified in that case.
@@ -139,7 +139,10 @@ class Rounds:
                 self.finish(slot, done)
 
     def _progress(self, slot: Slot) -> None:
-        """Request dropped pushes that are next in rank order, and try to complete the round."""
+        """Complete a slice's sum if possible, and request any dropped push that can now be added.
+
+        Deterministic mode adds in rank order, and drops early pushes that it cannot buffer.
+        """
         open_ = slot.open
         if open_ is None:
             return
@@ -172,7 +175,9 @@ class Rounds:
     # -- fewer writers -------------------------------------------------------------------------
 
     def remove_peers(self) -> None:
-        """Continue all rounds without the ranks that were removed from the plan (E3)."""
+        """Continue all rounds without the ranks that were removed from the plan (protocol rule
+        E3).
+        """
         for slot in list(self._state.slots.values()):
             if self._poll_takeover(slot):
                 continue
@@ -184,9 +189,10 @@ class Rounds:
                 self._progress(slot)
 
     def mark_left(self, ranks: frozenset[int]) -> None:
-        """Stop waiting for takeover reports from ranks that have left the job.
+        """Let the recovery of a lost server's slices proceed without ranks that have left the job.
 
-        This applies only to a job with a running value, which continues without them.
+        This applies only to a job with a running value (a total kept on the servers), which
+        continues without them.
         """
         if ranks != self._state.left and self._state.table.running:
             self._state.left = ranks
@@ -194,9 +200,9 @@ class Rounds:
                 self._poll_takeover(slot)
 
     def mark_exhausted(self, sender: int) -> None:
-        """Stop waiting for a peer in the sums for which all of its ranks have called ``join()``.
+        """Stop waiting for a peer in sums for which all of its ranks are out of data (``join()``).
 
-        The peer counts as ABSENT in those sums and no longer receives them (E7).
+        The peer contributes nothing to those sums and no longer receives them (protocol rule E7).
         """
         for slot in list(self._state.slots.values()):
             policy = slot.unit.policy
@@ -210,7 +216,10 @@ class Rounds:
             self._progress(slot)
 
     def _poll_takeover(self, slot: Slot) -> bool:
-        """Try to finish the slot's takeover, and return whether one was in progress (E4)."""
+        """Try to finish recovering a lost server's slice.
+
+        Return whether a recovery was under way (protocol rule E4).
+        """
         if slot.gathering is None:
             return False
         self._takeover.try_open(slot)

@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 
 
 class RunningSlot(Slot):
-    """One slice of a running value: each push is added at once and answered with the total.
+    """One slice of a running value: a total that the server keeps across steps.
+
+    Each push is added immediately and answered with the new total.
 
     Attributes:
         count: Number of pushes added so far.
@@ -70,11 +72,10 @@ class RunningSlot(Slot):
     # -- pushes --------------------------------------------------------------------------------
 
     def clock(self, rank: int, version: int) -> int:
-        """Return the version of the last push of ``rank`` that the value includes.
+        """Return the sequence number of the last push of ``rank`` that the running total includes.
 
-        ``version`` is the one that the rank is pushing now. A value restored after a server failure
-        records only the parity of each clock. That suffices, because all earlier pushes of the rank
-        have been answered.
+        ``version`` is the number of its current push. After a server failure only the parity of the
+        result is known. That suffices, because it is either ``version`` or the one before.
         """
         known = self._clocks.get(rank)
         if known is None:
@@ -85,7 +86,9 @@ class RunningSlot(Slot):
         return known
 
     def classify(self, rank: int, version: int, all_ranks_write: bool) -> Verdict:
-        """Return whether a push is the rank's next one, a duplicate, or skips a version (S1)."""
+        """Return whether a push is the rank's next one, a duplicate, or skips a version
+        (protocol rule S1).
+        """
         clock = self.clock(rank, version)
         if version <= clock:
             return Verdict.DUPLICATE
@@ -99,7 +102,7 @@ class RunningSlot(Slot):
         parking: ByteBudget,
         order: tuple[int, ...] | None,
     ) -> Verdict:
-        """Add a push that ``classify`` has accepted to the value."""
+        """Add a rank's push to the server's running total. ``classify`` must have accepted it."""
         if self._value is None:
             grown = adder.start(self.wire, push.payload)
         else:
@@ -114,11 +117,16 @@ class RunningSlot(Slot):
     # -- replies -------------------------------------------------------------------------------
 
     def find_awaited(self, writers: tuple[int, ...]) -> tuple[int, ...] | None:
-        """Return the root if other ranks are waiting for its first push, otherwise None."""
+        """Return the root rank if others are waiting for it to initialize the running total,
+        else None.
+        """
         return (self.unit.policy.root,) if self._waiting else None
 
     def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
-        """Return a record saying that the root is awaited or lost; None once it has pushed."""
+        """Return a message saying that the rank that initializes the running total is late or lost.
+
+        Return None once the total is initialized.
+        """
         if self.seeded:
             return None
         name, root, plan = (self.key, self.index, version), self.unit.policy.root, level.state.plan
@@ -126,12 +134,18 @@ class RunningSlot(Slot):
         return peer.Nack(*name, "gone") if lost else peer.Open(*name, (root,))
 
     def build_frame(self, done: CompletedRound, rank: int, epoch: int, local: bool) -> Frame:
-        """Return a frame with the current value. Its header changes, so it is never cached."""
+        """Build a frame with the current running total.
+
+        Its header changes, so it is never cached.
+        """
         payload, mask = self.read(done, rank, here=local)
         return Frame(rank, self.make_header(done, epoch)._replace(mask=mask), payload)
 
     def reply_to_duplicate(self, rank: int, priority: int) -> CompletedRound | None:
-        """Return a new reply to a retransmitted push, or None before the root's first push."""
+        """Answer a retransmitted push with the running total.
+
+        Return None if that is uninitialized.
+        """
         return self.answer(rank, priority) if self.seeded else None
 
     def reply_to_push(self, rank: int, priority: int, root: int) -> Iterator[CompletedRound]:
@@ -167,15 +181,19 @@ class RunningSlot(Slot):
         return done
 
     def newest(self, done: CompletedRound) -> Any:
-        """Return the current value as the payload for a reply, or None if the reply is empty."""
+        """Return the current running total as a reply's payload, or None if the reply carries no
+        data.
+        """
         fits = self.seeded and done.nbytes == memoryview(self._value).nbytes
         return self._value if fits else None
 
     def read(self, done: CompletedRound, rank: int, *, here: bool) -> tuple[Any, bytes]:
-        """Return a reply's payload and a bitmask with the parity of each rank's clock.
+        """Return the running total for a reply, and a bitmask of each rank's last push number
+        modulo 2.
 
         If ``here``, the rank reads the value in this server's shared memory, so the buffer is
-        retained. The rank needs it until it has a later version (E5), which its next push confirms.
+        retained. The rank needs it until it has a later version (protocol rule E5), which its next
+        push confirms.
         """
         if self.newest(done) is None:
             return None, b""
@@ -197,7 +215,10 @@ class RunningSlot(Slot):
     def remove_peers(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
     ) -> CompletedRound | None:
-        """Drop the replies to ranks that left the plan. Their pushes stay in the value (E3)."""
+        """Drop pending replies to ranks that left the job.
+
+        Their pushes stay in the running total (protocol rule E3).
+        """
         for rank in gone:
             for about in (self.answers, self._waiting, self._kept):
                 about.pop(rank, None)
@@ -206,18 +227,22 @@ class RunningSlot(Slot):
     # -- after the loss of a server ------------------------------------------------------------
 
     def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
-        """Return an empty set if there is a value to fetch, otherwise None.
+        """Decide whether a lost server's running total must be fetched from a worker.
 
-        The value is not resent: each rank receives it in reply to its next push.
+        Return None if there is none to fetch. Otherwise return the ranks to resend it to, which is
+        an empty set because each rank receives it in reply to its next push.
         """
         return set() if version > 0 else None
 
     def reported_version(self, header: Header) -> int:
-        """Return the number of pushes in a value, which reports use as its version (R3)."""
+        """Return the number of pushes in a copy of a running total, which identifies the newest
+        copy during recovery from a server failure (protocol rule R3).
+        """
         return header.present
 
     def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
-        """Finish the takeover by restoring ``done``, the newest value that any rank holds (E4).
+        """Restore a lost server's running total from ``done``, the newest copy that any rank holds
+        (protocol rule E4).
 
         If ``done`` is None, no rank has received a reply yet, and all of them push again.
         """

@@ -22,7 +22,7 @@ MAX_STRAGGLERS: Final = 8  # peers listed in a heartbeat
 
 
 class ShardState:
-    """A shard's plan, tensor table and slots. Slots are created on first use."""
+    """A server process's plan, tensor table and slots (per-slice sums, created on first use)."""
 
     def __init__(self) -> None:
         self.plan: Plan | None = None
@@ -39,7 +39,11 @@ class ShardState:
         self._readers: dict[Policy, tuple[int, ...]] = {}
 
     def adopt(self, plan: Plan, index: int) -> set[int]:
-        """Switch to a new plan after a fence and drop all slots (E1). Return the departed peers."""
+        """Switch to a new plan after all ranks have paused, dropping all per-slice state (protocol
+        rule E1).
+
+        Return the peers that are no longer in the plan.
+        """
         self.slots.clear()
         gone = self._set_plan(plan)
         self.index = index
@@ -47,7 +51,7 @@ class ShardState:
         return gone
 
     def adopt_forced(self, plan: Plan) -> set[int]:
-        """Switch to a plan issued after a failure, keeping all slots (E2).
+        """Switch to a plan issued after a failure, keeping the sums in progress (protocol rule E2).
 
         Return the departed peers: lost workers, and lost relays even if they were replaced.
         """
@@ -79,7 +83,9 @@ class ShardState:
             self._layout.extend()
 
     def mark_exhausted(self, ranks: set[int]) -> None:
-        """Record that ranks have called ``join()``, so that sums no longer wait for them (E7)."""
+        """Record that ranks have called ``join()``, so that sums no longer wait for them
+        (protocol rule E7).
+        """
         self.exhausted |= ranks
         self._update_rosters()
 
@@ -115,8 +121,10 @@ class ShardState:
         return self._layout.units.get(key) if self._layout else None
 
     def slot(self, key: int, index: int) -> Slot | None:
-        """Return the slot of a slice, or None if the table does not have the key yet. Raises
-        ProtocolError if the plan does not give that slice to this server."""
+        """Return the summation state of a slice, or None if its tensor is not known yet.
+
+        Raise ProtocolError if the plan does not assign the slice to this server.
+        """
         slot = self.slots.get((key, index))
         if slot is not None:
             return slot
@@ -137,7 +145,9 @@ class ShardState:
         return slot
 
     def base(self, unit: Unit) -> int:
-        """Return the last version of a unit that was completed before the last fence."""
+        """Return the last version of a tensor or packed buffer that was summed before the last
+        plan-change barrier (fence).
+        """
         if self.plan is None:
             raise ProtocolError("the server has not received a plan yet")
         return self.plan.base(unit.key, self.table)
@@ -146,7 +156,7 @@ class ShardState:
         """Return the number of ranks by which a round's sum is divided to get the mean.
 
         ``contributed`` maps each peer to the number of ranks in its push. These ranks count even if
-        they were lost since (E3, L3), and so do exhausted ranks (E7).
+        they were lost since (protocol rules E3, L3), and so do exhausted ranks (protocol rule E7).
         """
         if self.plan is None or policy.kind != SUM:
             return 1
@@ -169,7 +179,9 @@ class ShardState:
         return any(map(policy.concerns, ranks)) and (policy.kind == SUM or policy.root not in ranks)
 
     def reporters(self, policy: Policy) -> set[int]:
-        """Return the peers whose reports are needed to recover a lost server's slice (E4)."""
+        """Return the peers whose reports are needed to recover a lost server's slice (protocol
+        rule E4).
+        """
         peers = () if self.plan is None else self.plan.peers
         return {peer for peer in peers if self.domain(policy, peer)} - self.left
 
@@ -212,8 +224,8 @@ class ShardState:
     def readers(self, policy: Policy) -> tuple[int, ...]:
         """Return the peers that receive each result.
 
-        Exhausted ranks receive only broadcasts (E7). A broadcast is not sent back to the root's
-        machine.
+        Exhausted ranks receive only broadcasts (protocol rule E7). A broadcast is not sent back to
+        the root's machine.
         """
         if policy not in self._readers and self.plan is not None:
             self._readers[policy] = (

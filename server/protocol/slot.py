@@ -45,9 +45,10 @@ class OpenRound:
 
     Attributes:
         contributed: Number of ranks in the push of each peer.
-        forwarded: Whether a relay has sent its partial sum and awaits the global one (L1).
-        parked: Pushes buffered until they are next in rank order (S6).
-        later: Peers whose early push was dropped and must be requested again (S6).
+        forwarded: Whether a relay has sent its partial sum and awaits the global one (protocol rule
+            L1).
+        parked: Pushes buffered until they are next in rank order (protocol rule S6).
+        later: Peers whose early push was dropped and must be requested again (protocol rule S6).
     """
 
     __slots__ = (
@@ -76,14 +77,20 @@ class OpenRound:
         self.later: set[int] = set()
 
     def is_next(self, rank: int) -> bool:
-        """Return whether all lower ranks have contributed, or the order of additions is free."""
+        """Return whether ``rank``'s push may be added now.
+
+        In deterministic mode all lower ranks must have contributed first; otherwise any order is
+        allowed.
+        """
         if self.order is None:
             return True
         return all(r in self.contributed for r in self.order if r < rank)
 
 
 class CompletedRound:
-    """The immutable sum of one version (S3), kept until the readers in ``owed`` have it (S4)."""
+    """A slice's final sum for one round, kept until the peers in ``owed`` acknowledge it
+    (protocol rules S3, S4).
+    """
 
     __slots__ = (
         "exponent",
@@ -114,7 +121,9 @@ class CompletedRound:
     def from_header(
         cls, version: int, payload: Any, header: Header, owed: set[int]
     ) -> CompletedRound:
-        """Build a round from a received sum, e.g. a reader's copy after a server failure (E4)."""
+        """Build a round from a received sum, e.g. a reader's copy after a server failure
+        (protocol rule E4).
+        """
         round_ = OpenRound(version, None)
         round_.present = header.present
         round_.mask = int.from_bytes(header.mask, "little")
@@ -125,7 +134,9 @@ class CompletedRound:
 
 
 class Verdict(enum.Enum):
-    """How a slot classifies a push."""
+    """The classification of an incoming push, which decides whether the server adds it to the
+    sum.
+    """
 
     COUNTED = "counted"
     PARKED = "parked"  # kept until its turn in rank order (S6)
@@ -139,9 +150,10 @@ class Roster(NamedTuple):
     """The peers that take part in the rounds of one policy under the current plan.
 
     Attributes:
-        order: The order of additions, if it is deterministic (S6).
+        order: The order of additions, if it is deterministic (protocol rule S6).
         audience: The peers to notify once all readers have consumed a sum.
-        paced: Whether pushes count toward the progress that flow control compares (F2).
+        paced: Whether pushes count toward the progress that flow control compares (protocol rule
+            F2).
     """
 
     may_push: frozenset[int]
@@ -153,7 +165,7 @@ class Roster(NamedTuple):
 
 
 class ByteBudget:
-    """The memory limit shared by all frames that a shard buffers for later (S6)."""
+    """The memory limit shared by all frames that a shard buffers for later (protocol rule S6)."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -172,7 +184,7 @@ class ByteBudget:
 
 
 class TakeoverState:
-    """The progress of recovering one slice of a lost server (E4).
+    """The progress of recovering one slice of a lost server (protocol rule E4).
 
     Attributes:
         reports: The last version that each peer has received.
@@ -236,14 +248,20 @@ class Slot:
 
     @property
     def peers(self) -> set[int]:
-        """The peers that wait for this slot, or that it waits for."""
+        """The peers that await this slice's sum, or that the server is waiting for on this
+        slice.
+        """
         found = set() if self.done is None else set(self.done.owed)
         if self.open is not None:
             found |= {*self.open.parked, *self.open.later, *(self.open.order or ())}
         return found
 
     def classify(self, rank: int, version: int, all_ranks_write: bool) -> Verdict:
-        """Classify a push of ``version`` without side effects (S1)."""
+        """Return whether a push of ``version`` is new, a duplicate or out of sequence (protocol
+        rule S1).
+
+        No state is modified.
+        """
         if version <= self.base:
             return Verdict.DUPLICATE
         if version > self.base + 1:
@@ -303,7 +321,8 @@ class Slot:
             self._count(round_, rank, push, adder)
 
     def mark_exhausted(self, rank: int, ranks: int, adder: Adder, parking: ByteBudget) -> None:
-        """Count a peer as ABSENT in the open round, unless it has already contributed (E7).
+        """Let the current sum complete without a peer that is out of data, unless it has pushed
+        (protocol rule E7).
 
         ``ranks`` is the number of ranks that it represents, all of which have called ``join()``.
         """
@@ -314,7 +333,8 @@ class Slot:
     def remove_peers(
         self, gone: Collection[int], readers: Collection[int], adder: Adder, parking: ByteBudget
     ) -> CompletedRound | None:
-        """Stop waiting for peers that left the plan, but keep what they have added (E3).
+        """Stop waiting for peers that left the plan, but keep what they have added (protocol rule
+        E3).
 
         Return the completed round if no remaining reader needs it.
         """
@@ -337,7 +357,11 @@ class Slot:
         return done
 
     def pop_due(self) -> set[int]:
-        """Remove and return the ranks whose dropped push is now next in rank order (S6)."""
+        """Remove and return the ranks that must now resend a push that was dropped for arriving
+        early.
+
+        This happens in deterministic mode, which adds pushes in rank order (protocol rule S6).
+        """
         if self.open is None or not self.open.later:
             return set()
         due = {rank for rank in self.open.later if self.open.is_next(rank)}
@@ -383,7 +407,7 @@ class Slot:
     def acknowledge(self, rank: int, version: int) -> CompletedRound | None:
         """Record that ``rank`` has consumed ``version``.
 
-        Return the round if it was the last reader to do so (S4).
+        Return the round if it was the last reader to do so (protocol rule S4).
         """
         done = self.done
         if done is None or done.version != version:
@@ -425,19 +449,31 @@ class Slot:
         return Frame(rank, done.header, done.payload)
 
     def reply_to_push(self, rank: int, priority: int, root: int) -> Iterable[CompletedRound]:
-        """Return the replies that a new push triggers outside of a round; none by default."""
+        """Return no immediate replies to a push, since a sum is sent only when it is complete.
+
+        ``RunningSlot`` overrides this to answer every push.
+        """
         return ()
 
     def reply_to_duplicate(self, rank: int, priority: int) -> CompletedRound | None:
-        """Return the reply to a retransmitted push. Sums need none, as C5 resends them."""
+        """Return no reply to a retransmitted push, since sums are resent on reconnection (protocol
+        rule C5).
+
+        ``RunningSlot`` overrides this to answer the push again.
+        """
         return None
 
     def make_spare(self, rank: int, known: int) -> CompletedRound | None:
-        """Return a backup copy of the slot's value for ``rank``. Sums need none (R3)."""
+        """Return None, since ordinary sums need no backup copy on a worker (protocol rule R3).
+
+        ``RunningSlot`` overrides this to give ``rank`` a copy of its running total.
+        """
         return None
 
     def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
-        """Return a record that says why ``version`` is incomplete, or None (S5)."""
+        """Return a message that tells a waiting rank why sum ``version`` is incomplete, or None
+        (protocol rule S5).
+        """
         name, policy = (self.key, self.index, version), self.unit.policy
         if version <= self.base:
             return None
@@ -449,24 +485,32 @@ class Slot:
         return None if missing is None else peer.Open(*name, missing)
 
     def find_awaited(self, writers: tuple[int, ...]) -> tuple[int, ...] | None:
-        """Return the writers whose push a pending reply waits for; None if none is pending."""
+        """Return the peers whose missing push delays a reply, or None if no reply is pending."""
         return None if self.open is None else self.missing(writers)
 
     # -- takeover from a lost server -----------------------------------------------------------
 
     def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
-        """Return the readers to resend ``version`` to, or None if it need not be fetched (E4).
+        """Return the peers that need sum ``version`` resent after a server failure (protocol rule
+        E4).
+
+        Return None if no copy of that sum has to be fetched from a worker.
 
         ``lagging`` are the readers that have not consumed that version.
         """
         return lagging if lagging or level.needs_last_sum(self, self.unit, version) else None
 
     def reported_version(self, header: Header) -> int:
-        """Return the number by which workers' reports identify the sum with this header."""
+        """Return the version by which workers identify this sum during recovery from a server
+        failure.
+        """
         return header.version
 
     def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
-        """Finish the takeover at ``version``. ``done`` is its sum, if that was fetched."""
+        """Finish recovering a lost server's slice, and accept the pushes that follow ``version``.
+
+        ``done`` is the sum of that version, if it was fetched from a worker.
+        """
         self.base, self.gathering = version, None
         self.done = done if done is not None and done.owed else None
         level.on_reopened(self, version, done)

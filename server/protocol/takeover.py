@@ -20,7 +20,7 @@ from gradsum.server.protocol.slot import CompletedRound, Slot, TakeoverState
 
 
 class Takeover:
-    """Recovers the slots that this server has inherited from a lost one."""
+    """Recovers the state of slices inherited from a lost server, using the workers' reports."""
 
     def __init__(self, state: ShardState, level: Level, egress: Egress) -> None:
         self._state = state
@@ -29,7 +29,9 @@ class Takeover:
         self._tell = egress.links.tell
 
     def record_report(self, slot: Slot, rank: int, report: peer.Report) -> None:
-        """Record the last version of a slice that a peer has, and try to reopen the slot."""
+        """Record the last version that a peer has of a lost server's slice, and try to resume
+        summing.
+        """
         self._tell(rank, peer.Reported(slot.key, slot.index))
         gathering = slot.gathering
         if gathering is not None:
@@ -39,7 +41,10 @@ class Takeover:
             self.try_open(slot)
 
     def try_open(self, slot: Slot) -> None:
-        """Once all peers have reported, reopen the slot or fetch the sum that some are missing."""
+        """Resume summing a lost server's slice once all peers have reported their progress.
+
+        If some are missing its last sum, first request a copy from a peer that has it.
+        """
         gathering, policy = slot.gathering, slot.unit.policy
         wanted = self._state.reporters(policy)
         if gathering is None or not wanted <= gathering.reports.keys():
@@ -58,7 +63,7 @@ class Takeover:
             self._tell(holders[0], peer.Fetch(slot.key, slot.index, version))
 
     def adopt_sum(self, slot: Slot, frame: Frame) -> None:
-        """Reopen a slot with the copy of its last sum that a worker has sent back."""
+        """Resume summing a lost server's slice, using a worker's copy of its last sum."""
         header, gathering = frame.header, slot.gathering
         version = slot.reported_version(header)
         if gathering is None or gathering.fetching != (frame.peer, version):
@@ -72,14 +77,18 @@ class Takeover:
         self._open(slot, gathering, header.version, done)
 
     def open_stable(self, slot: Slot, version: int) -> None:
-        """Reopen a slot without the requested sum, which all ranks have consumed and discarded."""
+        """Resume summing a lost server's slice without its last sum, which no rank has or needs
+        anymore.
+        """
         gathering = slot.gathering
         if gathering is not None and gathering.fetching and gathering.fetching[1] == version:
             self._level.mark_stable(slot, version)
             self._open(slot, gathering, version, None)
 
     def recover(self, rank: int) -> None:
-        """Resend the requests for sums that a peer has not answered (C5)."""
+        """Resend a peer's unanswered requests for copies of a lost server's sums (protocol rule
+        C5).
+        """
         for slot in self._state.slots.values():
             fetching = None if slot.gathering is None else slot.gathering.fetching
             if fetching is not None and fetching[0] == rank:

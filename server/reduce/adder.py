@@ -46,7 +46,10 @@ class Accumulator(Protocol):
     """Sums the payloads of one version of one slice."""
 
     def add(self, payload: Any, wide: bool = False) -> None:
-        """Add a payload to the sum. If ``wide``, it has the wider dtype; see ``PartialSum``."""
+        """Add a payload to the sum.
+
+        ``wide`` means that it was sent in a wider dtype to avoid overflow.
+        """
 
     def partial_sum(self) -> PartialSum:
         """Return this machine's sum for a relay to forward. Called instead of ``finish``."""
@@ -169,10 +172,14 @@ def _add_finite(one: Array, other: Array, out: Array, scratch: Array) -> int:
 
 
 class Adder:
-    """Creates the accumulator for a wire dtype."""
+    """A factory for the accumulators that sum tensor slices, chosen by the dtype that is sent."""
 
     def __init__(self, allocate: Allocator = no_shared_memory) -> None:
-        """Use ``allocate`` to place sums in shared memory that local readers can map."""
+        """Create an accumulator factory.
+
+        ``allocate`` provides shared memory for sums, which workers on this machine can read
+        directly.
+        """
         self._allocate = allocate
         self._blocks: dict[str, HalfConverter] = {}
         self._scratch = np.empty(BLOCK, "f8")

@@ -34,9 +34,9 @@ class CompressedSum:
         wide: bool = False,
         turn: int = 0,
     ) -> None:
-        """Start with ``payload``, which is float32 if ``wide``.
+        """Start a sum of compressed slices with ``payload``, which is plain float32 if ``wide``.
 
-        ``turn`` is for ``Coding.encode``.
+        ``turn`` is passed to ``Coding.encode`` when the result is compressed.
         """
         self._coding = form.coding
         self._allocate = allocate

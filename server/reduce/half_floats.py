@@ -79,9 +79,11 @@ class HalfConverter:
             np.take(_float16(), bits, out=out, mode="clip")
 
     def narrow(self, wide: Array, out: Array) -> None:
-        """Round float32 values below ``limit`` to half precision.
+        """Round the float32 array ``wide`` to half precision (ties to even) and store it in
+        ``out``.
 
-        Overwrites ``wide`` and ``next``.
+        Magnitudes must be below ``limit``. ``wide`` and the scratch buffer ``next`` are
+        overwritten.
         """
         bits, scratch = wide.view("u4"), self.next[: wide.size].view("u4")
         np.right_shift(bits, self._dropped, out=scratch)
@@ -164,7 +166,10 @@ class HalfSum:
         return SumResult(out.data, exponent, 1 if mean else members)
 
     def _fold_natively(self) -> bool:
-        """Add the waiting payloads to the partial sum. Returns False if numpy must do it."""
+        """Add the deferred payloads to the sum with the C kernels.
+
+        Return False to fall back to NumPy.
+        """
         native, code, out = kernels.native, self._blocks.code, self._partial
         if native is None:
             return False
@@ -177,7 +182,10 @@ class HalfSum:
         return True
 
     def _round_natively(self, divisor: int) -> memoryview | None:
-        """Add the last payload, divide and round. Returns None if numpy must do it."""
+        """Add the last payload, divide and round with the C kernels.
+
+        Return None to fall back to NumPy.
+        """
         native, code, partial = kernels.native, self._blocks.code, self._partial
         if native is None or self._wide is not None or not self._size:
             return None

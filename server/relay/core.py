@@ -67,7 +67,7 @@ class MachineRound(UnitRound):
 
 
 class RelayCore(Core, Delivery):
-    """The worker protocol as a relay runs it toward the servers.
+    """The client half of a relay, which pushes its machine's sums to the servers as a worker would.
 
     ``rank`` is the relay's peer ID, and ``options`` are passed to ``Core``.
     """
@@ -115,7 +115,9 @@ class RelayCore(Core, Delivery):
             self._sender.enqueue(flight, Trigger.PUSH)
 
     def _round(self, stream: Stream, version: int) -> MachineRound:
-        """Return the stream's open round, creating it for the first slice of a new version."""
+        """Return the state of a tensor's current sum, creating it for the first slice of a new
+        version.
+        """
         if not isinstance(stream.round, MachineRound) or stream.round.version < version:
             stream.base, stream.last = version - 1, stream.round or stream.last
             stream.round = MachineRound(stream, version)
@@ -217,7 +219,11 @@ class RelayCore(Core, Delivery):
         return (UpstreamRootLost(round_.stream.unit.key, flight.slice.number, round_.version),)
 
     def handle_unrequested_sum(self, header: Header) -> None:
-        """Open a round for an unsolicited result: a remote broadcast, or a lost relay's sum."""
+        """Start tracking a result that this relay did not request.
+
+        It is a broadcast from another machine, or a sum requested by the relay that this one
+        replaces.
+        """
         stream = self.operations.stream(header.key)
         if stream is not None and header.version > stream.base:
             self._round(stream, header.version)

@@ -47,7 +47,9 @@ class QueryRound(ToUpstream):
 
 @dataclass(slots=True)
 class RanksExhausted(ToUpstream):
-    """Notification that these local ranks have run out of data and called ``join()`` (E7)."""
+    """Notification that these local ranks have run out of data and called ``join()`` (protocol
+    rule E7).
+    """
 
     ranks: tuple[int, ...]
 
@@ -72,7 +74,7 @@ class Reopened(ToUpstream):
 
 @dataclass(slots=True)
 class PlanSynced(ToUpstream):
-    """Notification that both halves of the relay have the same plan and tensor table."""
+    """Notification that a relay's worker and server sides have the same plan and tensor table."""
 
 
 @dataclass(slots=True)

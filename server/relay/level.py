@@ -133,7 +133,11 @@ class RelayLevel(Level):
         self.actions.append(RanksExhausted(tuple(absent_id(rank, shard) for rank in sorted(here))))
 
     def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool:
-        """Return whether a sum was completed since the fence, as other machines may need it."""
+        """Return whether a replacement relay must fetch a slice's last sum from a local worker.
+
+        It must if a sum was completed since the last plan-change barrier (fence), because other
+        machines may need it.
+        """
         return version > self.state.base(unit)
 
     def mark_stable(self, slot: Slot, version: int) -> None:

@@ -135,7 +135,11 @@ class ServersIO:
         return math.inf if self._servers is None else self._servers.flush(now)
 
     def describe(self, now: float) -> dict[str, Any]:
-        """Return statistics for a heartbeat, and resolve unresponsive servers' host names again."""
+        """Return the relay's link statistics and counters for a heartbeat.
+
+        Also resolve the host names of unresponsive servers again, in case their addresses have
+        changed.
+        """
         above: dict[str, Any] = {"links": {}}
         if self._servers is not None:
             self._servers.follow_addresses(now)

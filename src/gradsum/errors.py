@@ -46,7 +46,7 @@ class ConfigError(GradsumError):
 
 
 class UsageError(GradsumError):
-    """The call is not allowed at this time: before init, after shutdown, in a forked child, ..."""
+    """Raised for an invalid call, such as one before init, after shutdown or in a forked child."""
 
 
 class ProtocolError(GradsumError):

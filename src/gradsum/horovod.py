@@ -439,7 +439,9 @@ def poll(handle: Handle) -> bool:
 
 @untraced
 def synchronize(handle: Handle) -> Any:
-    """Wait for a handle's result."""
+    """Block until the asynchronous collective behind ``handle`` completes, and return its
+    result.
+    """
     return handle.wait()
 
 

@@ -35,7 +35,9 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line: time (seconds since 1970), level, who, name, text, error."""
+    """Formats each log record as a line of JSON: time (Unix seconds), level, who, name, text,
+    error.
+    """
 
     def __init__(self, prefix: str) -> None:
         super().__init__()

@@ -78,7 +78,9 @@ class HostedJob:
 
     @property
     def deadline(self) -> float:
-        """The time of the job's next Tick, or infinity if none is scheduled."""
+        """The time at which the job's timeouts must next be checked, or infinity if none is
+        pending.
+        """
         due = None if self.over else self.core.next_deadline()
         return math.inf if due is None else max(due, self.backoff_until)
 
@@ -95,7 +97,7 @@ class HostedJob:
         return {server.hello.launcher for server in self.core.members.servers.values()} - {""}
 
     def server_peers(self) -> Iterator[bytes]:
-        """Yield the routing IDs of the job's servers and relays."""
+        """Yield the ZeroMQ routing IDs of the job's servers and relays."""
         yield from [peer for peer, role in self.peers.items() if role != WORKER]
 
 
@@ -103,7 +105,7 @@ class JobFactory(NamedTuple):
     """Creates and resumes the jobs of a multi-job service.
 
     Attributes:
-        name: The service's ID (E9).
+        name: The service's ID (protocol rule E9).
         holder: Describes this process to others that try to lock the same journals.
         configure: Returns the configuration for a world size.
         evicted: Counts lost members over all jobs, including finished ones.

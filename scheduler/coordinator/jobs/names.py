@@ -45,7 +45,7 @@ def resolve_name(hello: Hello, jobs: Mapping[str, HostedJob]) -> str | None:
 
 
 def _is_ambiguous(hello: Hello, jobs: Mapping[str, HostedJob]) -> bool:
-    """Return whether a fallback name without a run ID may mean several jobs."""
+    """Return whether a process without an explicit job name or run ID could match several jobs."""
     if hello.role != WORKER:  # a relay without a launcher serves whichever job has the name
         return hello.job == DEFAULT_JOB and bool(hello.launcher)
     others = (s for s in jobs.values() if not s.over and s.job == hello.job + make_suffix(s.run))

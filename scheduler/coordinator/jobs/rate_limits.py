@@ -14,7 +14,7 @@ SWEEP_THRESHOLD: Final = 1024  # tracked connections above which idle ones are d
 
 
 class ConnectionLimits:
-    """A token bucket for each routing ID."""
+    """Rate-limits incoming messages with one token bucket per connection."""
 
     def __init__(self) -> None:
         self._full: dict[bytes, float] = {}  # when the bucket will be full again

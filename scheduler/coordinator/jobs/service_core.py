@@ -68,8 +68,8 @@ REFUSAL_DELAY: Final = 0.9
 class ServiceCore:
     """Routes events to the cores of concurrent jobs and assigns servers to them.
 
-    ``name`` is the coordinator's ID (E9), ``begin`` creates a job from its name and world size, and
-    ``slots`` are the jobs resumed from journals.
+    ``name`` is the coordinator's ID (protocol rule E9), ``begin`` creates a job from its name and
+    world size, and ``slots`` are the jobs resumed from journals.
     """
 
     def __init__(
@@ -98,13 +98,13 @@ class ServiceCore:
         return JobPhase.RUNNING if self.active else JobPhase.IDLE
 
     def who(self, peer: bytes) -> str:
-        """Return "job: member" for this routing ID, or "" for an unknown process."""
+        """Return "job: member" for this ZeroMQ routing ID, or "" for an unknown process."""
         hosted = self._owners.get(peer)
         name = hosted.core.who(peer) if hosted else ""
         return f"{hosted.job}: {name}" if hosted and name else ""
 
     def next_deadline(self) -> float | None:
-        """Return when the next Tick is due, or None if none is scheduled."""
+        """Return the time at which timeouts must next be checked, or None if none is pending."""
         due = min((hosted.deadline for hosted in self.active), default=math.inf)
         return None if due == math.inf else due
 
@@ -223,7 +223,10 @@ class ServiceCore:
             yield from self._join(hosted, peer, hello, now)
 
     def _find_job(self, hello: Hello) -> HostedJob | None:
-        """Return the job that a Hello names. A finished job matches only its restarted workers."""
+        """Return the job that a registering process asks for.
+
+        A finished job is returned only for its own restarted workers.
+        """
         hosted = self._jobs.get(hello.job)
         if hosted is not None and hosted.over and not is_late_restart(hosted.core.members, hello):
             return None
@@ -247,7 +250,9 @@ class ServiceCore:
     def _join(
         self, hosted: HostedJob | None, peer: bytes, hello: Hello, now: float
     ) -> Iterator[Action]:
-        """Forward a Hello to its job's core, creating the job first if ``hosted`` is None."""
+        """Forward a registration request (Hello) to its job's core, creating the job first if
+        ``hosted`` is None.
+        """
         if hosted is None:
             try:
                 hosted = self._begin(hello.job, self.terms.size(hello), now)
@@ -275,10 +280,10 @@ class ServiceCore:
         yield from self._step_job(hosted, Received(peer, self._scope_hello(hosted, hello)), now)
 
     def _scope_hello(self, hosted: HostedJob, hello: Hello) -> Hello:
-        """Return a Hello adjusted for one job of the service.
+        """Adapt a process's registration request for one job of a multi-job service.
 
-        A server's memory is divided by the job limit, and a probe connection that could belong to
-        another job is removed.
+        The reported memory is divided by the maximum number of jobs, which share it. The ID of the
+        liveness probe connection is cleared if it could belong to another job.
         """
         taken = any(hello.pulse in other.pulses for other in self.active if other is not hosted)
         pulse = b"" if taken or not hello.pulse.startswith(PULSE_PREFIX) else hello.pulse

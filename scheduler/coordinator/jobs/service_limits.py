@@ -23,7 +23,9 @@ class ServiceLimits(NamedTuple):
     elastic: bool = False
 
     def size(self, hello: Hello) -> int:
-        """Return the world size of the job that this Hello starts, or 0 if it is unknown."""
+        """Return the world size of the job that this registration request (Hello) starts, or 0
+        if it is unknown.
+        """
         return self.workers if hello.world is None else hello.world
 
     def refusal(self, hello: Hello) -> Refusal | None:

@@ -22,7 +22,9 @@ HELLO_TIMEOUT: Final = 4.0  # seconds since its last Hello for which a server co
 
 @dataclass(slots=True)
 class WaitingProcess:
-    """A process waiting for a job, with the times of its first and latest Hello."""
+    """A process waiting for a job, with the times of its first and latest registration request
+    (Hello).
+    """
 
     hello: Hello
     since: float
@@ -30,7 +32,7 @@ class WaitingProcess:
 
 
 class WaitingRoom:
-    """The processes waiting for a job, by routing ID and in order of arrival."""
+    """The processes waiting for a job, by ZeroMQ routing ID and in order of arrival."""
 
     def __init__(self) -> None:
         self.entries: dict[bytes, WaitingProcess] = {}
@@ -50,7 +52,10 @@ class WaitingRoom:
         self.entries.pop(peer, None)
 
     def server(self, agents: Container[str], now: float) -> tuple[bytes, Hello] | None:
-        """Return the longest-waiting live server that none of ``agents`` started, or None."""
+        """Return the live server that has waited longest for a job, or None.
+
+        Servers started by one of ``agents`` (``gradsum server --jobs`` supervisors) are skipped.
+        """
         for peer, entry in self.entries.items():
             hello = entry.hello
             if (

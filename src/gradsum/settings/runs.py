@@ -29,7 +29,10 @@ class Run(NamedTuple):
 
 
 def find_run(env: Mapping[str, str], world_size: int | None) -> Run:
-    """Return the run of a process whose job has ``world_size`` workers."""
+    """Identify this launch of the job from the environment variables that its launcher set.
+
+    The result is empty unless that launcher started all ``world_size`` workers.
+    """
     size = "" if world_size is None else str(world_size)
     # ROLE_WORLD_SIZE is the launcher's count even if a script has overwritten WORLD_SIZE.
     started = env.get("ROLE_WORLD_SIZE")
@@ -68,5 +71,5 @@ def is_unnamed(job: str, origin: str, env: Mapping[str, str]) -> bool:
 
 
 def make_id(*parts: object) -> str:
-    """Hash the values that identify a run."""
+    """Return an ID for one launch of a job by hashing the values that identify it."""
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:32]

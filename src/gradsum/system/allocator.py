@@ -35,7 +35,10 @@ def keep_freed_memory() -> bool:
 
 
 def raise_dynamic_thresholds() -> None:
-    """Free one large untouched block, after which glibc reuses smaller ones and keeps up to twice
-    its size (mallopt(3)). Freeing any tensor of that size has the same effect, and thresholds that
-    the program has set stay as they are."""
+    """Make glibc reuse large freed blocks instead of returning them to the operating system.
+
+    This frees one large untouched block, after which glibc reuses smaller ones and keeps up to
+    twice its size (mallopt(3)). Freeing any tensor of that size has the same effect, and thresholds
+    that the program has set are unchanged.
+    """
     np.empty(_MMAP_ABOVE - (64 << 10), np.uint8)

@@ -25,14 +25,18 @@ def allowed() -> int:
 
 
 def data_connections(workers: int) -> int:
-    """Return how many data connections a server can grant each worker. It leaves half of the files
-    for connections that are being replaced."""
+    """Return how many data connections per worker fit within a server's open-file limit.
+
+    Half of the file descriptors are reserved for connections that are being replaced.
+    """
     return max((allowed() - OTHERS) // (2 * workers) - 1, 1)
 
 
 def reserve(connections: int) -> None:
-    """Raise the soft open-file limit if these connections, at four descriptors each, need over
-    half."""
+    """Increase the soft open-file limit to the hard limit if ``connections`` would use over half.
+
+    Each connection is counted as four file descriptors.
+    """
     if 8 * connections > resource.getrlimit(resource.RLIMIT_NOFILE)[0]:
         raise_soft_limit()
 

@@ -25,8 +25,10 @@ def typed(text: str | os.PathLike[str]) -> Path:
 
 
 def absolute(text: str | os.PathLike[str], typed_in: Path | None = START) -> Path:
-    """Resolve a path against the working directory, or against ``typed_in`` if it exists only
-    there."""
+    """Return an absolute path, resolved against the current working directory.
+
+    If the file exists only under ``typed_in``, by default the startup directory, use that instead.
+    """
     path, current = typed(text), _current()
     places = [folder / path for folder in (current, typed_in) if folder is not None]
     return next((place for place in places if os.path.lexists(place)), (places or [path])[0])

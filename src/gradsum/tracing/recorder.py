@@ -57,7 +57,11 @@ class FlightRecorder:
     """A ring buffer of a process's recent events that can be dumped to a file for debugging."""
 
     def __init__(self, role: str, folder: str | None) -> None:
-        """Raise ConfigError if a directory is given and cannot be written."""
+        """Create an empty flight recorder that dumps to ``folder``, or to the default directory if
+        None.
+
+        Raise ConfigError if ``folder`` is given and is not writable.
+        """
         self.role = role
         self._folder = None if folder is None else Path(folder)
         self._events: deque[tuple[Any, ...]] = deque(maxlen=EVENTS)
@@ -92,8 +96,10 @@ class FlightRecorder:
         return reason
 
     def stalled(self, since: float, now: float) -> bool:
-        """Return whether to write a record for a stall that began at ``since``: once each,
-        rate-limited."""
+        """Return whether to write a flight record for the stall that began at time ``since``.
+
+        Each stall is recorded at most once, and records are rate-limited.
+        """
         return self._mark_if_due(self._stall < since and now - self._stall >= STALL_INTERVAL, now)
 
     def told(self, now: float) -> bool:
@@ -212,7 +218,7 @@ def _replace(path: Path, lines: list[str]) -> None:
 
 
 def _delete_oldest(folder: Path) -> None:
-    """Delete the oldest files; another process may be doing the same."""
+    """Delete the oldest flight record files, tolerating concurrent deletion by other processes."""
     ages: list[tuple[float, Path]] = []
     for path in folder.iterdir():
         with suppress(FileNotFoundError):

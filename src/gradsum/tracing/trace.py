@@ -98,8 +98,10 @@ def arrow(run: str, incarnation: int, args: SliceArgs, rank: int, direction: str
 
 
 def clock_name() -> str:
-    """Return an ID that two processes share if they have one monotonic clock: boot and time
-    namespace."""
+    """Return an ID of this process's monotonic clock, from the boot ID and the time namespace.
+
+    Timestamps of processes with the same ID can be compared directly.
+    """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
@@ -111,10 +113,16 @@ def clock_name() -> str:
 
 
 class Trace:
-    """The spans of one process. ``number``: its rank or server number, once that is known."""
+    """Collects one process's timed spans and writes them as a Chrome trace.
+
+    ``number`` is the process's rank or server index, once that is known.
+    """
 
     def __init__(self, folder: Path, role: str, first: int = FIRST, newest: int = NEWEST) -> None:
-        """Raise ConfigError if the directory cannot be written."""
+        """Create an empty trace that keeps the ``first`` earliest and the ``newest`` latest spans.
+
+        Raise ConfigError if the output directory ``folder`` is not writable.
+        """
         self.role = role
         self.number: int | None = None
         self._folder = folder
@@ -133,7 +141,7 @@ class Trace:
 
     @property
     def dropped(self) -> int:
-        """Number of spans that were recorded and dropped."""
+        """The number of trace spans that were discarded because the buffer was full."""
         return self._total - len(self._first) - len(self._newest)
 
     def add(self, span: Span) -> None:
