@@ -1,0 +1,139 @@
+"""Records which ranks hold each tensor of a model that is split over the ranks.
+
+A record is stored on the module, not on the tensor, because ``to_empty``, ``deepcopy`` and
+``load_state_dict(assign=True)`` replace the tensor objects. A tensor without a record is held by
+all ranks.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Hashable, Iterable
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from gradsum.errors import UsageError
+
+_ATTRIBUTE: Final = "_gradsum_holders"
+
+
+class Holders(NamedTuple):
+    """The place of a parameter or buffer in the unsplit model.
+
+    Attributes:
+        name: its key in the state dict of the unsplit model.
+        ranks: the ranks that hold this tensor, or these rows of it. On any other rank, the tensor
+            is a placeholder.
+        scale: the final gradient is ``scale`` times the sum of the holders' local gradients.
+        rows: start, stop and total size along dimension 0, if the tensor is a slice.
+    """
+
+    name: str
+    ranks: tuple[int, ...]
+    scale: float
+    rows: tuple[int, int, int] | None = None
+
+    @property
+    def label(self) -> str:
+        """The name and the rows, such as ``experts.weight[4:8]``."""
+        return f"{self.name}[{self.rows[0]}:{self.rows[1]}]" if self.rows else self.name
+
+
+class _Record:
+    """Follows one attribute of a module. It refers to the module's dict of parameters or buffers,
+    since a reference to the module would be a cycle that delays freeing its memory."""
+
+    def __init__(self, tensors: dict[str, Any], attribute: str, holders: Holders) -> None:
+        self._tensors, self._attribute, self.holders = tensors, attribute, holders
+        self._latest: weakref.ref[torch.Tensor] | None = None
+        self.get_tensor()
+        with _lock:
+            _records.add(self)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Record, (self._tensors, self._attribute, self.holders)
+
+    def get_tensor(self) -> torch.Tensor | None:
+        tensor: torch.Tensor | None = self._tensors.get(self._attribute)
+        if tensor is None:  # pruning and parametrizations move it to another attribute
+            return None if self._latest is None else self._latest()
+        self._latest = weakref.ref(tensor)
+        return tensor
+
+
+_lock: Final = threading.RLock()
+_records: Final[weakref.WeakSet[_Record]] = weakref.WeakSet()
+_cache: Final[weakref.WeakValueDictionary[Hashable, _Record]] = weakref.WeakValueDictionary()
+
+
+def set_holders(module: torch.nn.Module, attribute: str, holders: Holders | None) -> None:
+    """Record the holders of a parameter or buffer of ``module``. None means all ranks."""
+    tensors = module._parameters if attribute in module._parameters else module._buffers
+    records = vars(module).setdefault(_ATTRIBUTE, {})
+    if holders is None:
+        records.pop(attribute, None)
+    elif attribute not in tensors:
+        raise UsageError(f"{type(module).__name__} has no parameter or buffer {attribute!r}")
+    else:
+        ranks = tuple(sorted(set(holders.ranks)))
+        records[attribute] = _Record(tensors, attribute, holders._replace(ranks=ranks))
+
+
+def get_holders(tensor: torch.Tensor) -> Holders | None:
+    """Return the record of a parameter, a buffer or a detached alias of one, if it has any."""
+    return find_holders([tensor])[0]
+
+
+def find_holders(tensors: Iterable[torch.Tensor]) -> list[Holders | None]:
+    """Return ``get_holders`` of each tensor, with at most one pass over all records."""
+    if not _records:
+        return [None for _ in tensors]
+    tensors = list(tensors)
+    with _lock:
+        found = [_look_up(tensor) for tensor in tensors]
+        if all(found):
+            return found
+        _cache.clear()
+        aliases = not all(isinstance(tensor, torch.nn.Parameter) for tensor in tensors)
+        for record in _records:
+            if (held := record.get_tensor()) is not None:
+                _cache[id(held)] = record
+                if aliases:
+                    _cache[_identify_memory(held)] = record
+        return [known or _look_up(tensor) for known, tensor in zip(found, tensors, strict=True)]
+
+
+def any_split() -> bool:
+    """Return whether any tensor of this process has a record."""
+    return bool(_records)
+
+
+def refuse_split(tensors: Iterable[torch.Tensor], feature: str, hint: str) -> None:
+    """Raise ``UsageError`` if any of ``tensors`` has a record."""
+    if _records and (holders := next(filter(None, find_holders(tensors)), None)):
+        raise UsageError(
+            f"{feature} does not support a model that is split over the ranks: "
+            f"{holders.label!r} is held by ranks {list(holders.ranks)}",
+            tensor=holders.name,
+            hint=hint,
+        )
+
+
+def _look_up(tensor: torch.Tensor) -> Holders | None:
+    """Return the cached record of ``tensor``, unless it is out of date."""
+    identify = id if isinstance(tensor, torch.nn.Parameter) else _identify_memory
+    key = identify(tensor)
+    record = _cache.get(key)
+    if record is None or (held := record.get_tensor()) is None or identify(held) != key:
+        return None
+    return record.holders
+
+
+def _identify_memory(tensor: torch.Tensor) -> Hashable:
+    """Return a key that a tensor shares with its aliases, even if it is empty or on ``meta``."""
+    try:
+        return tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.shape
+    except (RuntimeError, ValueError):  # sparse and lazy tensors have no storage
+        return id(tensor)
