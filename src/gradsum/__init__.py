@@ -74,7 +74,7 @@ _DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     "GradsumError": "gradsum.errors",
     "Policy": "gradsum.scheduler.plan.policy",
 }
-_MODULES: Final = ("horovod", "torch")
+_MODULES: Final = ("horovod", "moe", "torch")
 
 
 def __getattr__(name: str) -> Any:

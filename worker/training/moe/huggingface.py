@@ -1,0 +1,96 @@
+"""The load-balancing loss of Hugging Face models, computed over the batches of all ranks.
+
+Each modeling file has its own ``load_balancing_loss_func``, which all instances of its models
+share. A sharded model marks its router logits, and a wrapper of that function computes the global
+loss for marked logits only.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.training.moe.placement import Sharding
+
+_FUNCTION = "load_balancing_loss_func"
+_ARGUMENTS = ["gate_logits", "num_experts", "top_k", "attention_mask"]
+
+
+class _RouterLogits(tuple[Tensor, ...]):
+    """The router logits of a sharded model."""
+
+    sharding: Sharding | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, (tuple(self),)
+
+
+def use_global_balance_loss(model: nn.Module, sharding: Sharding) -> None:
+    """Make the Hugging Face models within ``model`` balance the load of the global batch."""
+    for module in model.modules():
+        if not hasattr(type(module), "base_model_prefix"):  # not a PreTrainedModel
+            continue
+        module.register_forward_hook(functools.partial(_mark_logits, sharding))
+        for cls in type(module).__mro__:
+            source = sys.modules.get(cls.__module__)
+            original = getattr(source, _FUNCTION, None)
+            if original is None or hasattr(original, "supports_sharding"):
+                continue
+            if list(inspect.signature(original).parameters) == _ARGUMENTS:
+                setattr(source, _FUNCTION, _wrap_loss(original))
+            else:
+                warnings.warn(
+                    f"{cls.__module__}.{_FUNCTION} has an unknown signature, so the balance loss "
+                    "covers each rank's own tokens instead of the global batch",
+                    stacklevel=4,
+                )
+
+
+@untraced
+def _mark_logits(sharding: Sharding, module: nn.Module, args: Any, output: Any) -> None:
+    if isinstance(getattr(output, "router_logits", None), tuple):
+        output.router_logits = _RouterLogits(output.router_logits)
+        output.router_logits.sharding = sharding
+
+
+def _wrap_loss(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def balance_loss(gate_logits: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(gate_logits, _RouterLogits) and gate_logits.sharding:
+            return _compute_loss(gate_logits.sharding, gate_logits, *args, **kwargs)
+        return original(gate_logits, *args, **kwargs)
+
+    vars(balance_loss)["supports_sharding"] = True
+    return balance_loss
+
+
+@untraced
+def _compute_loss(
+    sharding: Sharding,
+    gate_logits: tuple[Tensor, ...],
+    num_experts: int,
+    top_k: int = 2,
+    attention_mask: Tensor | None = None,
+) -> Tensor:
+    """Return the global loss. The mean of its gradients over the ranks is the global gradient."""
+    counts, scores = (gate_logits[0].new_zeros(num_experts, dtype=torch.float32) for _ in range(2))
+    for logits in gate_logits:
+        probabilities = logits.to(counts.device).softmax(-1)
+        mask = counts.new_ones(len(logits)) if attention_mask is None else attention_mask
+        mask = mask.reshape(-1, 1).to(counts)
+        selected = probabilities.topk(top_k).indices
+        counts.scatter_add_(0, selected.flatten(), mask.expand_as(selected).flatten())
+        scores = scores + (probabilities.float() * mask).sum(0)
+    totals = torch.stack([counts, scores.detach()])
+    sharding.world.all_reduce(totals, "the balance loss")
+    rows = totals[0].sum() / top_k
+    scores = totals[1] + (scores - scores.detach()) * sharding.world.size
+    return (totals[0] / rows * (scores / rows)).sum() * num_experts
