@@ -20,7 +20,7 @@ from gradsum.integers import require_int
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange import open_exchange
 from gradsum.worker.tensors.dynamo import untraced
-from gradsum.worker.tensors.holders import Holders, get_holders, set_holders
+from gradsum.worker.tensors.holders import Holders, refuse_split, set_holders
 from gradsum.worker.training.moe.dispatch import run_experts
 from gradsum.worker.training.moe.experts import ExpertList
 from gradsum.worker.training.moe.huggingface import use_global_balance_loss
@@ -137,6 +137,7 @@ def _find_experts(model: nn.Module) -> dict[str, Any]:
 
 def _check_layers(model: nn.Module, layers: dict[str, Any]) -> None:
     """Raise an error if any layer cannot be split by expert."""
+    refuse_split(model.parameters(), "shard()", "use one kind of model parallelism at a time")
     uses = Counter(id(tensor) for _, tensor in _named_tensors(model))
     for name, experts in layers.items():
         count, stacked = experts.num_experts, not isinstance(experts, ExpertList)
@@ -147,8 +148,6 @@ def _check_layers(model: nn.Module, layers: dict[str, Any]) -> None:
         for path, tensor in _named_tensors(experts):
             if type(tensor) not in (Tensor, nn.Parameter):
                 problem = f"it is a {type(tensor).__name__}"
-            elif get_holders(tensor):
-                problem = "it is already assigned to ranks"
             elif uses[id(tensor)] > 1:
                 problem = "it is tied to another tensor"
             elif stacked and (tensor.shape[:1] != (count,) or _is_listed(path)):
