@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
+from gradsum.proto.expert_counts import EXPERTS, sum_counts
 from gradsum.proto.http.request import PAGE, Answer
 from gradsum.proto.http.server import HttpServer, Route
 from gradsum.scheduler.coordinator.core import CoordinatorCore
@@ -133,6 +134,15 @@ class CoordinatorMonitoring:
         return answers.alive()
 
 
+def _take_snapshot(core: CoordinatorCore, detailed: int) -> dict[str, Any]:
+    """Return a job's status with its expert counts, which are too large for a status reply."""
+    snapshot, workers = core.status(detailed), core.members.workers.values()
+    # After a coordinator restart, a partial sum would look like a counter reset.
+    if all(worker.experts.complete for worker in workers if worker.present):
+        snapshot[EXPERTS] = sum_counts([worker.experts for worker in workers])
+    return snapshot
+
+
 class JobView:
     """Status reporting for a single-job coordinator, with the interface of ServiceView."""
 
@@ -150,7 +160,7 @@ class JobView:
 
     def snapshots(self, detailed: int) -> list[dict[str, Any]]:
         """Return the status of each job, for metrics."""
-        return [self._core.status(detailed)]
+        return [_take_snapshot(self._core, detailed)]
 
     def headline(self) -> str:
         """Return a one-line summary of the job and of any members it is waiting for."""
@@ -180,7 +190,7 @@ class ServiceView:
     def snapshots(self, detailed: int) -> list[dict[str, Any]]:
         """Return the status of each job, for metrics."""
         whole = self._service.status()
-        found = [hosted.core.status(detailed) for hosted in self._service.active] or [whole]
+        found = [_take_snapshot(core, detailed) for core in self.cores] or [whole]
         for snapshot in found[1:]:
             del snapshot["evicted"]  # this counter is shared by all jobs
         found[0] |= {"turned_away": whole["turned_away"]}

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Hello
+from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
 from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 
 WORKER: Final = "worker"
@@ -61,12 +62,14 @@ class Member:
     idle: float = 0.0
     step_time: float = 0.0  # s, mean of the steps between its last heartbeats; 0 while unknown
     info: dict[str, Any] = field(default_factory=dict)
+    experts: ExpertCounts = field(default_factory=ExpertCounts, compare=False, repr=False)
 
     def beat(self, message: Heartbeat) -> None:
         """Store a heartbeat's counters and update the member's step time."""
         self.step, self.epoch, self.table = message.step, message.epoch, message.table
         before = self.pace
-        self.idle, self.info = message.idle, message.info
+        self.idle, self.info = message.idle, dict(message.info)
+        self.experts.add_report(self.info.pop(EXPERTS, None))
         now = self.pace
         if before is not None and now is not None and now[0] > before[0] and now[1] > before[1]:
             self.step_time = (now[1] - before[1]) / (now[0] - before[0])

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
 
@@ -267,8 +268,30 @@ MISSING: Final = Metric(
     lambda member: (member.get("info") or {}).get("missing_steps"),
     WORKER,
 )
+EXPERT_TOKENS: Final = Metric(
+    "gradsum_expert_tokens_total",
+    "counter",
+    "Tokens processed by each expert, by layer and expert.",
+    lambda layer: layer["tokens"],
+)
+EXPERT_DROPS: Final = Metric(
+    "gradsum_expert_dropped_tokens_total",
+    "counter",
+    "Token assignments dropped because an expert was at capacity, by layer.",
+    lambda layer: layer["dropped"],
+)
 
-ALL: Final = (STATE, EPOCH, EVICTIONS, REFUSED, *METRICS, AWAITED, MISSING)
+ALL: Final = (
+    STATE,
+    EPOCH,
+    EVICTIONS,
+    REFUSED,
+    *METRICS,
+    AWAITED,
+    MISSING,
+    EXPERT_TOKENS,
+    EXPERT_DROPS,
+)
 
 
 def families(snapshot: Snapshot) -> Iterator[Family]:
@@ -302,6 +325,19 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
             for sample in _histogram(labels, MISSING.read(m))
         ],
     )
+    yield from _expert_families(job, snapshot.get(EXPERTS, {}))
+
+
+def _expert_families(job: Mapping[str, str], layers: Snapshot) -> Iterator[Family]:
+    """Yield the token counts of mixture-of-experts layers."""
+    labeled = [({**job, "layer": name}, layer) for name, layer in layers.items()]
+    tokens = [
+        ({**labels, "expert": str(expert)}, count)
+        for labels, layer in labeled
+        for expert, count in enumerate(EXPERT_TOKENS.read(layer))
+    ]
+    yield _family(EXPERT_TOKENS, tokens)
+    yield _family(EXPERT_DROPS, [(labels, EXPERT_DROPS.read(layer)) for labels, layer in labeled])
 
 
 def _family(metric: Metric, found: Iterable[tuple[Mapping[str, str], Any]]) -> Family:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.deploy
 
 PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 NAME = 'a "quoted" job'
-EMPTY = ("missing_steps", "awaited_rounds")  # only jobs that are stalled or asynchronous have them
+EMPTY = ("missing_steps", "awaited_rounds", "expert_")  # only in asynchronous, stalled or MoE jobs
 
 
 @pytest.fixture(scope="module")

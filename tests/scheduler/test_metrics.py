@@ -13,7 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Leave
-from gradsum.scheduler.coordinator.monitoring import ServiceView
+from gradsum.proto.expert_counts import MAX_EXPERTS, MAX_LAYERS, ExpertReporter
+from gradsum.scheduler.coordinator.monitoring import JobView, ServiceView
 from gradsum.scheduler.members.member import MAX_INFO, ROLES
 from gradsum.scheduler.monitoring import answers, metrics
 from gradsum.scheduler.monitoring.exposition import Family, Sample, render
@@ -113,6 +114,37 @@ def test_missing_steps_are_a_histogram(cast: Cast) -> None:
     assert found["gradsum_missing_steps_sum", *worker] == 6
 
 
+def test_expert_counts_of_a_large_model_are_summed_once_all_layers_have_arrived(cast):
+    view = JobView(cast.core)
+    for rank in (0, 1):
+        tokens = [10**10 * rank + expert for expert in range(256)]
+        layers = {f"mlp{n}": {"tokens": tokens, "dropped": n + rank} for n in range(9)}
+        layers["too wide"] = {"tokens": [1] * (MAX_EXPERTS + 1), "dropped": 0}
+        reporter = ExpertReporter()
+        for complete in (False, True, True):
+            beat(cast, b"w%d" % rank, WORKER | {"experts": reporter.build_report(layers)})
+            assert ("experts" in view.snapshots(1000)[0]) == complete
+    found, layer = scrape(*view.snapshots(1000)), ("job_name=job", "layer=mlp8")
+    assert sum(key[0] == "gradsum_expert_tokens_total" for key in found) == 9 * 256
+    assert found["gradsum_expert_tokens_total", *layer, "expert=255"] == 10**10 + 510
+    assert found["gradsum_expert_dropped_tokens_total", *layer] == 17
+    assert cast.core.status()["members"][0]["info"] == WORKER
+
+
+@pytest.mark.parametrize("row", [None, (), (1, "2"), (1, -2), (1, (2,)), (1, 2, 3), (1,) * 3000])
+def test_malformed_expert_counts_are_ignored(cast, row):
+    beat(cast, b"w0", {"experts": (1, {"mlp": (1, 2)})})
+    beat(cast, b"w1", {"experts": (1, {"mlp": row})})
+    beat(cast, b"w1", {"experts": row})
+    (snapshot,) = JobView(cast.core).snapshots(1000)
+    assert snapshot["experts"] == {"mlp": {"tokens": [2], "dropped": 1}}
+
+
+def test_the_number_of_expert_layers_is_bounded(cast):
+    beat(cast, b"w0", {"experts": (1, {str(n): (0, 1) for n in range(2 * MAX_LAYERS)})})
+    assert len(JobView(cast.core).snapshots(1000)[0]["experts"]) == MAX_LAYERS
+
+
 def test_a_member_has_no_counters_before_its_first_heartbeat() -> None:
     """A 0 after a restart of the coordinator would look like one of the member, and then all that
     it has counted would seem to be new."""
@@ -210,7 +242,8 @@ def queries() -> Iterator[str]:
 
 def test_the_dashboard_asks_for_metrics_and_labels_that_exist(cast: Cast) -> None:
     labels: dict[str, set[str]] = {}
-    for name, *pairs in scrape(cast.core.status()):
+    beat(cast, b"w0", WORKER | {"experts": (1, {"mlp": (0, 1, 2)})})
+    for name, *pairs in scrape(*JobView(cast.core).snapshots(1000)):
         labels.setdefault(name, set()).update(pair.partition("=")[0] for pair in pairs)
     asked = list(queries())
     assert len(asked) > 20

@@ -13,6 +13,7 @@ from typing import Final
 
 from gradsum.errors import GradsumError
 from gradsum.proto import control, plans
+from gradsum.proto.expert_counts import EXPERTS, ExpertReporter
 from gradsum.proto.plans import Fence, FenceAck
 from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.repeated_warning import Reminder
@@ -55,6 +56,7 @@ class CoordinatorHandler:
         self._fence_progress = FenceProgress()
         self._started_at = time.monotonic()
         self._reminder = Reminder()
+        self._expert_reporter = ExpertReporter()
 
     @property
     def at_fence(self) -> bool:
@@ -71,6 +73,8 @@ class CoordinatorHandler:
             job, core = self._job, self._server_io.core
             table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
             info = self._server_io.describe(now) | job.step_gate.describe() | job.notes
+            if EXPERTS in info:
+                info[EXPERTS] = self._expert_reporter.build_report(info[EXPERTS])
             info |= {
                 "load": machine_limits.load(),
                 "memory": machine_limits.resident(),
