@@ -32,6 +32,14 @@ class Roster(NamedTuple):
     joined: tuple[int, ...]
 
 
+class Wait(NamedTuple):
+    """A blocked call: its name in errors, the ranks it depends on, and what it needs from them."""
+
+    what: str
+    ranks: tuple[int, ...]
+    need: tuple[Any, ...]
+
+
 class Handle(Protocol):
     """A handle to an asynchronous sum or broadcast of one tensor."""
 
@@ -236,6 +244,12 @@ class Session(Protocol):
         """Mark this rank's data as exhausted (protocol rule E7), wait for all ranks to do so, and
         return the last one.
         """
+
+    def find_wait(self, threads: Sequence[int]) -> Wait | None:
+        """Return the sum, broadcast, gather or join in which one of these threads is blocked."""
+
+    def owes(self, need: tuple[Any, ...]) -> bool:
+        """Return whether this rank has yet to make the call that another rank's Wait needs."""
 
     def next_group(self, kind: str = "opt") -> str:
         """Return a name for the next optimizer or model of this kind, in creation order."""

@@ -110,6 +110,8 @@ class NaiveCluster:
                 with self.changed:
                     self.failure = self.failure or error
                     self.changed.notify_all()
+            if client.exchange is not None:
+                client.exchange.close()
 
         threads = [
             threading.Thread(target=rank_main, args=(Client(NaiveSession(self, rank)),))
@@ -339,6 +341,12 @@ class NaiveSession:
             cluster.changed.notify_all()
         cluster.await_(lambda: len(cluster.joined) == cluster.size, "join")
         return cluster.joined[-1]
+
+    def find_wait(self, threads):
+        return None
+
+    def owes(self, need):
+        return False
 
     def next_group(self, kind: str = "opt") -> str:
         self._groups += 1

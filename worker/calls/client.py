@@ -47,6 +47,8 @@ class Client:
         self.pools: dict[str, Any] = {}  # the MemoryReservation of each pool of names
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
+        self.exchange: Any = None
+        """The Exchange, once ``open_exchange`` has been called."""
         self.closing: weakref.WeakSet[Any] = weakref.WeakSet()
         """Objects to ``close`` before this process leaves the job, or to ``abort`` if it failed."""
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()

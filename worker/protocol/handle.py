@@ -62,11 +62,12 @@ class Future:
 class WaitTimer:
     """Accumulates the seconds that training threads spend waiting for sums."""
 
-    __slots__ = ("clock", "seconds")
+    __slots__ = ("blocked", "clock", "seconds")
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.clock = clock
         self.seconds = 0.0
+        self.blocked: dict[int, Op | None] = {}  # what each thread is waiting for
 
 
 NULL_TIMER: Final = WaitTimer()
@@ -183,8 +184,12 @@ class Handle:
         limit = self._timeout if timeout is None else timeout
         if not self._done:
             waited = self._waited
-            since = waited.clock()
-            ended = self._open.acquire(timeout=min(limit, threading.TIMEOUT_MAX))
+            since, thread = waited.clock(), threading.get_ident()
+            waited.blocked[thread] = self.op
+            try:
+                ended = self._open.acquire(timeout=min(limit, threading.TIMEOUT_MAX))
+            finally:
+                waited.blocked[thread] = None
             waited.seconds += waited.clock() - since
             if not ended:
                 raise self._timeout_error(limit)

@@ -224,6 +224,13 @@ class LocalSession:
         self.check()
         return 0
 
+    def find_wait(self, threads: Sequence[int]) -> None:
+        """Return None, since there is no other rank to wait for."""
+
+    def owes(self, need: tuple[Any, ...]) -> bool:
+        """Return False, since no other rank waits."""
+        return False
+
     def next_group(self, kind: str = "opt") -> str:
         """Return a name for the next optimizer or model: "opt0", "opt1" and so on."""
         self._groups += 1

@@ -29,7 +29,7 @@ from gradsum.scheduler.plan.policy import SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
-from gradsum.worker.interfaces import Roster
+from gradsum.worker.interfaces import Roster, Wait
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline, make_handle
@@ -39,6 +39,7 @@ from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
 from gradsum.worker.session.run_id import resolve_run_id
+from gradsum.worker.session.waits import Waits, describe_wait
 
 log = logging.getLogger("gradsum.worker")
 
@@ -111,6 +112,7 @@ class Session:
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
+        self._waits = Waits()
         self._speed = PushSpeed()
 
     @classmethod
@@ -257,6 +259,24 @@ class Session:
         self.io_thread.watch(condition, future)
         self.job.wait(future, limit)
 
+    def find_wait(self, threads: Sequence[int]) -> Wait | None:
+        for thread in threads:
+            if wait := self._waits.requests.get(thread):
+                return wait
+            if (op := self.job.waited.blocked.get(thread)) is not None:
+                return describe_wait(op, self._specs[op.key][0], self.ranks)
+        return None
+
+    def owes(self, need: tuple[Any, ...]) -> bool:
+        if self.joined:
+            return False
+        match need:
+            case "gather", tag, turn:
+                return bool(self.turns.get(tag, 0) < turn)
+            case "push", keys, version:
+                return not self._waits.has_pushed(keys, version)
+        return need == ("join",)
+
     # -- the membership -----------------------------------------------------------------------
 
     @property
@@ -331,6 +351,7 @@ class Session:
                 f"tensor {spec.name!r}: {source.nbytes} bytes given, {spec.nbytes} registered",
                 tensor=spec.name,
             )
+        self._waits.pushed[key] = version
         return self._start(Op(key, spec.name, version, source, sink, priority, None, ready), spec)
 
     @property
@@ -354,6 +375,7 @@ class Session:
                     raise error.renew()
         spec, _ = self._specs[tensors[0].key]
         op = PackedOp(tensors, pushed, spec.name, version, source, sink, priority, ready)
+        self._waits.packed[op.key] = version, tensors
         return self._start(op, spec)
 
     def _start(self, op: Op, spec: TensorSpec) -> Handle:
@@ -379,7 +401,10 @@ class Session:
     def gather(self, tag: str, value: Any) -> dict[int, Any]:
         """Collect a value (msgpack types, at most 64 KiB) from every rank and return them by
         rank."""
-        return self.gather_async(tag, value)(self.settings.stall_timeout)
+        answer = self.gather_async(tag, value)
+        what = "gradsum.barrier()" if tag == "barrier" else f"the gather {tag!r}"
+        with self._waits.record(Wait(what, self.ranks, ("gather", tag, self.turns[tag]))):
+            return answer(self.settings.stall_timeout)
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         """Start a ``gather`` and return a function that takes a timeout and waits for the
@@ -492,7 +517,8 @@ class Session:
         # before any round continues without this rank
         future = self._send_request(control.Joined(0), "join")
         self.io_thread.post(lambda now: self.io_thread.server_io.feed(Join(), now))
-        found = self._wait_for_reply(future, self.settings.stall_timeout)
+        with self._waits.record(Wait("gradsum.join()", self.ranks, ("join",))):
+            found = self._wait_for_reply(future, self.settings.stall_timeout)
         return int(next(iter(found)))
 
     def next_group(self, kind: str = "opt") -> str:

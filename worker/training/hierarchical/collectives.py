@@ -9,7 +9,6 @@ groups. On GPUs all calls therefore need one order (``ordered``), and one proces
 
 from __future__ import annotations
 
-import logging
 import threading
 from datetime import timedelta
 from typing import Any
@@ -19,9 +18,8 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Store
 from torch.distributed.distributed_c10d import _get_default_store
 
+from gradsum.worker.exchange import nccl
 from gradsum.worker.training.hierarchical.ranks import MachineRanks
-
-log = logging.getLogger(__name__)
 
 _ABORT_TIMEOUT = 10.0
 """Seconds to wait for NCCL to abort."""
@@ -61,20 +59,14 @@ class Collectives:
     def _open(self, store: Store, timeout: timedelta) -> Any:
         if self.device.type != "cuda":
             return ProcessGroupGloo(store, self.local_rank, self.size, timeout)
-        options: Any = dist.ProcessGroupNCCL.Options()
-        options._timeout = timeout
-        group: Any = dist.ProcessGroupNCCL(store, self.local_rank, self.size, options)
-        group.allreduce([torch.zeros(1, device=self.device)]).wait()  # the first call connects
-        return group
+        return nccl.connect(store, self.local_rank, self.size, self.device, timeout)
 
     def close(self) -> None:
         """Shut down the NCCL process group, as NCCL requires before the process exits."""
         if self._aborting is not None:
             self.abort()
         elif self.device.type == "cuda":
-            torch.cuda.synchronize(self.device)  # other ranks need the calls that are running
-            group = self._sums  # its method had another name before torch 2.7
-            (group.shutdown if hasattr(group, "shutdown") else group._shutdown)()
+            nccl.shut_down(self._sums, self.device)
 
     def start_abort(self) -> None:
         """Abort NCCL's kernels on a background thread, since that is too slow for the I/O thread.
@@ -82,7 +74,9 @@ class Collectives:
         Otherwise they would wait for a failed rank and block every thread that synchronizes.
         """
         if self.device.type == "cuda" and self._aborting is None:
-            thread = threading.Thread(target=self._abort_group, name="gradsum-abort", daemon=True)
+            thread = threading.Thread(
+                target=nccl.abort, args=(self._sums, self.device), name="gradsum-abort", daemon=True
+            )
             thread.start()
             self._aborting = thread
 
@@ -91,14 +85,6 @@ class Collectives:
         self.start_abort()
         if self._aborting is not None:
             self._aborting.join(_ABORT_TIMEOUT)
-
-    def _abort_group(self) -> None:
-        group = self._sums  # before torch 2.6, _shutdown aborts
-        try:
-            torch.cuda.set_device(self.device)  # a new thread would use device 0
-            (group.abort if hasattr(group, "abort") else group._shutdown)()
-        except RuntimeError as error:
-            log.warning("could not abort the NCCL group of this machine: %s", error)
 
     def shard(self, flat: torch.Tensor) -> torch.Tensor:
         """Return a view of this rank's shard of a flat tensor."""

@@ -1,0 +1,141 @@
+"""The private Gloo and NCCL backends of an exchange, which are created on first use."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+from gradsum.errors import PeerLost
+from gradsum.proto.address import Address
+from gradsum.worker.exchange import nccl
+from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
+
+_INTERVAL: Final = timedelta(seconds=CHECK_INTERVAL)
+
+
+class Backends:
+    """Runs collectives that all members are known to have reached with matching arguments.
+
+    Each set of ranks meets at the store of its first member. Stores and Gloo listen on ``host``.
+    """
+
+    def __init__(self, peers: Peers, host: str) -> None:
+        self._peers = peers
+        self._host = host
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._listener = socket.create_server((host, 0), family=family, backlog=4096)
+        self.port: int = self._listener.getsockname()[1]
+        self.addresses: dict[int, Address] = {}
+        """The address of each rank's store."""
+        self._stores: dict[int, Any] = {}
+        self._open: dict[tuple[tuple[int, ...], tuple[str, ...]], tuple[Any, torch.device]] = {}
+
+    def run(
+        self,
+        ranks: tuple[int, ...],
+        gpus: tuple[str, ...],
+        device: torch.device,
+        what: str,
+        launch: Callable[[Any], Any],
+    ) -> None:
+        """Call ``launch(backend)`` and wait for its work; with NCCL, only the stream waits.
+
+        ``gpus`` identifies the GPU of each rank, and is empty for Gloo.
+        """
+        peers = self._peers
+        try:
+            if (ranks, gpus) not in self._open:
+                self._open[ranks, gpus] = self._connect(ranks, gpus, device, what), device
+            work = launch(self._open[ranks, gpus][0])
+            while not gpus and not work.is_completed():
+                try:
+                    work.wait(_INTERVAL)
+                except RuntimeError:
+                    peers.check(what, ranks)
+            work.wait()
+        except (RuntimeError, TimeoutError) as error:
+            # The backend names no rank. If one has died, the coordinator does within a lease.
+            deadline = time.monotonic() + peers.session.settings.lease
+            while time.monotonic() < deadline:
+                peers.check(what, ranks)
+                time.sleep(CHECK_INTERVAL)
+            text = f"{what} failed among ranks {list(ranks)}: {error}"
+            peers.fail(PeerLost(text, hint="check the network between these workers"))
+
+    def _connect(
+        self, ranks: tuple[int, ...], gpus: tuple[str, ...], device: torch.device, what: str
+    ) -> Any:
+        """Create a backend on another thread, because that cannot be interrupted."""
+        created: Future[Any] = Future()
+
+        def create() -> None:
+            try:
+                created.set_result(self._create(ranks, gpus, device))
+            except Exception as error:
+                created.set_exception(error)
+
+        threading.Thread(target=create, name="gradsum-connect", daemon=True).start()
+        deadline = time.monotonic() + self._peers.session.settings.stall_timeout
+        while not wait([created], CHECK_INTERVAL).done:
+            self._peers.check(what, ranks)
+            if time.monotonic() > deadline:
+                raise TimeoutError("timed out while connecting")
+        return created.result()
+
+    def _create(self, ranks: tuple[int, ...], gpus: tuple[str, ...], device: torch.device) -> Any:
+        rank, settings = self._peers.rank, self._peers.session.settings
+        timeout, first = timedelta(seconds=settings.stall_timeout), ranks[0]
+        if first not in self._stores:
+            self._stores[first] = dist.TCPStore(
+                *self.addresses[first],
+                is_master=rank == first,
+                timeout=timedelta(seconds=settings.connect_timeout),
+                wait_for_workers=False,
+                master_listen_fd=self._listener.detach() if rank == first else None,
+                use_libuv=False,  # in torch 2.4, libuv cannot adopt a socket
+            )
+        store = dist.PrefixStore(f"{ranks} {gpus}", self._stores[first])
+        if gpus:
+            torch.cuda.set_device(device)
+            return nccl.connect(store, ranks.index(rank), len(ranks), device, timeout)
+        gloo: Any = dist.ProcessGroupGloo
+        options = gloo._Options()
+        options._devices = [gloo.create_device(hostname=self._host)]
+        options._timeout, options._threads = timeout, 1
+        return gloo(store, ranks.index(rank), len(ranks), options)
+
+    def abort(self, lost: set[int] | None = None) -> None:
+        """Interrupt all backends, or those that include a ``lost`` rank."""
+        for ranks, gpus in list(self._open):
+            if lost is not None and lost.isdisjoint(ranks):
+                continue
+            backend, device = self._open[ranks, gpus]
+            if gpus:
+                with contextlib.suppress(PeerLost):  # aborted kernels leave invalid results
+                    if lost:
+                        self._peers.check("NCCL", ranks)
+                nccl.abort(backend, device)
+            else:  # Gloo has no abort, but a receive that times out closes all connections
+                for index in set(range(len(ranks))) - {backend.rank()}:
+                    with contextlib.suppress(RuntimeError):
+                        never = backend.recv([torch.empty(1, device="cpu")], index, 0)
+                        never.wait(timedelta(milliseconds=1))
+            self._open.pop((ranks, gpus), None)
+
+    def close(self) -> None:
+        """Shut down all backends and stop listening."""
+        for (_, gpus), (backend, device) in list(self._open.items()):
+            if gpus:
+                nccl.shut_down(backend, device)
+        self._open.clear()
+        self._stores.clear()
+        self._listener.close()

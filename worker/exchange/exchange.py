@@ -1,0 +1,166 @@
+"""Connects the workers of a job to each other, and owns these connections."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+from collections.abc import Iterable
+
+from gradsum.errors import GradsumError, StallTimeout, Unreachable, UsageError
+from gradsum.proto.address import Address, parse_addresses
+from gradsum.worker.calls.client import Client
+from gradsum.worker.exchange.backends import Backends
+from gradsum.worker.exchange.group import Group
+from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
+from gradsum.worker.interfaces import Session
+
+log = logging.getLogger("gradsum.worker")
+
+
+def open_exchange(client: Client) -> Exchange:
+    """Return the client's exchange.
+
+    All ranks must make the first call, and the first one after the job's membership has changed.
+    """
+    session = client.session
+    exchange: Exchange | None = client.exchange
+    if exchange is not None:
+        if not exchange.is_outdated():
+            return exchange
+        exchange.close()
+    elif session.settings.keys and session.size > 1 and session.rank == session.ranks[0]:
+        log.warning(
+            "the workers of a split model exchange activations and weights directly; keys neither "
+            "encrypt nor authenticate these connections (see docs/security.md)"
+        )
+    client.exchange = exchange = Exchange(session)
+    client.closing.add(exchange)
+    return exchange
+
+
+def find_local_host(coordinator: str | None) -> str:
+    """Return this machine's address on the route to the coordinator, or loopback without one."""
+    if coordinator is None:
+        return "127.0.0.1"
+    for address in parse_addresses(coordinator):
+        for family in (socket.AF_INET, socket.AF_INET6):
+            try:
+                with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                    probe.connect(address)  # selects a route, but sends nothing
+                    return str(probe.getsockname()[0])
+            except OSError:
+                continue
+    raise Unreachable(f"no route to the coordinator at {coordinator}", hint="run gradsum doctor")
+
+
+class Exchange:
+    """The connections between the workers of a job. Create it with ``open_exchange``.
+
+    One thread at a time may use the exchange and its groups. A failed call fails the job.
+
+    Attributes:
+        ranks: The ranks of the job when the exchange was opened.
+        labels: Descriptions of ranks for error messages, such as "stage 1 of pipeline 0".
+    """
+
+    def __init__(self, session: Session) -> None:
+        self.ranks = session.ranks
+        self.labels: dict[int, str] = {}
+        self._session = session
+        self._fence = session.roster.fence
+        self._outdated = False
+        self._pid = os.getpid()
+        self._groups: dict[tuple[tuple[int, ...], str], Group] = {}
+        self._closed = threading.Event()
+        self._links: tuple[Peers, Backends] | None = None
+        if len(self.ranks) == 1:
+            return
+        host = find_local_host(session.settings.coordinator)
+        peers = Peers(session, host, self.labels)
+        self._links = peers, Backends(peers, host)
+        self._monitor = threading.Thread(
+            target=self._watch, args=self._links, name="gradsum-exchange", daemon=True
+        )
+        try:
+            self._connect(host, *self._links)
+        except BaseException:
+            self.abort()
+            raise
+        self._monitor.start()
+
+    def _connect(self, host: str, peers: Peers, backends: Backends) -> None:
+        mailbox, timeout = peers.mailbox, self._session.settings.connect_timeout
+        found = self._session.gather("exchange", (host, mailbox.port, backends.port, mailbox.token))
+        for rank, (its_host, port, store_port, token) in found.items():
+            backends.addresses[rank] = Address(its_host, store_port)
+            if rank != peers.rank:
+                mailbox.connect(rank, Address(its_host, port), token)
+                peers.send(rank, "hello", None)
+        what = f"connecting to rank {peers.rank} at {Address(host, mailbox.port)}"
+        try:
+            for rank in peers.others:
+                peers.receive(rank, "hello", what, timeout)
+        except StallTimeout as error:
+            hint = "allow TCP connections between workers on all ports, without NAT"
+            raise Unreachable(error.message, peer=error.peer, hint=hint) from None
+
+    def _watch(self, peers: Peers, backends: Backends) -> None:
+        """Answer other ranks in the background, and interrupt collectives if the job fails."""
+        try:
+            while not self._closed.wait(CHECK_INTERVAL):
+                self.is_outdated()  # the roster only shows who joined at the last fence
+                peers.poll()
+                backends.abort(peers.lost)
+        except (GradsumError, SystemExit):
+            backends.abort()
+
+    def is_outdated(self) -> bool:
+        """Return whether ranks have joined or left an elastic job since the exchange was opened."""
+        session = self._session
+        if session.elastic:
+            fence, _, joined = session.roster
+            if session.ranks != self.ranks or (joined and fence != self._fence):
+                self._outdated = True
+        return self._outdated
+
+    def group(self, ranks: Iterable[int] | None = None, name: str = "") -> Group:
+        """Return a group that includes this rank, without communicating.
+
+        Args:
+            ranks: The members, in the same order on each of them. Defaults to all ranks.
+            name: Distinguishes groups with the same members.
+        """
+        members, rank = self.ranks if ranks is None else tuple(ranks), self._session.rank
+        if (members, name) not in self._groups:
+            if rank not in members or len(set(members) & set(self.ranks)) != len(members):
+                raise UsageError(
+                    f"rank {rank} cannot create a group of ranks {list(members)}",
+                    hint=f"list distinct ranks out of {list(self.ranks)}, including this one",
+                )
+            self._groups[members, name] = Group(members, rank, name, self._links)
+        return self._groups[members, name]
+
+    def close(self) -> None:
+        """Deliver pending messages and close all connections."""
+        self._close(graceful=True)
+
+    def abort(self) -> None:
+        """Interrupt running collectives and close all connections."""
+        self._close(graceful=False)
+
+    def _close(self, *, graceful: bool) -> None:
+        if self._links is None or self._closed.is_set() or os.getpid() != self._pid:
+            return
+        peers, backends = self._links
+        if graceful and peers.failure is None:
+            peers.flush()
+            if peers.failure is None:
+                backends.close()
+        self._closed.set()
+        if self._monitor.is_alive():
+            self._monitor.join(self._session.settings.shutdown_timeout)
+        backends.abort()
+        backends.close()
+        peers.close()

@@ -1,0 +1,334 @@
+"""Collectives and point-to-point transfers within a group of workers.
+
+Every collective starts with one message to each member, which describes the call. Small CPU tensors
+travel in that message. Others go to NCCL or Gloo once all descriptions match, since a mismatch
+would abort the process or mix unrelated data there.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple, Self
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.exchange import nccl
+from gradsum.worker.exchange.backends import Backends
+from gradsum.worker.exchange.peers import SAME_CALLS, Peers
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.serialization import decode, encode
+from gradsum.worker.tensors.wire_bytes import dtype_name
+
+INLINE_BYTES: Final = 1 << 20
+"""The most tensor bytes that a rank sends along with the description of a collective."""
+
+_REDUCTIONS: Final[dict[str, Callable[[Tensor, Tensor], Tensor]]] = {
+    "sum": torch.add,
+    "max": torch.maximum,
+    "min": torch.minimum,
+}
+
+
+class Sent:
+    """The handle of a ``send``."""
+
+    def wait(self) -> None:
+        """Return immediately: the tensors have been copied, on a GPU in stream order."""
+
+
+class _Call(NamedTuple):
+    """What each member has contributed to a collective."""
+
+    what: str
+    values: tuple[Any, ...]
+    gpus: tuple[str, ...]
+    frames: tuple[Sequence[Any], ...]
+
+
+class Group:
+    """A set of ranks that make the same collective calls in the same order.
+
+    The argument ``what`` names a call in errors, as in "the forward pass of 'layers.0.experts'".
+    Collectives raise MismatchError unless it is equal on all members.
+
+    Attributes:
+        ranks: The members' ranks in the job. Counts and results are in this order.
+        index: This rank's position in ``ranks``.
+        size: The number of members.
+    """
+
+    def __init__(
+        self, ranks: tuple[int, ...], rank: int, name: str, links: tuple[Peers, Backends] | None
+    ) -> None:
+        self.ranks = ranks
+        self.index = ranks.index(rank)
+        self.size = len(ranks)
+        self._channel = hashlib.blake2b(f"{ranks} {name}".encode(), digest_size=8).hexdigest()
+        self._calls = 0
+        if links is not None:  # a job of one rank needs none
+            self._peers, self._backends = links
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self  # copies of a model share its connections
+
+    # -- host values --------------------------------------------------------------------------
+
+    @untraced
+    def check_in(self, what: str) -> None:
+        """Block until all members have reached this call."""
+        self._meet(what, "barrier")
+
+    @untraced
+    def all_gather_ints(self, values: Iterable[int], what: str) -> list[list[int]]:
+        """Return each member's integers. Their number may differ."""
+        call = self._meet(what, "all-gather of integers", list(map(int, values)))
+        return [list(each) for each in call.values]
+
+    @untraced
+    def all_gather_object(self, obj: Any, what: str) -> list[Any]:
+        """Return each member's object, which may contain the types of ``broadcast_object``."""
+        call = self._meet(what, "all-gather of objects", payloads=[encode(obj)] * self.size)
+        return [decode(memoryview(frames[0])) for frames in call.frames]
+
+    # -- tensors ------------------------------------------------------------------------------
+
+    @untraced
+    def all_to_all(
+        self, rows: Tensor, send_counts: Sequence[int], recv_counts: Sequence[int], what: str
+    ) -> Tensor:
+        """Send consecutive rows to each member, and return the received rows in member order.
+
+        The call is differentiable. If one member runs its backward pass, all must.
+        """
+        sends, recvs = tuple(map(int, send_counts)), tuple(map(int, recv_counts))
+        if (
+            not len(sends) == len(recvs) == self.size
+            or min(sends + recvs) < 0
+            or rows.shape[:1] != (sum(sends),)
+            or sends[self.index] != recvs[self.index]
+        ):
+            raise UsageError(
+                f"{what}: cannot send {list(sends)} and receive {list(recvs)} rows of a tensor of "
+                f"shape {list(rows.shape)} as member {self.index} of {self.size}"
+            )
+        if self.size == 1:
+            return rows
+        # A pass that activation checkpointing repeats must not be matched with a new one.
+        kind = "all-to-all" if torch._C._current_graph_task_id() < 0 else "recomputed all-to-all"
+        return _apply_all_to_all(rows, self, sends, recvs, what, kind)
+
+    def _exchange_rows(
+        self, rows: Tensor, sends: tuple[int, ...], recvs: tuple[int, ...], what: str, kind: str
+    ) -> Tensor:
+        shape = list(rows.shape[1:])
+        width = math.prod(shape) * rows.element_size()
+        source, payloads = _as_bytes(rows), None
+        if rows.is_cpu and (sum(sends) - sends[self.index]) * width <= INLINE_BYTES:
+            payloads = _split(source, sends, width)
+        signature = f"{kind} of {rows.dtype} rows of shape {shape}"
+        call = self._meet(what, signature, (sends, recvs), payloads, rows.device)
+        self._check_counts(call)
+        result = rows.new_empty((sum(recvs), *shape))
+        target = _as_bytes(result)
+        if all(call.frames):
+            for part, frames in zip(_split(target, recvs, width), call.frames, strict=True):
+                part[:] = frames[0]
+        else:
+            splits = [[count * width for count in counts] for counts in (recvs, sends)]
+            options = dist.AllToAllOptions()
+            self._run(
+                call,
+                target,
+                lambda backend, out: backend.alltoall_base(
+                    out, source.to(out.device), *splits, options
+                ),
+            )
+        return result
+
+    def _check_counts(self, call: _Call) -> None:
+        sends, recvs = zip(*call.values, strict=True)
+        if tuple(zip(*sends, strict=True)) == recvs:
+            return
+        for i, j in itertools.product(range(self.size), repeat=2):
+            if sends[i][j] != recvs[j][i]:
+                sender, receiver = (self._peers.describe(self.ranks[each]) for each in (i, j))
+                text = f"{sender} sends {sends[i][j]} rows, but {receiver} expects {recvs[j][i]}"
+                self._peers.fail(MismatchError(f"{call.what}: {text}", hint=SAME_CALLS))
+
+    @untraced
+    def all_reduce(self, tensor: Tensor, what: str, op: str = "sum") -> Tensor:
+        """Reduce ``tensor`` in place by "sum", "max" or "min", outside autograd, and return it."""
+        if op not in _REDUCTIONS:
+            raise UsageError(f"{what}: unknown reduction {op!r}", hint="use sum, max or min")
+        if self.size == 1:
+            return tensor
+        data = tensor.detach()
+        call = self._meet_with(data, what, op, sends=True)
+        if all(call.frames):
+            parts = [_from_bytes(frames[0], data.dtype, data.shape) for frames in call.frames]
+            result = functools.reduce(_REDUCTIONS[op], parts)
+        else:
+            result, options = data.contiguous(), dist.AllreduceOptions()
+            options.reduceOp = getattr(dist.ReduceOp, op.upper())
+            self._run(call, result, lambda backend, out: backend.allreduce([out], options))
+        data.copy_(result)
+        return tensor
+
+    @untraced
+    def broadcast(self, tensor: Tensor, root_rank: int, what: str) -> Tensor:
+        """Overwrite ``tensor`` with that of ``root_rank``, a rank of the job, and return it."""
+        if root_rank not in self.ranks:
+            raise UsageError(f"{what}: rank {root_rank} is not one of {list(self.ranks)}")
+        data, root = tensor.detach(), self.ranks.index(root_rank)
+        if self.size == 1:
+            return tensor
+        call = self._meet_with(data, what, f"rank {root_rank}'s broadcast", root == self.index)
+        if call.frames[root]:
+            result = _from_bytes(call.frames[root][0], data.dtype, data.shape)
+        else:
+            raw, options = _as_bytes(data), dist.BroadcastOptions()
+            options.rootRank = root
+            self._run(call, raw, lambda backend, out: backend.broadcast([out], options))
+            result = raw.view(data.dtype).view(data.shape)
+        if root != self.index:
+            data.copy_(result)
+        return tensor
+
+    def _meet_with(self, tensor: Tensor, what: str, kind: str, sends: bool) -> _Call:
+        """Start a collective on tensors of one shape, and send this one along if it is small."""
+        small = sends and tensor.is_cpu and tensor.nbytes * (self.size - 1) <= INLINE_BYTES
+        payloads = [_as_bytes(tensor).numpy().data] * self.size if small else None
+        signature = f"{kind} of {tensor.dtype} {list(tensor.shape)}"
+        return self._meet(what, signature, None, payloads, tensor.device)
+
+    def _meet(
+        self,
+        what: str,
+        signature: str,
+        value: Any = None,
+        payloads: Sequence[Any] | None = None,
+        device: torch.device | None = None,
+    ) -> _Call:
+        """Send each member ``value`` and its payload, and verify that all make the same call."""
+        gpu = "" if device is None else nccl.identify_gpu(device)
+        frames = [()] * self.size if payloads is None else [(each,) for each in payloads]
+        found: list[tuple[Any, str, Sequence[Any]]] = [(value, gpu, frames[self.index])] * self.size
+        if self.size > 1:
+            peers, me = self._peers, self.ranks[self.index]
+            peers.check(what, self.ranks)
+            self._calls += 1
+            mine = f"{what} (call {self._calls}: {signature})"
+            others = [each for each in enumerate(self.ranks) if each[1] != me]
+            for index, rank in others:
+                peers.send(rank, self._channel, (mine, value, gpu), frames[index])
+            for index, rank in others:
+                (its, its_value, its_gpu), received = peers.receive(rank, self._channel, what)
+                if its != mine:
+                    sides = sorted([(me, mine), (rank, its)])
+                    text = ", but ".join(f"{peers.describe(r)} is in {call}" for r, call in sides)
+                    peers.fail(MismatchError(text, peer=f"rank {rank}", hint=SAME_CALLS))
+                found[index] = its_value, its_gpu, received
+        return _Call(what, *zip(*found, strict=True))
+
+    def _run(self, call: _Call, target: Tensor, launch: Callable[[Any, Tensor], Any]) -> None:
+        """Fill ``target`` through NCCL if each member has its own GPU, and otherwise Gloo."""
+        gpus = call.gpus if len(set(call.gpus) - {""}) == self.size else ()
+        out = target if gpus else target.cpu()
+        self._backends.run(self.ranks, gpus, out.device, call.what, lambda each: launch(each, out))
+        if out is not target:
+            target.copy_(out)
+
+    # -- point to point -----------------------------------------------------------------------
+
+    @untraced
+    def send(self, tensors: Sequence[Tensor], rank: int, what: str, meta: Any = None) -> Sent:
+        """Send copies of ``tensors`` and a small object to ``rank``, without blocking.
+
+        Messages to a rank arrive in order, while it computes. CUDA tensors pass through host
+        memory, because an NCCL send occupies the device until its receive is posted.
+        """
+        self._require_peer(rank, what)
+        peers, channel = self._peers, f"{self._channel} p2p"
+        peers.check(what, (rank,))
+        header = [(dtype_name(each.dtype), list(each.shape)) for each in tensors], encode(meta)
+        devices = {each.device for each in tensors if each.is_cuda}
+        defer = bool(devices) or peers.deferring
+        frames = [
+            _as_bytes(each).to("cpu", non_blocking=each.is_cuda, copy=defer).numpy().data
+            for each in tensors
+        ]
+        if defer:
+            events = [torch.cuda.current_stream(device).record_event() for device in devices]
+            peers.send_after(events, rank, channel, header, frames)
+        else:
+            peers.send(rank, channel, header, frames)
+        return Sent()
+
+    @untraced
+    def recv(self, rank: int, device: torch.device | str, what: str) -> tuple[list[Tensor], Any]:
+        """Wait for the next ``send`` of ``rank``. Return its tensors on ``device`` and its meta."""
+        self._require_peer(rank, what)
+        self._peers.check(what, ())
+        (specs, meta), frames = self._peers.receive(rank, f"{self._channel} p2p", what)
+        tensors = [
+            _from_bytes(frame, getattr(torch, dtype), shape).to(device)
+            for (dtype, shape), frame in zip(specs, frames, strict=True)
+        ]
+        return tensors, decode(meta)
+
+    def _require_peer(self, rank: int, what: str) -> None:
+        if rank not in self.ranks or rank == self.ranks[self.index]:
+            raise UsageError(f"{what}: rank {rank} is not another member of {list(self.ranks)}")
+
+
+class _AllToAll(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any,
+        rows: Tensor,
+        group: Group,
+        sends: tuple[int, ...],
+        recvs: tuple[int, ...],
+        what: str,
+        kind: str,
+    ) -> Tensor:
+        result = group._exchange_rows(rows, sends, recvs, what, kind)
+        # The call number keeps apart the gradients of two forward passes with equal shapes.
+        backward = f"the backward pass of {what.removeprefix('the forward pass of ')}"
+        ctx.reverse = group, recvs, sends, backward, f"gradient of call {group._calls}, all-to-all"
+        return result
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        return _apply_all_to_all(grads[0], *ctx.reverse), None, None, None, None, None
+
+
+_apply_all_to_all: Callable[..., Tensor] = _AllToAll.apply
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    """Return a tensor's bytes as a flat tensor, which is a view if it is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def _from_bytes(frame: Any, dtype: torch.dtype, shape: Sequence[int]) -> Tensor:
+    """Return a CPU tensor of a frame's bytes, without copying them if they are aligned."""
+    if not len(frame):
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    raw = torch.frombuffer(frame, dtype=torch.uint8)
+    aligned = raw.clone() if raw.data_ptr() % dtype.itemsize else raw
+    return aligned.view(dtype).view(shape).detach()
+
+
+def _split(raw: Tensor, counts: Sequence[int], width: int) -> list[memoryview]:
+    """Split CPU bytes into views of ``counts`` rows with ``width`` bytes each."""
+    view, bounds = raw.numpy().data, itertools.accumulate(counts, initial=0)
+    return [view[start * width : stop * width] for start, stop in itertools.pairwise(bounds)]

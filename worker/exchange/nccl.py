@@ -1,0 +1,47 @@
+"""Creates and ends private NCCL backends, on all supported versions of torch."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import socket
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+log = logging.getLogger(__name__)
+
+
+@functools.cache
+def identify_gpu(device: torch.device) -> str:
+    """Return an identifier that only users of this GPU share, or "" if NCCL cannot use it."""
+    if device.type != "cuda" or not dist.is_nccl_available():
+        return ""
+    found = torch.cuda.get_device_properties(device)
+    return str(getattr(found, "uuid", f"{socket.gethostname()} {device.index}"))
+
+
+def connect(store: Any, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
+    """Create a backend, and block until all of its ranks have connected."""
+    options: Any = dist.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    backend: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+    backend.allreduce([torch.zeros(1, device=device)]).wait()  # the first call connects
+    return backend
+
+
+def shut_down(backend: Any, device: torch.device) -> None:
+    """Finish the running calls, which other ranks need, and shut down the backend."""
+    torch.cuda.synchronize(device)
+    (backend.shutdown if hasattr(backend, "shutdown") else backend._shutdown)()  # before torch 2.7
+
+
+def abort(backend: Any, device: torch.device) -> None:
+    """Abort the backend's kernels, which would otherwise wait for a failed rank."""
+    try:
+        torch.cuda.set_device(device)  # a new thread would use device 0
+        (backend.abort if hasattr(backend, "abort") else backend._shutdown)()  # before torch 2.6
+    except RuntimeError as error:
+        log.warning("could not abort an NCCL process group: %s", error)

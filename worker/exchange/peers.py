@@ -1,0 +1,256 @@
+"""Message channels to the other workers, with waits that fail as soon as they cannot succeed.
+
+The coordinator reports ranks that crash or stop responding, and a rank that exits says so itself.
+Deadlocks are found by edge chasing (Chandy, Misra and Haas): a blocked rank sends a probe that
+states what it needs. A rank that has not provided this and is itself blocked, here or in the
+service, adds its own need and forwards the probe. A probe that returns has found a cycle. A rank
+that is computing drops probes, so a straggler causes no error before ``stall_timeout``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final, NamedTuple, NoReturn
+
+from gradsum import errors
+from gradsum.errors import GradsumError, MismatchError, PeerLost, StallTimeout, UsageError
+from gradsum.worker.exchange.mailbox import Mailbox
+from gradsum.worker.interfaces import Session, Wait
+
+log = logging.getLogger("gradsum.worker")
+
+CHECK_INTERVAL: Final = 0.1
+"""Seconds between checks for failures. A message ends a wait immediately."""
+PROBE_INTERVAL: Final = 1.0
+SAME_CALLS: Final = (
+    "all ranks that share a split model must run the same forward and backward passes, also in "
+    "evaluation: look for a skipped batch, data loaders of different lengths, or a call under "
+    "`if rank() == 0:`"
+)
+_RESTART: Final = "restart the job from its last checkpoint"
+
+
+class Message(NamedTuple):
+    """A received value and its binary frames."""
+
+    value: Any
+    frames: list[Any]
+
+
+class Peers:
+    """Sends and receives on named FIFO channels, for one training thread at a time.
+
+    Args:
+        session: The job, which fails if a call here does.
+        host: The numeric address to listen on.
+        labels: Descriptions of ranks for error messages.
+    """
+
+    def __init__(self, session: Session, host: str, labels: dict[int, str]) -> None:
+        self.session = session
+        self.rank = session.rank
+        self.others = [rank for rank in session.ranks if rank != self.rank]
+        self.mailbox = Mailbox(host, len(self.others), self._deliver)
+        self.failure: GradsumError | None = None
+        self.lost: set[int] = set()
+        """The ranks without which an elastic job has continued."""
+        self._labels = labels
+        self._queues: dict[tuple[int, str], deque[Message]] = defaultdict(deque)
+        self._sent: dict[tuple[int, str], int] = defaultdict(int)
+        self._received: dict[tuple[int, str], int] = defaultdict(int)
+        self._exited: set[int] = set()
+        self._flushed: set[int] = set()  # the ranks that have received this rank's last message
+        self._threads: set[int] = set()  # the training threads, including those of autograd
+        self._wait: Wait | None = None
+        self._probes: dict[int, float] = {}  # the last forwarded probe of each origin
+        self._sender: ThreadPoolExecutor | None = None
+        self._deferred: Future[None] | None = None
+
+    def describe(self, rank: int) -> str:
+        """Return the name of a rank in error messages."""
+        return f"rank {rank} ({self._labels[rank]})" if rank in self._labels else f"rank {rank}"
+
+    # -- messages -----------------------------------------------------------------------------
+
+    def send(self, rank: int, channel: str, value: Any, frames: Sequence[Any] = ()) -> None:
+        """Queue a copy of a message without blocking."""
+        self._sent[rank, channel] += 1
+        self.mailbox.send(rank, (self.rank, "data", channel, value), frames)
+
+    @property
+    def deferring(self) -> bool:
+        """Whether ``send`` could overtake a message that was passed to ``send_after``."""
+        return self._deferred is not None and not self._deferred.done()
+
+    def send_after(
+        self, events: Sequence[Any], rank: int, channel: str, value: Any, frames: Sequence[Any]
+    ) -> None:
+        """Send a message from a background thread, once the device ``events`` have completed."""
+
+        def send() -> None:
+            try:
+                for event in events:
+                    event.synchronize()
+                self.mailbox.send(rank, (self.rank, "data", channel, value), frames)
+            except Exception as error:
+                self.fail(GradsumError(f"could not send to {self.describe(rank)}: {error!r}"))
+
+        self._sent[rank, channel] += 1
+        self._sender = self._sender or ThreadPoolExecutor(1, "gradsum-send")
+        self._deferred = self._sender.submit(send)
+
+    def receive(self, rank: int, channel: str, what: str, timeout: float | None = None) -> Message:
+        """Return the next message from ``rank``, waiting up to ``stall_timeout`` by default."""
+        key = rank, channel
+        queue = self._queues[key]
+        self._threads.add(threading.get_ident())
+        if not queue:
+            self._wait = wait = Wait(what, (rank,), ("message", channel, self._received[key]))
+            try:
+                self._block(queue.__len__, wait, timeout or self.session.settings.stall_timeout)
+            finally:
+                self._wait = None
+        self._received[key] += 1
+        return queue.popleft()
+
+    def _block(self, ready: Callable[[], object], wait: Wait, timeout: float) -> None:
+        (rank,), start = wait.ranks, time.monotonic()
+        probe_after, warn_after = PROBE_INTERVAL, self.session.settings.stall_warning
+        while True:
+            exited = rank in self._exited  # if so, all its messages have been delivered
+            self.mailbox.read(ready, CHECK_INTERVAL)
+            if ready():
+                return
+            self.check(wait.what, wait.ranks)
+            name, peer, waited = self.describe(rank), f"rank {rank}", time.monotonic() - start
+            if exited:
+                text = f"{name} has exited while {self.describe(self.rank)} waits for it"
+                self.fail(PeerLost(f"{text} in {wait.what}", peer=peer, hint=SAME_CALLS))
+            if waited > timeout:
+                text = f"{wait.what}: timed out after {timeout:g} s waiting for {name}"
+                hint = f"if it is only slow, raise stall_timeout; {SAME_CALLS}"
+                self.fail(StallTimeout(text, peer=peer, hint=hint))
+            if waited > warn_after:
+                warn_after *= 6
+                log.warning("%s: waiting for %s for %.0f s", wait.what, name, waited)
+            if waited > probe_after:
+                probe_after = waited + PROBE_INTERVAL
+                self._send_probe(start + waited, (), wait)
+
+    def _notify(self, ranks: Sequence[int], *message: Any) -> None:
+        for rank in ranks:
+            if rank in self.others and rank not in self._exited:
+                self.mailbox.send(rank, (self.rank, *message))
+
+    def _deliver(self, header: Any, frames: list[Any]) -> None:
+        match header:
+            case rank, "data", channel, value:
+                self._queues[rank, channel].append(Message(value, frames))
+            case _, "probe", stamp, path:
+                self._handle_probe(stamp, path)
+            case _, "failed", kind, text, peer, hint:
+                self.failure = self.failure or getattr(errors, kind)(text, peer=peer, hint=hint)
+            case rank, "exit":
+                self._notify([rank], "flushed")
+                self._exited.add(rank)
+            case rank, "flushed":
+                self._flushed.add(rank)
+
+    # -- deadlock detection -------------------------------------------------------------------
+
+    def _send_probe(self, stamp: float, path: tuple[Any, ...], wait: Wait) -> None:
+        self._notify(wait.ranks, "probe", stamp, (*path, (self.rank, *wait)))
+
+    def _handle_probe(self, stamp: float, path: tuple[Any, ...]) -> None:
+        wait = self._wait or self.session.find_wait(tuple(self._threads))
+        origin, (sender, _, _, need) = path[0][0], path[-1]
+        if wait is None or not self._owes(sender, need):
+            return
+        if origin != self.rank:
+            if self._probes.get(origin) != stamp:
+                self._probes[origin] = stamp
+                self._send_probe(stamp, path, wait)
+        elif path[0][1:] == wait:
+            awaited = [step[0] for step in (*path[1:], path[0])]
+            cycle = ", while ".join(
+                f"{self.describe(rank)} waits for rank {other} in {what}"
+                for (rank, what, _, _), other in zip(path, awaited, strict=True)
+            )
+            self.fail(MismatchError(f"deadlock: {cycle}", peer=f"rank {sender}", hint=SAME_CALLS))
+
+    def _owes(self, rank: int, need: tuple[Any, ...]) -> bool:
+        if need[0] == "message":
+            return bool(self._sent[rank, need[1]] <= need[2])
+        return self.session.owes(need)
+
+    # -- failure and shutdown -----------------------------------------------------------------
+
+    def fail(self, error: GradsumError) -> NoReturn:
+        """Fail the job on all ranks, and raise ``error``."""
+        if self.failure is None:
+            self.failure = error.renew()
+            kind = type(error).__name__
+            self._notify(self.others, "failed", kind, error.message, error.peer, error.hint)
+            self.session.fail(error.renew())
+        raise error
+
+    def check(self, what: str, ranks: Sequence[int]) -> None:
+        """Raise an error if the job has failed or has lost one of ``ranks``."""
+        try:
+            if self.failure is not None:
+                raise self.failure.renew()
+            self.session.check()
+        except PeerLost as error:
+            for rank, label in self._labels.items():
+                if error.peer in (f"rank {rank}", f"worker {rank}") and label not in error.message:
+                    error.message = f"{label} failed: {error.message}"
+            raise
+        for rank in self.lost.intersection(ranks) if self.lost else ():
+            text = f"{what} needs {self.describe(rank)}, which is no longer in the job"
+            self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
+
+    def poll(self) -> None:
+        """Answer pending messages and look for failures, while the training thread is elsewhere."""
+        while self.mailbox.read(bool, 0.0):
+            pass
+        self.lost = self.lost | set(self.others).difference(self.session.ranks, self._exited)
+        self.check("", ())
+        # If the process has died, the coordinator knows the cause and reports it within a lease.
+        overdue = time.monotonic() - self.session.settings.lease
+        for rank, since in list(self.mailbox.disconnected.items()):
+            if since < overdue and rank not in self._exited | self.lost:
+                text = f"rank {self.rank} has lost its connection to {self.describe(rank)}"
+                self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
+
+    def flush(self) -> None:
+        """Announce this rank's exit, and wait until the others have received all its messages."""
+        timeout = self.session.settings.shutdown_timeout
+        deadline = time.monotonic() + timeout
+
+        def flushed() -> bool:
+            done = self._flushed.union(self._exited, self.lost, list(self.mailbox.disconnected))
+            return done.issuperset(self.others)
+
+        with contextlib.suppress(GradsumError, TimeoutError):
+            if self._deferred is not None:
+                self._deferred.result(timeout)
+            self._notify(self.others, "exit")
+            while not flushed() and time.monotonic() < deadline:
+                self.check("", ())
+                self.mailbox.read(flushed, CHECK_INTERVAL)
+
+    def close(self) -> None:
+        """Close the connections. Later calls raise an error."""
+        self.failure = self.failure or UsageError(
+            "this model was split in a job that has been shut down or whose ranks have changed",
+            hint="create and split the model again, and load a checkpoint",
+        )
+        if self._sender is not None:
+            self._sender.shutdown(wait=False, cancel_futures=True)
+        self.mailbox.close()
