@@ -95,7 +95,7 @@ class Group:
     def all_gather_object(self, obj: Any, what: str) -> list[Any]:
         """Return each member's object, which may contain the types of ``broadcast_object``."""
         call = self._meet(what, "all-gather of objects", payloads=[encode(obj)] * self.size)
-        return [decode(memoryview(frames[0])) for frames in call.frames]
+        return [decode(frames[0]) for frames in call.frames]
 
     # -- tensors ------------------------------------------------------------------------------
 

@@ -93,7 +93,8 @@ class Mailbox:
                 frames.append(self._inbox.recv(copy=False))
             first = frames[0].bytes
             if secrets.compare_digest(first[:_TOKEN_BYTES], self.token):
-                self._deliver(unpack(first[_TOKEN_BYTES:], limit=len(first)), frames[1:])
+                header = unpack(first[_TOKEN_BYTES:], limit=len(first))
+                self._deliver(header, [memoryview(frame) for frame in frames[1:]])
         except zmq.Again:
             return False
         finally:
