@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from torch import nn
+from torch.optim import Optimizer
 
+from gradsum.worker.calls.client import Client
 from gradsum.worker.session.global_session import default
+from gradsum.worker.training.moe.balance import BiasBalancer, balance_loss
+from gradsum.worker.training.moe.layer import MoELayer
+from gradsum.worker.training.moe.replace import Predicate, replace_blocks
 from gradsum.worker.training.moe.shard import shard_model
 from gradsum.worker.training.moe.statistics import RoutingStats, stats
 
-__all__ = ["RoutingStats", "shard", "stats"]
+__all__ = ["LossFreeBalancer", "MoE", "RoutingStats", "balance_loss", "replace", "shard", "stats"]
 
 _Model = TypeVar("_Model", bound=nn.Module)
 
@@ -36,3 +41,59 @@ def shard(model: _Model, replicas: int = 1) -> _Model:
     """
     shard_model(default.get(), model, replicas)
     return model
+
+
+class MoE(MoELayer):
+    __doc__ = MoELayer.__doc__
+
+    def get_client(self) -> Client | None:
+        """Return this process's client, or None outside a job."""
+        return default.client
+
+
+def replace(
+    model: _Model, num_experts: int, predicate: Predicate | None = None, **options: Any
+) -> _Model:
+    """Replace the feed-forward blocks of a dense model with ``MoE`` layers (upcycling).
+
+    Every expert starts as a copy of its block, a token's weights sum to 1, and shared experts start
+    with a zero output. The model therefore computes the same function, unless a capacity drops
+    tokens. Call it before ``shard`` and before creating the optimizer.
+
+    Args:
+        model: The dense model. Blocks of GPT-2, Llama, Mistral, Qwen, Gemma and Granite become
+            grouped experts; others are copied as modules.
+        num_experts: The number of experts per block.
+        predicate: Selects blocks, given a module's qualified name and the module. A block must
+            process each token independently. Default: all modules named ``mlp``.
+        **options: Arguments of ``MoE``, such as ``top_k``, ``gate`` or ``shared_experts``.
+
+    Returns:
+        The same model, modified in place.
+
+    Raises:
+        UsageError: If no block is selected, or the model already has an optimizer.
+    """
+    replace_blocks(default.client, MoE, model, num_experts, predicate, **options)
+    return model
+
+
+class LossFreeBalancer(BiasBalancer):
+    """Balances the load of experts with a routing bias instead of a loss, as in DeepSeek-V3.
+
+    After each optimizer step, an expert's bias rises by ``rate`` if it was chosen less often than
+    the mean, and falls if more often. The counts cover the training passes of all ranks since the
+    previous step, without padding. A step that GradScaler skips changes nothing. The bias is part
+    of the model's state dict.
+
+    Create it on all ranks. It stays active until ``close()``, even without a reference to it.
+
+    Args:
+        model: A model with ``MoE`` layers, or one from Hugging Face whose routers have an
+            ``e_score_correction_bias``. Its ``attention_mask`` keyword argument marks padding.
+        optimizer: The optimizer whose steps trigger the update.
+        rate: The size of an update. The attribute ``rate`` can be changed later.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, rate: float = 1e-3) -> None:
+        super().__init__(default.get(), model, optimizer, rate)

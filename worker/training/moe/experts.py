@@ -7,8 +7,9 @@ the dtype of ``hidden``. The index ``num_experts`` marks a dropped assignment. T
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -26,43 +27,35 @@ _MAX_PADDING: Final = 2
 """The largest ratio of padded to real rows on an accelerator, which bounds activation memory."""
 
 
-class _Assignments(NamedTuple):
-    """The assignments that were not dropped, sorted by expert and then by token."""
+class Experts(nn.Module):
+    """Sorts tokens by expert for ``forward_sorted``, and combines its results."""
 
-    tokens: Tensor
-    experts: Tensor
-    weights: Tensor
-    offsets: Tensor  # where each expert starts, followed by the total
-    counts: list[int]
+    num_experts: int
 
-    def combine(self, rows: Tensor, hidden: Tensor) -> Tensor:
-        """Add the weighted expert outputs of each token."""
-        rows = rows * self.weights[:, None]
-        return rows.new_zeros(hidden.shape).index_add_(0, self.tokens, rows).to(hidden.dtype)
+    @untraced
+    def forward(self, hidden: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+        counts = count_assignments(top_k_index, self.num_experts).tolist()
+        order = top_k_index.flatten().argsort(stable=True)[: sum(counts)]
+        tokens = order // top_k_index.shape[1]
+        rows = self.forward_sorted(hidden.index_select(0, tokens), counts)
+        rows = rows * top_k_weights.reshape(-1, 1).index_select(0, order)
+        return rows.new_zeros(hidden.shape).index_add_(0, tokens, rows).to(hidden.dtype)
 
-
-def _sort_assignments(index: Tensor, weights: Tensor, num_experts: int) -> _Assignments:
-    experts, order = index.flatten().sort(stable=True)
-    offsets = torch.searchsorted(experts, torch.arange(num_experts + 1, device=index.device))
-    counts = offsets.diff().tolist()  # the only device synchronization
-    order = order[: sum(counts)]
-    weights = weights.flatten().index_select(0, order)
-    return _Assignments(order // index.shape[1], experts[: len(order)], weights, offsets, counts)
+    def forward_sorted(self, rows: Tensor, counts: list[int]) -> Tensor:
+        """Apply the first expert to the first ``counts[0]`` rows, and so on."""
+        raise NotImplementedError
 
 
-class ExpertList(nn.ModuleDict):
+class ExpertList(Experts, nn.ModuleDict):
     """Arbitrary modules as experts, named by their global index."""
 
     def __init__(self, experts: Iterable[nn.Module]) -> None:
         super().__init__({str(index): expert for index, expert in enumerate(experts)})
         self.num_experts = len(self)
 
-    @untraced
-    def forward(self, hidden: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
-        assigned = _sort_assignments(top_k_index, top_k_weights, self.num_experts)
-        rows = hidden.index_select(0, assigned.tokens)
+    def forward_sorted(self, rows: Tensor, counts: list[int]) -> Tensor:
         outputs = [rows[:0]]
-        for (name, expert), part in zip(self.items(), rows.split(assigned.counts), strict=True):
+        for (name, expert), part in zip(self.items(), rows.split(counts), strict=True):
             if not len(part):  # many modules reject an empty batch
                 outputs += [p.flatten()[:0].view_as(part).to(part) for p in expert.parameters()]
                 continue
@@ -74,7 +67,7 @@ class ExpertList(nn.ModuleDict):
                     hint="an expert must return one tensor with the shape of its input",
                 )
             outputs.append(output)
-        return assigned.combine(torch.cat(outputs), hidden)
+        return torch.cat(outputs)
 
 
 class FeedForward(nn.Module):
@@ -134,24 +127,21 @@ class SharedFeedForward(FeedForward):
         return self._compute(hidden, _linear)
 
 
-class FeedForwardExperts(FeedForward):
+class FeedForwardExperts(Experts, FeedForward):
     """Feed-forward experts with stacked weights, computed together."""
 
     def __init__(self, num_experts: int, **options: Any) -> None:
         super().__init__(stack=(num_experts,), **options)
         self.num_experts = num_experts
 
-    @untraced
-    def forward(self, hidden: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
-        assigned = _sort_assignments(top_k_index, top_k_weights, self.num_experts)
-        rows = hidden.index_select(0, assigned.tokens)
+    def forward_sorted(self, rows: Tensor, counts: list[int]) -> Tensor:
         if torch.is_autocast_enabled(rows.device.type) and rows.dtype != torch.float64:
             rows = rows.to(torch.get_autocast_dtype(rows.device.type))
-        return assigned.combine(self._select_kernel(rows, assigned.counts)(rows, assigned), hidden)
+        return self._select_kernel(rows, counts)(rows, counts)
 
     def _select_kernel(
         self, rows: Tensor, counts: list[int]
-    ) -> Callable[[Tensor, _Assignments], Tensor]:
+    ) -> Callable[[Tensor, list[int]], Tensor]:
         if not len(rows):
             return self._run_padded
         padded = len(counts) * max(counts)
@@ -162,41 +152,58 @@ class FeedForwardExperts(FeedForward):
             return self._run_grouped
         return self._run_padded if padded <= _MAX_PADDING * len(rows) else self._run_loop
 
-    def _run_padded(self, rows: Tensor, assigned: _Assignments) -> Tensor:
+    def _run_padded(self, rows: Tensor, counts: list[int]) -> Tensor:
         """Pad all experts to the same number of rows and use batched multiplications."""
 
         def linear(batch: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
             return batch.bmm(weight) if bias is None else bias[:, None].baddbmm(batch, weight)
 
-        longest, width = max(assigned.counts, default=0), rows.shape[1]
-        positions = torch.arange(len(rows), device=rows.device) - assigned.offsets[assigned.experts]
-        slots = assigned.experts * longest + positions
+        longest, width = max(counts, default=0), rows.shape[1]
+        padding = itertools.accumulate((longest - count for count in counts), initial=0)
+        shifts = _to_device([*padding][:-1], rows)[_find_experts(rows, counts)]
+        slots = torch.arange(len(rows), device=rows.device) + shifts
         batch = rows.new_zeros(self.num_experts * longest, width).index_copy_(0, slots, rows)
         batch = self._compute(batch.view(self.num_experts, longest, width), linear)
         return batch.flatten(0, 1).index_select(0, slots)
 
-    def _run_grouped(self, rows: Tensor, assigned: _Assignments) -> Tensor:
+    def _run_grouped(self, rows: Tensor, counts: list[int]) -> Tensor:
         """Use ``grouped_mm``, which supports neither autocast nor a bias."""
-        ends, dtype = assigned.offsets[1:].int(), rows.dtype
+        ends = _to_device([*itertools.accumulate(counts)], rows).int()
+        experts, dtype = _find_experts(rows, counts), rows.dtype
 
         def linear(rows: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
             rows = functional.grouped_mm(rows.to(dtype), weight.to(dtype), offs=ends)
             if bias is None:
                 return rows
             # Accumulate the gradient of the bias in float32.
-            return rows + bias.float().index_select(0, assigned.experts).to(dtype)
+            return rows + bias.float().index_select(0, experts).to(dtype)
 
         return self._compute(rows, linear)
 
-    def _run_loop(self, rows: Tensor, assigned: _Assignments) -> Tensor:
+    def _run_loop(self, rows: Tensor, counts: list[int]) -> Tensor:
         """Use one multiplication per expert."""
 
         def linear(rows: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
             biases = [None] * len(weight) if bias is None else bias.unbind()
-            parts = zip(rows.split(assigned.counts), weight.unbind(), biases, strict=True)
+            parts = zip(rows.split(counts), weight.unbind(), biases, strict=True)
             return torch.cat([_linear(*part) for part in parts if len(part[0])])
 
         return self._compute(rows, linear)
+
+
+def count_assignments(index: Tensor, num_experts: int) -> Tensor:
+    """Count the assignments per expert. Unlike ``bincount``, this does not synchronize a GPU."""
+    index = index.flatten().long()
+    return index.new_zeros(num_experts + 1).scatter_add_(0, index, torch.ones_like(index))[:-1]
+
+
+def _to_device(values: list[int], like: Tensor) -> Tensor:
+    return torch.tensor(values, dtype=torch.long, device="cpu").to(like.device, non_blocking=True)
+
+
+def _find_experts(rows: Tensor, counts: list[int]) -> Tensor:
+    """Return the expert of each sorted row."""
+    return torch.repeat_interleave(_to_device(counts, rows), output_size=len(rows))
 
 
 def _linear(rows: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:

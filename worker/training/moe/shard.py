@@ -46,7 +46,7 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
         )
     layers = _find_experts(model)
     _check_layers(model, layers)
-    _check_unwrapped(client, layers)
+    check_unwrapped(client, layers, "shard")
 
     exchange = open_exchange(client)
     world = exchange.group()
@@ -168,14 +168,14 @@ def _is_listed(path: str) -> bool:
     return any(part.rpartition("_")[2].isdigit() for part in path.split(".")[:-1])
 
 
-def _check_unwrapped(client: Client, layers: dict[str, Any]) -> None:
+def check_unwrapped(client: Client | None, layers: dict[str, Any], call: str) -> None:
     """Raise an error if an optimizer or a wrapper refers to the parameters to be replaced."""
     keys = {id(p) for experts in layers.values() for p in experts.parameters()}
 
     def find_user() -> str | None:
         # Parameters do not know their optimizers, but each instance refers to its class.
         classes = [*_subclasses(torch.optim.Optimizer), *_subclasses(DistributedDataParallel)]
-        for user in [*gc.get_referrers(*classes), *client.parallel_models]:
+        for user in [*gc.get_referrers(*classes), *(client.parallel_models if client else ())]:
             if issubclass(type(user), torch.optim.Optimizer):
                 groups = vars(user).get("param_groups", ())
                 if any(id(p) in keys for group in groups for p in group["params"]):
@@ -188,8 +188,8 @@ def _check_unwrapped(client: Client, layers: dict[str, Any]) -> None:
         gc.collect()  # it may be garbage
         if user := find_user():
             raise UsageError(
-                f"shard() was called after {user} was created",
-                hint="call gradsum.moe.shard(model) first: it replaces the experts' parameters",
+                f"{call}() was called after {user} was created",
+                hint=f"call gradsum.moe.{call}(model) first: it replaces parameters",
             )
 
 

@@ -10,6 +10,7 @@ from torch import nn
 from gradsum.worker.tensors.dynamo import untraced
 
 _COUNTS = "_routing_counts"  # [experts + 1]; the last entry counts dropped assignments
+_PADDING = "_routing_padding"
 
 
 class RoutingStats(NamedTuple):
@@ -41,7 +42,7 @@ def record_routing(experts: nn.Module, counts: torch.Tensor, dropped: torch.Tens
     if is_recomputing():
         return
     total = counts.new_empty(len(counts) + 1, dtype=torch.int64)
-    total[:-1], total[-1] = counts, dropped
+    total[:-1], total[-1] = counts, dropped - vars(experts).pop(_PADDING, 0)
     if sharding := getattr(experts, "sharding", None):
         # The I/O thread reads the notes, so they are replaced rather than modified.
         layers = sharding.notes.get("experts", {})
@@ -53,6 +54,11 @@ def record_routing(experts: nn.Module, counts: torch.Tensor, dropped: torch.Tens
     if _COUNTS in vars(experts):
         total += vars(experts)[_COUNTS].to(total.device)
     vars(experts)[_COUNTS] = total
+
+
+def exclude_padding(experts: nn.Module, assignments: torch.Tensor) -> None:
+    """Do not count this many of the next pass's dropped assignments, because they are padding."""
+    vars(experts)[_PADDING] = assignments
 
 
 def stats(model: nn.Module, *, reset: bool = False) -> dict[str, RoutingStats]:
