@@ -28,6 +28,11 @@ from gradsum.system.parent_death import end_with_parent
 
 _RESTART_DELAY: Final = 1.0  # seconds until a process that has failed is replaced
 _GRACE: Final = 5.0  # seconds for all processes to exit before they are killed
+_INITIAL_HANDLERS: Final = {  # of a child, until its server installs its own
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGINT: signal.SIG_DFL,
+    signal.SIGUSR1: signal.SIG_IGN,
+}
 
 Tell = Callable[[str], object]
 Serve = Callable[[Tell, LinkShare], int]
@@ -89,12 +94,20 @@ class Agent:
         """Fork a server. Return the arguments for ``serve`` in the child and None in the parent."""
         agent, (reader, writer) = os.getpid(), os.pipe()
         index = min(set(range(self._jobs)) - {child.index for child in self._children})
+        # A signal that the agent's handlers took in the child would be lost.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _INITIAL_HANDLERS)
         pid = os.fork()
         if pid:
             os.close(writer)
             self._children.append(_Child(pid, reader, index))
             self._selector.register(reader, selectors.EVENT_READ, self._children[-1])
+            if self._terminating:
+                os.kill(pid, signal.SIGTERM)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             return None
+        for number, handler in _INITIAL_HANDLERS.items():
+            signal.signal(number, handler)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         end_with_parent(agent, signal.SIGTERM)
         self._selector.close()
         for descriptor in (reader, *(child.pipe for child in self._children)):
@@ -112,7 +125,7 @@ class Agent:
         os.close(child.pipe)
         self._children.remove(child)
         code = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
-        if code and not self._connected:
+        if code and not self._connected and not self._terminating:
             return abs(code)
         self._next = time.monotonic() + (_RESTART_DELAY if code else 0.0)
         return 0
