@@ -23,7 +23,7 @@ IO_THREAD: Final = "gradsum-io"
 """Name of the thread that owns the worker's sockets, writes sums and polls device events."""
 
 
-class Roster(NamedTuple):
+class JobRanks(NamedTuple):
     """The job's membership as of the last fence (the step at which a new plan took effect): the
     fence number, all ranks, and the ranks that joined at that fence."""
 
@@ -227,7 +227,7 @@ class Session(Protocol):
         """Mark a point in the training loop where the plan may change, and block while it does."""
 
     @property
-    def roster(self) -> Roster:
+    def roster(self) -> JobRanks:
         """The job's membership as of the last scheduled plan change."""
 
     @property

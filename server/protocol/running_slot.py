@@ -11,7 +11,7 @@ that a local reader retains in shared memory, which the server must not reuse.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gradsum.proto import peer
 from gradsum.proto.data import Frame, Header
@@ -19,6 +19,7 @@ from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.slot import (
     ByteBudget,
     CompletedRound,
+    LevelHooks,
     OpenRound,
     Push,
     Roster,
@@ -26,9 +27,6 @@ from gradsum.server.protocol.slot import (
     Verdict,
 )
 from gradsum.server.reduce.adder import Adder
-
-if TYPE_CHECKING:
-    from gradsum.server.protocol.level import Level
 
 
 class RunningSlot(Slot):
@@ -122,7 +120,7 @@ class RunningSlot(Slot):
         """
         return (self.unit.policy.root,) if self._waiting else None
 
-    def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
+    def explain_wait(self, version: int, level: LevelHooks) -> peer.Open | peer.Nack | None:
         """Return a message saying that the rank that initializes the running total is late or lost.
 
         Return None once the total is initialized.
@@ -226,7 +224,7 @@ class RunningSlot(Slot):
 
     # -- after the loss of a server ------------------------------------------------------------
 
-    def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
+    def plan_recovery(self, version: int, lagging: set[int], level: LevelHooks) -> set[int] | None:
         """Decide whether a lost server's running total must be fetched from a worker.
 
         Return None if there is none to fetch. Otherwise return the ranks to resend it to, which is
@@ -240,7 +238,7 @@ class RunningSlot(Slot):
         """
         return header.present
 
-    def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
+    def reopen(self, version: int, done: CompletedRound | None, level: LevelHooks) -> None:
         """Restore a lost server's running total from ``done``, the newest copy that any rank holds
         (protocol rule E4).
 

@@ -9,17 +9,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import Frame, Header, new_header
 from gradsum.proto.dtypes import code_of
+from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.reduce.adder import Accumulator, Adder
 from gradsum.server.reduce.buffers import PartialSum
-
-if TYPE_CHECKING:
-    from gradsum.server.protocol.level import Level
 
 
 class Push(NamedTuple):
@@ -198,6 +196,18 @@ class TakeoverState:
         self.fetching: tuple[int, int] | None = None  # (rank, version)
         self.lagging: set[int] = set()
         self.postponed: list[tuple[int, Any]] = []  # rank and record, for when the slice is open
+
+
+class LevelHooks(Protocol):
+    """The methods of ``Level`` by which a slot behaves differently on a server and on a relay."""
+
+    def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None: ...
+
+    def is_root_lost(self, policy: Policy, slice_id: tuple[int, int]) -> bool: ...
+
+    def needs_last_sum(self, slot: Slot, unit: Unit, version: int) -> bool: ...
+
+    def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None: ...
 
 
 class Slot:
@@ -470,7 +480,7 @@ class Slot:
         """
         return None
 
-    def explain_wait(self, version: int, level: Level) -> peer.Open | peer.Nack | None:
+    def explain_wait(self, version: int, level: LevelHooks) -> peer.Open | peer.Nack | None:
         """Return a message that tells a waiting rank why sum ``version`` is incomplete, or None
         (protocol rule S5).
         """
@@ -490,7 +500,7 @@ class Slot:
 
     # -- takeover from a lost server -----------------------------------------------------------
 
-    def plan_recovery(self, version: int, lagging: set[int], level: Level) -> set[int] | None:
+    def plan_recovery(self, version: int, lagging: set[int], level: LevelHooks) -> set[int] | None:
         """Return the peers that need sum ``version`` resent after a server failure (protocol rule
         E4).
 
@@ -506,7 +516,7 @@ class Slot:
         """
         return header.version
 
-    def reopen(self, version: int, done: CompletedRound | None, level: Level) -> None:
+    def reopen(self, version: int, done: CompletedRound | None, level: LevelHooks) -> None:
         """Finish recovering a lost server's slice, and accept the pushes that follow ``version``.
 
         ``done`` is the sum of that version, if it was fetched from a worker.

@@ -25,7 +25,6 @@ from gradsum.deploy.commands.status import ask
 from gradsum.errors import Evicted, PeerLost, Refused, StallTimeout
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.transport.keys import generate
-from gradsum.worker.session import member
 from tests.conftest import ROOT
 from tests.deploy.processes import Processes
 from tests.e2e.daemons import QUICK, START, Daemons, Process, until
@@ -158,7 +157,7 @@ def test_a_relay_that_nobody_replaces_ends_a_fixed_job_and_its_machine_in_an_ela
 ) -> None:
     """Ranks 0 and 1 are here, rank 2 takes itself for one on another machine."""
     place = threading.local()
-    monkeypatch.setattr(member, "machine", lambda: place.machine)
+    monkeypatch.setattr("gradsum.worker.session.session.machine", lambda: place.machine)
 
     def come(rank: int) -> Plain:
         place.machine = "elsewhere" if rank == 2 else machine()

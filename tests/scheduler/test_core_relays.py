@@ -225,4 +225,4 @@ def test_l5_one_shard_is_used_if_a_worker_has_no_relay() -> None:
 def test_l5_an_impossible_shard_is_refused(shard: int, shards: int) -> None:
     cast = Cast()
     cast.send(b"r", relay(1, world=shards)._replace(rank=shard))
-    assert cast.last(b"r", Refusal).message == f"relay shard {shard} of {shards}"
+    assert cast.last(b"r", Refusal).message == f"relay shard {shard} of {shards} is out of range"

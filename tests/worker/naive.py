@@ -22,7 +22,7 @@ from gradsum.scheduler.plan.slicing import Layout
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
-from gradsum.worker.interfaces import Roster
+from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
@@ -326,8 +326,8 @@ class NaiveSession:
     enter = loop
 
     @property
-    def roster(self) -> Roster:
-        return Roster(0, self.ranks, ())
+    def roster(self) -> JobRanks:
+        return JobRanks(0, self.ranks, ())
 
     def begun(self, key: int) -> int:
         return 0

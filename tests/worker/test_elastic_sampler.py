@@ -16,7 +16,7 @@ import gradsum
 from gradsum.config import load
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
-from gradsum.worker.interfaces import Roster
+from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.session.local_session import LocalSession
 from gradsum.worker.training.elastic.sampler import ElasticSampler
 from gradsum.worker.training.elastic.state import State
@@ -179,9 +179,9 @@ class Changing(LocalSession):
         return dict.fromkeys(self.roster.ranks, value)
 
     @property
-    def roster(self) -> Roster:
+    def roster(self) -> JobRanks:
         fence = max(point for point in self._plan if point <= self.points)
-        return Roster(fence, tuple(range(self._plan[fence])), ())
+        return JobRanks(fence, tuple(range(self._plan[fence])), ())
 
 
 @pytest.mark.parametrize(

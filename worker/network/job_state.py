@@ -12,7 +12,7 @@ from typing import Any
 
 from gradsum.errors import GradsumError, UsageError
 from gradsum.proto.plans import PlanMessage
-from gradsum.worker.interfaces import Roster
+from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.handle import Future, Handle, WaitTimer
@@ -29,7 +29,7 @@ class JobState:
         self.rank = -1
         self.ranks: tuple[int, ...] = ()
         self.size = 0  # number of workers; this rank counts also while it waits for admission
-        self.roster = Roster(0, (), ())
+        self.roster = JobRanks(0, (), ())
         self.pack_bytes = 0
         self.clocks: dict[int, int] = {}  # tensor versions when this rank joined a running job
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
@@ -72,7 +72,7 @@ class JobState:
         self.ranks = tuple(rank for rank, _ in plan.members)
         self.size = len(self.ranks)
         if plan.fence != self.roster.fence or not self.roster.ranks:
-            self.roster = Roster(plan.fence, self.ranks, plan.joined)
+            self.roster = JobRanks(plan.fence, self.ranks, plan.joined)
         if self.outside:
             self.clocks = dict(plan.versions)
             self.step_gate.begin(plan.step)

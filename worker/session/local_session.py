@@ -23,7 +23,7 @@ from gradsum.scheduler.plan.slicing import UnitMember
 from gradsum.scheduler.plan.table import Table, TensorSpec, parse_spec
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
-from gradsum.worker.interfaces import Handle, PackedHandle, Roster
+from gradsum.worker.interfaces import Handle, JobRanks, PackedHandle
 from gradsum.worker.protocol.rounds import Outcome, Ready, Sink
 
 
@@ -211,9 +211,9 @@ class LocalSession:
     outside = False
 
     @property
-    def roster(self) -> Roster:
+    def roster(self) -> JobRanks:
         """The job's membership, which is always rank 0 alone."""
-        return Roster(0, self.ranks, ())
+        return JobRanks(0, self.ranks, ())
 
     def begun(self, key: int) -> int:
         """Return 0, since no tensor was summed before this rank started."""

@@ -29,7 +29,7 @@ from gradsum.scheduler.plan.policy import SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
-from gradsum.worker.interfaces import Roster, Wait
+from gradsum.worker.interfaces import JobRanks, Wait
 from gradsum.worker.network.io_thread import Condition, IOThread
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.timeline import Timeline, make_handle
@@ -292,7 +292,7 @@ class Session:
         return self.job.size
 
     @property
-    def roster(self) -> Roster:
+    def roster(self) -> JobRanks:
         return self.job.roster
 
     @property
