@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import stat
+import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -224,3 +226,32 @@ def test_what_was_asked_for_is_given_once() -> None:
     assert recorder.asked() == ""
     recorder.ask("SIGUSR1")
     assert [recorder.asked(), recorder.asked()] == ["SIGUSR1", ""]
+
+
+STACKS_DURING_COLLECTIONS = """
+import gc, threading, time
+from gradsum.tracing.recorder import _stacks
+
+def descend(depth):
+    descend(depth - 1) if depth else time.sleep(0.0002)
+
+def release_gil(*_):  # as a finalizer may
+    if threading.current_thread() is threading.main_thread():
+        time.sleep(0.0005)
+
+for threshold in range(1, 31):
+    thread = threading.Thread(target=descend, args=(20,))
+    thread.start()
+    gc.set_threshold(threshold)
+    gc.callbacks.append(release_gil)
+    stacks = _stacks()
+    gc.callbacks.clear()
+    thread.join()
+print(gc.isenabled())
+"""
+
+
+def test_stacks_of_threads_that_exit_during_a_garbage_collection():
+    words = [sys.executable, "-c", STACKS_DURING_COLLECTIONS]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import os
@@ -46,6 +47,8 @@ WRITE_TIMEOUT: Final = 1.0
 FRAMES: Final = 20  # innermost stack frames recorded per thread
 
 log = logging.getLogger("gradsum.flight")
+
+_STACKS_LOCK: Final = threading.RLock()
 
 
 def default_folder() -> Path:
@@ -184,14 +187,23 @@ class FlightRecorder:
 def _stacks() -> dict[str, tuple[str, ...]]:
     """Return the stacks of the other threads, innermost frame last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    found = {}
-    for ident, frame in sys._current_frames().items():
-        if ident != threading.get_ident():
-            frames = reversed(list(traceback.walk_stack(frame))[:FRAMES])
-            found[names.get(ident, str(ident))] = tuple(
-                f"{each.f_code.co_filename}:{line} {each.f_code.co_name}" for each, line in frames
-            )
-    return found
+    # Python 3.11 can collect garbage while it creates a frame object. A finalizer may then let the
+    # frame's thread run on, which crashes or deadlocks the interpreter.
+    with _STACKS_LOCK:
+        collecting = gc.isenabled()
+        gc.disable()
+        try:
+            return {
+                names.get(ident, str(ident)): tuple(
+                    f"{each.f_code.co_filename}:{line} {each.f_code.co_name}"
+                    for each, line in reversed(list(traceback.walk_stack(frame))[:FRAMES])
+                )
+                for ident, frame in sys._current_frames().items()
+                if ident != threading.get_ident()
+            }
+        finally:
+            if collecting:
+                gc.enable()
 
 
 def _private_directory(folder: Path) -> Path:
