@@ -127,8 +127,8 @@ class RunningSlot(Slot):
         """
         if self.seeded:
             return None
-        name, root, plan = (self.key, self.index, version), self.unit.policy.root, level.state.plan
-        lost = plan is not None and root not in plan.members
+        name, root = (self.key, self.index, version), self.unit.policy.root
+        lost = level.is_root_lost(self.unit.policy, name[:2])
         return peer.Nack(*name, "gone") if lost else peer.Open(*name, (root,))
 
     def build_frame(self, done: CompletedRound, rank: int, epoch: int, local: bool) -> Frame:
