@@ -7,7 +7,7 @@ UsageError. No other module of the client reads the environment for settings.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, overload
@@ -26,6 +26,7 @@ from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.training.sharded import clip_grad
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 
@@ -303,7 +304,8 @@ def broadcast_parameters(
     Args:
         params: ``model.state_dict()``, ``model.named_parameters()``, a dict, or a list of (name,
             tensor) pairs.
-        root_rank: The source rank.
+        root_rank: The source rank. A split tensor that it does not hold is copied from its lowest
+            holder to the other holders.
         prefix: Prepended to each name.
 
     Raises:
@@ -379,6 +381,34 @@ def flush() -> None:
     applied. With local SGD or asynchronous training, parameters are synchronized across ranks.
     """
     default.get().flush()
+
+
+@untraced
+def clip_grad_norm_(
+    parameters: torch.Tensor | Iterable[torch.Tensor],
+    max_norm: float,
+    norm_type: float | str = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+) -> torch.Tensor:
+    """Wait for the averaged gradients, and clip them in place by their total norm.
+
+    All ranks must call it. If the model is split over the ranks, the norm is that of the unsplit
+    model. With a GradScaler, call ``scaler.unscale_(optimizer)`` first.
+
+    Args:
+        parameters: This rank's parameters, usually ``model.parameters()``.
+        max_norm: The maximum total norm.
+        norm_type: The order of the norm, which may be ``"inf"``.
+        error_if_nonfinite: Whether to raise RuntimeError if the norm is infinite or NaN.
+        foreach: As in ``torch.nn.utils.clip_grad_norm_``. Ignored for a split model.
+
+    Returns:
+        The total norm before clipping.
+    """
+    return clip_grad.clip_grad_norm_(
+        default.get(), parameters, max_norm, norm_type, error_if_nonfinite, foreach
+    )
 
 
 @untraced

@@ -58,6 +58,9 @@ def _rejoin() -> None:
 
 def suspend() -> None:
     """Leave the job temporarily. Wrapped optimizers can be used again after ``resume``."""
+    default.get().require_unsplit(
+        "suspend()", "call gradsum.save_checkpoint(), then split a new model in the next job"
+    )
     default.suspended = default.get()
     api.shutdown()
 

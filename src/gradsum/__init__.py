@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from gradsum.worker.api import broadcast_object as broadcast_object
     from gradsum.worker.api import broadcast_optimizer_state as broadcast_optimizer_state
     from gradsum.worker.api import broadcast_parameters as broadcast_parameters
+    from gradsum.worker.api import clip_grad_norm_ as clip_grad_norm_
     from gradsum.worker.api import declare as declare
     from gradsum.worker.api import flush as flush
     from gradsum.worker.api import get_pushpull_speed as get_pushpull_speed
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
 
 _API: Final = """assert_in_sync barrier broadcast_object broadcast_optimizer_state
 broadcast_parameters declare flush get_pushpull_speed init is_initialized join local_rank
-local_size mark_step
+local_size mark_step clip_grad_norm_
 poll push_pull push_pull_async push_pull_async_inplace push_pull_inplace rank
 shutdown size synchronize""".split()
 _WRAPPERS: Final = (

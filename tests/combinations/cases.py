@@ -40,6 +40,9 @@ REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
     "optimizer-*-elastic-group": "needs fixed members",
     "cross_barrier-*-elastic-group": "needs fixed members",
     "gradsum_ddp-*-elastic-group": "needs fixed members",
+    "local_sgd-*-experts*": "split over the ranks",
+    "diloco-*-experts*": "split over the ranks",
+    "slack-*-experts*": "split over the ranks",
     "*+ef*-relay": "relays sum the ranks of each machine first",
 }
 

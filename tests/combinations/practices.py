@@ -15,6 +15,9 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import gradsum
+from gradsum.worker.session.global_session import default
+from gradsum.worker.tensors.holders import Holders, set_holders
+from gradsum.worker.training.sharded.patches import mark_split
 from tests.e2e.stage import until
 
 STEPS = 8
@@ -37,6 +40,7 @@ class Plain:
     has_unused_parameters = False
     needs_process_group = False
     elastic = False
+    split = None  # the name of the parameter that even and odd ranks do not share
     dtype = torch.float32
     bucket_cap_mb = 0.05  # several buckets, which DDP rebuilds after the first step
 
@@ -49,6 +53,9 @@ class Plain:
     def make_optimizer(self, parameters=None, kind=torch.optim.SGD, **options):
         options = {"lr": self.model.lr, "momentum": self.model.momentum} | options
         return kind(parameters or self.model.parameters(), **options)
+
+    def split_model(self):
+        """Assign parameters to ranks, before the way is set up."""
 
     def get_loss_scale(self):
         return 1.0
@@ -343,6 +350,25 @@ class Elastic(Plain):
             return script.train_until_complete(script.way.make_state(rejoined=None), stage.size)
 
 
+class Experts(Plain):
+    """experts that are sharded over the ranks"""
+
+    # Even and odd ranks have different experts. Tokens stay on their rank, which keeps the
+    # reference bit-exact; tests/e2e/scenarios/holders.py also exchanges them.
+    split = "expert.weight"
+
+    def __init__(self, problem, rank, seed):
+        super().__init__(problem, rank, seed)
+        if rank < 2 or seed == 0:  # the other workers receive it from the lowest holder
+            self.model.expert.load_state_dict(problem(rank % 2).expert.state_dict())
+
+    def split_model(self):
+        index, size = self.rank % 2, gradsum.size()
+        mark_split(default.get())
+        holders = Holders(f"{self.split}.{index}", tuple(range(index, size, 2)), 1 / size)
+        set_holders(self.model.expert, "weight", holders)
+
+
 PRACTICES = {
     "plain": Plain,
     "scaler": Scaler,
@@ -361,6 +387,7 @@ PRACTICES = {
     "compiled": Compiled,
     "bfloat16": BFloat16,
     "elastic": Elastic,
+    "experts": Experts,
 }
 
 MIXES = (
@@ -369,6 +396,7 @@ MIXES = (
     "rollback+frozen+unused",
     "resume+clipping+wrapped+derived",
     "resume_dcp+bfloat16+plain",
+    "experts+accumulation+unused",
 )
 """Several practices in one script. They test their interplay, and cover all pairs in few cases."""
 

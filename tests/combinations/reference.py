@@ -21,7 +21,7 @@ class Reference:
         return [script.model.get_parameter(name) for script in self.scripts]
 
     def run(self, history):
-        """Return the final weights."""
+        """Return the final weights of each rank."""
         for step in range(history.steps):
             if step == MIDDLE and history.rejoined is not None:
                 self.flush()
@@ -34,7 +34,10 @@ class Reference:
                 script.prepare(step)
             self.take_step(step)
         self.flush()
-        return self.scripts[0].model.state_dict()
+        first, split = self.scripts[0].model.state_dict(), self.scripts[0].split
+        return [
+            first | ({split: s.model.state_dict()[split]} if split else {}) for s in self.scripts
+        ]
 
     def admit(self, script):
         script.model.load_state_dict(self.scripts[0].model.state_dict())
@@ -59,6 +62,9 @@ class LockStep(Reference):
         self.every_pass = every_pass and not scripts[0].uses_no_sync
         self.sends_zeros = sends_zeros
         self.applied = 0
+        if scripts[0].split:  # each expert has half of the ranks
+            for replica in self.get_replicas(scripts[0].split):
+                replica.register_hook(lambda gradient: gradient / 2)
 
     def take_step(self, step):
         passes = self.scripts[0].passes
@@ -67,7 +73,9 @@ class LockStep(Reference):
                 script.backward(step, index)
             for name in self.names:
                 stateful = self.means.has_state(self.get_replicas(name)[0].numel())
-                if index == passes - 1 or (self.every_pass and not stateful):
+                if name == self.scripts[0].split:
+                    self.average_experts(name, last=index == passes - 1)
+                elif index == passes - 1 or (self.every_pass and not stateful):
                     self.average_gradient(name)
         gradients = [p.grad for p in self.scripts[0].model.parameters() if p.grad is not None]
         if all(gradient.isfinite().all() for gradient in gradients):
@@ -77,6 +85,20 @@ class LockStep(Reference):
             self.means.roll_back()
         for script in self.scripts:
             script.update()
+
+    def average_experts(self, name, last):
+        """Average over the holders of each expert. Under torch's DDP, nothing is compressed."""
+        means = Means("none") if self.sends_zeros else self.means
+        for index in range(2):
+            replicas, label = self.get_replicas(name)[index::2], f"{name}.{index}"
+            due = last or (self.every_pass and not means.has_state(replicas[0].numel()))
+            if due and len(replicas) > 1 and replicas[0].grad is not None:
+                means.ungrouped.add(label)
+                mean = means.compute(
+                    label, [p.grad for p in replicas], make_seed(label, self.applied)
+                )
+                for replica in replicas:
+                    replica.grad = mean.clone()
 
     def average_gradient(self, name):
         replicas, scale = self.get_replicas(name), self.scripts[0].get_loss_scale()

@@ -52,10 +52,13 @@ def check_results(case, results):
     assert not any(refusals), refusals
     (history,) = {History(*result["history"]) for result in results}
     expected = compute_reference(case, history)
-    assert all(weight.isfinite().all() for weight in expected.values())
+    assert all(weight.isfinite().all() for weight in expected[0].values())
     ranks = [torch.load(result["weights"], weights_only=True) for result in results]
     tolerance = 1e-5 if case.problem.lossless else 0.0
-    torch.testing.assert_close(ranks[0], [expected] * (len(ranks[0]) or 1), rtol=0, atol=tolerance)
+    for runs, weights in zip(ranks, expected, strict=True):
+        torch.testing.assert_close(runs, [weights] * (len(runs) or 1), rtol=0, atol=tolerance)
+        for run in runs:
+            run.pop(SCRIPTS[case.practice].split, None)
     for other in ranks[1:]:
         torch.testing.assert_close(other, ranks[0], rtol=0, atol=0)
     shutil.rmtree(Path(results[0]["weights"]).parent)

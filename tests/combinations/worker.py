@@ -43,6 +43,7 @@ class Worker:
                     store = dist.FileStore(str(stage.folder / f"store.{self.started}"), stage.size)
                     backend = way.backend or "gloo"
                     stack.enter_context(process_group(backend, store, stage.rank, stage.size))
+                script.split_model()
                 script.way = way(script, case.compression, stack)
             except UsageError as error:
                 raise RefusedAtSetUp(str(error)) from error

@@ -157,13 +157,14 @@ class NaiveCluster:
         parts = self.rounds[key, version]
         gone = {r: _Part(None, None, NaiveHandle(self, spec.name)) for r in self.joined}
         everybody = parts if spec.policy.kind == BROADCAST else gone | parts
-        if len(everybody) < self.size or (key, version) in self.complete:
+        size = len(spec.policy.ranks) or self.size
+        if len(everybody) < size or (key, version) in self.complete:
             return
         self.complete.add((key, version))
         given = [bytes(p.source) for _, p in sorted(everybody.items()) if p.source is not None]
         mean = all(part.sink is None or part.sink.average for part in parts.values())
         with torch.device("cpu"):  # servers do not know the caller's default device
-            total, exponent, divisor = _sum(spec, given, self.size, mean)
+            total, exponent, divisor = _sum(spec, given, size, mean)
         for part in parts.values():
             self._deliver(part, total, exponent, divisor, bool(given))
         self.changed.notify_all()

@@ -10,13 +10,15 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import torch
 
 from gradsum.errors import MismatchError
-from gradsum.worker.calls import broadcast
+from gradsum.worker.calls import broadcast, pushpull
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.wire_bytes import dtype_name, host_copy, require_dense, wire_bytes
 
 _MIN_BUFFER_BYTES: Final = 1024
@@ -89,6 +91,23 @@ def begin(client: Client, tensor: torch.Tensor, name: str) -> AllGatherHandle:
     before = sum(count for rank, count in rows.items() if rank < client.session.rank)
     own = slice(before, before + rows[client.session.rank])
     return AllGatherHandle(tensor, list(rows.values()), buffers, handles, own)
+
+
+def gather_floats(client: Client, values: Sequence[float], name: str) -> torch.Tensor:
+    """Return each rank's values as a row of a float64 CPU tensor, with one exact sum."""
+    session = client.session
+    rows = torch.zeros(session.size, len(values), dtype=torch.float64, device="cpu")
+    rows[session.ranks.index(session.rank)] = rows.new_tensor(values)
+    pushpull.start(
+        client,
+        rows,
+        name=f"gathered/{name}",
+        average=False,
+        priority=None,
+        compression=Compression.none,
+        inplace=True,
+    ).wait()
+    return rows
 
 
 def _described(tensor: torch.Tensor) -> list[Any]:

@@ -13,6 +13,7 @@ Rules:
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,8 +31,9 @@ from gradsum.worker.calls.same_names import Signature, entries, require_same, re
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
+from gradsum.worker.tensors.holders import group_by_holders
 from gradsum.worker.tensors.parameter_names import is_pair, plain_name
-from gradsum.worker.tensors.saved_state import with_residuals, without_local
+from gradsum.worker.tensors.saved_state import KEY, with_residuals, without_local
 from gradsum.worker.tensors.serialization import decode, encode
 from gradsum.worker.tensors.sinks import Discard
 from gradsum.worker.tensors.wire_bytes import (
@@ -57,10 +59,21 @@ def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Para
         return  # a rank that joins a running job receives them with its State
     root = require_rank(client, root)
     pairs = [(f"{prefix}{name}", tensor) for name, tensor in _pairs(params)]
-    require_same(client, f"broadcast of {prefix}*", entries(pairs, f"{_name_prefix(root)}/"), root)
-    tensors(client, pairs, root)
+    common = group_by_holders(pairs, client.session.rank)[()]
+    require_same(client, f"broadcast of {prefix}*", entries(common, f"{_name_prefix(root)}/"), root)
+    among_holders(client, pairs, root)
     for synchronizer in list(client.outer.values()):
         synchronizer.note_broadcast(tensor for _, tensor in pairs)
+
+
+def among_holders(client: Client, pairs: list[tuple[str, torch.Tensor]], root: int) -> None:
+    """Broadcast each tensor among its holders, from the lowest one if ``root`` is not a holder."""
+    for ranks, group in group_by_holders(pairs, client.session.rank).items():
+        tensors(client, group, _choose_root(root, ranks), ranks)
+
+
+def _choose_root(root: int, ranks: tuple[int, ...]) -> int:
+    return root if not ranks or root in ranks else ranks[0]
 
 
 def tensors(
@@ -151,7 +164,10 @@ def _name_prefix(*ranks: int) -> str:
     """Return the prefix of a broadcast's tensor names: the root, and the ranks if not all take
     part.
     """
-    return f"broadcast/{'.'.join(map(str, ranks))}"
+    text = ".".join(map(str, ranks))
+    if len(text) > 64:  # names have a maximum length
+        text = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+    return f"broadcast/{text}"
 
 
 def value(
@@ -187,19 +203,56 @@ def optimizer_state(client: Client, optimizer: torch.optim.Optimizer, root: int 
     if client.session.outside:
         return  # a rank that joins a running job receives it with its State
     root = require_rank(client, root)
+    held = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    if client.is_split(held):
+        _broadcast_split_state(client, optimizer, held, root)
+        return
     require_same(client, "broadcast of an optimizer's state", _parameters(optimizer), root)
+    state = optimizer.state_dict()
+    received = _broadcast_state(client, without_local(state), root)
+    if client.session.rank != root:
+        optimizer.load_state_dict(with_residuals(received, state, client.session.rank))
+
+
+def _broadcast_split_state(
+    client: Client, optimizer: torch.optim.Optimizer, held: list[torch.Tensor], root: int
+) -> None:
+    """Broadcast the root's hyperparameters, and each parameter's state among its holders."""
+    own, rank = optimizer.state_dict(), client.session.rank
+    if {key for key in own if not key.startswith(KEY)} != {"state", "param_groups"}:
+        raise UsageError(
+            f"cannot broadcast the state of {type(optimizer).__name__} for a model that is split "
+            "over the ranks: its state dict has a custom format",
+            hint="load each rank's own checkpoint instead",
+        )
+    groups = group_by_holders([("", parameter) for parameter in held], rank)
+    signature = entries((f"parameter {i}", p) for i, (_, p) in enumerate(groups[()]))
+    signature.append(("parameter groups", str(len(own["param_groups"]))))
+    require_same(client, "broadcast of an optimizer's state", signature, root)
+    positions = {parameter: index for index, parameter in enumerate(held)}
+    states = dict(own["state"])
+    for ranks, group in groups.items():
+        indices = [positions[parameter] for _, parameter in group]
+        mine = [states.pop(index, None) for index in indices]
+        theirs = _broadcast_state(client, mine, _choose_root(root, ranks), ranks)
+        states |= {index: state for index, state in zip(indices, theirs, strict=True) if state}
+    shared = {key: own[key] for key in ("param_groups", KEY) if key in own}
+    received = _broadcast_state(client, without_local(shared), root)
+    for options, local in zip(received["param_groups"], own["param_groups"], strict=True):
+        options.update({key: local[key] for key in ("params", "param_names") if key in local})
+    optimizer.load_state_dict(with_residuals(own | received | {"state": states}, own, rank))
+
+
+def _broadcast_state(client: Client, state: Any, root: int, ranks: tuple[int, ...] = ()) -> Any:
+    """Return the root's nested ``state``, whose tensors are sent without serializing them."""
     is_root = client.session.rank == root
     found: list[torch.Tensor] = []
-    state = optimizer.state_dict()
-    structure = _extract_tensors(without_local(state), found) if is_root else None
-    structure = value(client, structure, root, "optimizer state")
-    specs = [(t.dtype, tuple(t.shape)) for t in found] if is_root else _specs(structure)
-    held = found if is_root else [torch.empty(s, dtype=d, device="cpu") for d, s in specs]
-    tensors(client, [(f"state/{i}", tensor) for i, tensor in enumerate(held)], root)
+    structure = _extract_tensors(state, found) if is_root else None
+    structure = value(client, structure, root, "optimizer state", ranks)
     if not is_root:
-        optimizer.load_state_dict(
-            with_residuals(_restore_tensors(structure, iter(held)), state, client.session.rank)
-        )
+        found = [torch.empty(s, dtype=d, device="cpu") for d, s in _specs(structure)]
+    tensors(client, [(f"state/{i}", tensor) for i, tensor in enumerate(found)], root, ranks)
+    return state if is_root else _restore_tensors(structure, iter(found))
 
 
 def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:

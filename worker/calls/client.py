@@ -25,6 +25,7 @@ from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.repeated_sum import RepeatedSum
 from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.tensors.holders import find_holders
 
 
 class Client:
@@ -39,6 +40,8 @@ class Client:
         """The models whose gradients the service sums unless they are inside ``no_sync()``."""
         self.compression_states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         """The CompressionState of each module, which outlives the module's wrappers."""
+        self.split = False
+        """Whether a model of this job is split over several ranks. Equal on all ranks."""
         self.memory = OpenMemory()
         self.auto_compressor: Any = None
         """The Compressor selected by ``compression="auto"``; None until it is first used."""
@@ -76,6 +79,18 @@ class Client:
                     tensor=name,
                     hint="declare a name once, before its first use",
                 )
+
+    def is_split(self, tensors: Iterable[torch.Tensor]) -> bool:
+        """Return whether any rank passes a split tensor. Collective if the job has any."""
+        mine = self.session.size > 1 and any(find_holders(tensors))
+        return (mine or self.split) and any(self.session.gather("split tensors", mine).values())
+
+    def require_unsplit(self, feature: str, hint: str) -> None:
+        """Raise UsageError if the job has a split model."""
+        if self.split:
+            raise UsageError(
+                f"{feature} does not support a model that is split over the ranks", hint=hint
+            )
 
     def register_optimizer(self, optimizer: object) -> None:
         """Remember a wrapped optimizer by a weak reference."""

@@ -19,6 +19,7 @@ from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import entries, require_same
+from gradsum.worker.tensors.holders import Named, group_by_holders
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 
 _LOG = logging.getLogger("gradsum.worker")
@@ -33,6 +34,9 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     Returns the rank that took the most steps.
     """
     client.session.check()
+    client.require_unsplit(
+        "join()", "the other ranks need this rank's part: give all ranks the same number of batches"
+    )
     if client.machines is not None:
         raise UsageError(
             "join() with GRADSUM_LOCAL=group: every sum requires all ranks of a machine",
@@ -84,7 +88,11 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
     """
     client.session.check()
     client.apply_delayed_steps()
-    named = _common(client, _tensors("", state))
+    named, rank = _tensors("", state), client.session.rank
+    own = _running(state) if isinstance(state, torch.nn.Module) else frozenset()
+    if client.is_split(tensor for _, tensor in named):
+        _compare_holders(client, group_by_holders([p for p in named if p[0] not in own], rank))
+    named = _common(client, group_by_holders(named, rank)[()])
     digests = [_digest(name, tensor) for name, tensor in named]
     total = hashlib.blake2b(b"".join(digests), digest_size=16).digest()
     seen = client.session.gather("in sync", (len(digests), total))
@@ -95,11 +103,25 @@ def require_in_sync(client: Client, state: torch.nn.Module | Mapping[str, Any]) 
     positions = range(longest)
     wrong = [i for i in positions if len({tuple(row[i : i + 1]) for row in rows.values()}) > 1]
     names = [name for name, _ in named]
-    own = _running(state) if isinstance(state, torch.nn.Module) else frozenset()
     serious = [i for i in wrong if i >= len(names) or names[i] not in own]
     if serious or len({len(row) for row in rows.values()}) > 1:
         raise MismatchError(_describe(names, rows, serious or wrong), hint=_HINT)
     _LOG.info("running statistics differ, as expected: %s", _describe(names, rows, wrong))
+
+
+def _compare_holders(client: Client, groups: dict[tuple[int, ...], Named]) -> None:
+    """Raise MismatchError on every rank if the holders of a split tensor have different values."""
+    problem = ""
+    for ranks in filter(None, groups):
+        mine = {name: _digest(name, tensor) for name, tensor in groups[ranks]}
+        first = broadcast.value(client, mine, ranks[0], "in sync", ranks)
+        if wrong := sorted({name for name, _ in mine.items() ^ first.items()}):
+            problem = (
+                f"{', '.join(wrong[:5])} (rank {client.session.rank} differs from rank {ranks[0]})"
+            )
+    for _, text in sorted(client.session.gather("holders in sync", problem).items()):
+        if text:
+            raise MismatchError(f"tensors are not the same on all holders: {text}", hint=_HINT)
 
 
 def _common(client: Client, named: list[tuple[str, Any]]) -> list[tuple[str, Any]]:

@@ -7,14 +7,17 @@ all ranks.
 
 from __future__ import annotations
 
+import itertools
 import threading
 import weakref
-from collections.abc import Hashable, Iterable
-from typing import Any, Final, NamedTuple
+from collections.abc import Container, Hashable, Iterable
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import torch
 
 from gradsum.errors import UsageError
+
+Named: TypeAlias = list[tuple[str, torch.Tensor]]
 
 _ATTRIBUTE: Final = "_gradsum_holders"
 
@@ -63,6 +66,7 @@ class _Record:
         return tensor
 
 
+_changes = 0
 _lock: Final = threading.RLock()
 _records: Final[weakref.WeakSet[_Record]] = weakref.WeakSet()
 _cache: Final[weakref.WeakValueDictionary[Hashable, _Record]] = weakref.WeakValueDictionary()
@@ -70,6 +74,8 @@ _cache: Final[weakref.WeakValueDictionary[Hashable, _Record]] = weakref.WeakValu
 
 def set_holders(module: torch.nn.Module, attribute: str, holders: Holders | None) -> None:
     """Record the holders of a parameter or buffer of ``module``. None means all ranks."""
+    global _changes
+    _changes += 1
     tensors = module._parameters if attribute in module._parameters else module._buffers
     records = vars(module).setdefault(_ATTRIBUTE, {})
     if holders is None:
@@ -110,9 +116,40 @@ def any_split() -> bool:
     return bool(_records)
 
 
+def count_changes() -> int:
+    """Return the number of ``set_holders`` calls so far, to detect outdated copies of records."""
+    return _changes
+
+
+def group_by_holders(named: Named, rank: int) -> dict[tuple[int, ...], Named]:
+    """Group tensors by their holders, in an order that all ranks agree on.
+
+    The key ``()`` has the tensors without a record. The others are renamed to their labels.
+    Placeholders, empty slices and tensors that only ``rank`` holds are left out.
+    """
+    common: Named = []
+    groups: dict[tuple[int, ...], dict[str, torch.Tensor]] = {}
+    seen = set()  # a state dict lists tied tensors repeatedly
+    for (name, tensor), holders in zip(named, find_holders(t for _, t in named), strict=True):
+        if holders is None:
+            common.append((name, tensor))
+        elif rank in holders.ranks and len(holders.ranks) > 1 and tensor.numel():
+            if (memory := _identify_memory(tensor)) not in seen:
+                seen.add(memory)
+                group = groups.setdefault(holders.ranks, {})
+                group[make_unique(holders.label, group)] = tensor
+    return {(): common} | {ranks: sorted(groups[ranks].items()) for ranks in sorted(groups)}
+
+
+def make_unique(label: str, taken: Container[str]) -> str:
+    """Number a label if it is taken, as happens with models that were split separately."""
+    names = (f"{label}#{count}" if count > 1 else label for count in itertools.count(1))
+    return next(name for name in names if name not in taken)
+
+
 def refuse_split(tensors: Iterable[torch.Tensor], feature: str, hint: str) -> None:
     """Raise ``UsageError`` if any of ``tensors`` has a record."""
-    if _records and (holders := next(filter(None, find_holders(tensors)), None)):
+    if holders := next(filter(None, find_holders(tensors)), None):
         raise UsageError(
             f"{feature} does not support a model that is split over the ranks: "
             f"{holders.label!r} is held by ranks {list(holders.ranks)}",

@@ -10,12 +10,14 @@ Rules:
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 
 from gradsum.errors import UsageError
+from gradsum.worker.tensors.holders import find_holders
 
 
 def plain_name(name: str) -> str:
@@ -126,9 +128,12 @@ def _checked(named: Iterable[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, t
 
 
 def _positions(groups: list[dict[str, Any]]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Name parameters by position. Split ones count separately, since ranks differ in them."""
     for g, group in enumerate(groups):
-        for i, parameter in enumerate(group["params"]):
-            yield f"group{g}.{i}", parameter
+        common, split = itertools.count(), itertools.count()
+        for parameter, holders in zip(group["params"], find_holders(group["params"]), strict=True):
+            position = f"split{next(split)}" if holders else next(common)
+            yield f"group{g}.{position}", parameter
 
 
 def _format_names(names: list[str]) -> str:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import torch
@@ -28,6 +28,7 @@ from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.holders import Named
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.gradients import Gradients
@@ -49,6 +50,8 @@ class _ModuleGradients(Gradients):
 class Parallel(torch.nn.Module):
     """A module wrapper that averages gradients during backward. Construction is collective."""
 
+    _by_machine = True
+
     def __init__(
         self,
         client: Client,
@@ -69,14 +72,21 @@ class Parallel(torch.nn.Module):
         naming = ParameterNames(self._groups(), None, module)
         state = CompressionState.for_module(client, module, compressor)
         self._gradients = _ModuleGradients(
-            client, naming, compressor, 1, ForwardOrder(module), self._groups(), state
+            client,
+            naming,
+            compressor,
+            1,
+            ForwardOrder(module),
+            self._groups(),
+            state,
+            by_machine=self._by_machine,
         )
         self._gradients.module = weakref.ref(self)
         self._prefix = f"{self._gradients.group}/"
         self._closing = False
         self._expecting = False
         self._holding = 0
-        held = [*module.named_parameters(), *module.named_buffers()]
+        held = self._select([*module.named_parameters(), *module.named_buffers()])
         broadcast.parameters(client, held, 0, self._prefix)
         self._gradients.track_parameters(self._groups())
         client.parallel_models.add(self)
@@ -95,7 +105,11 @@ class Parallel(torch.nn.Module):
         return twin
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [{"params": list(self.module.parameters())}]
+        return [{"params": [p for _, p in self._select(self.module.named_parameters())]}]
+
+    def _select(self, named: Iterable[tuple[str, torch.Tensor]]) -> Named:
+        """Return those of the module's tensors that this wrapper synchronizes."""
+        return list(named)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Run the wrapped module. In training mode, first broadcast the buffers of rank 0."""
@@ -110,8 +124,11 @@ class Parallel(torch.nn.Module):
             self._expecting = True
             self._gradients.module = weakref.ref(self)
         if self._buffered and self.training and torch.is_grad_enabled() and not self._holding:
-            buffers = [(f"{self._prefix}{name}", b) for name, b in self.module.named_buffers()]
-            broadcast.tensors(self._client, buffers, 0)
+            buffers = [
+                (f"{self._prefix}{name}", b)
+                for name, b in self._select(self.module.named_buffers())
+            ]
+            broadcast.among_holders(self._client, buffers, 0)
 
     @untraced
     def _watch_outputs(self, out: Any) -> Any:

@@ -23,7 +23,7 @@ from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.wire_bytes import spec_of
 from gradsum.worker.training.compression_state import CompressionState, Segment
 from gradsum.worker.training.hierarchical.two_level_sums import Prepare, TwoLevelSums, begin_sum
-from gradsum.worker.training.optimizer.parameters import will_accumulate
+from gradsum.worker.training.optimizer.gradient_scale import will_accumulate
 
 
 class CodedBuckets:

@@ -32,7 +32,7 @@ from gradsum.worker.training.elastic.checkpoint import (
     set_rng_state,
 )
 from gradsum.worker.training.elastic.sampler import ElasticSampler, sampler_of
-from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
+from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker, parameters_of
 
 _COUNTERS = {"step": 0, "epoch": 0}
 _METHODS = {"steps", "epochs", "batches", "sync"}
@@ -111,6 +111,7 @@ class State:
         self._batch: tuple[ElasticSampler, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
         self._resumed = False
+        self._split: list[str] = []  # the parts that are split over the ranks
 
     def state_dict(self) -> dict[str, Any]:
         """Return everything that this rank needs to resume, including its random number generators.
@@ -268,14 +269,27 @@ class State:
                 hint="load the newest one that all ranks have saved, or one rank's on all of them",
             )
         if len(loaded) < len(resumed):
+            self._split = [name for name, part in self._parts() if self._is_split(part)]
             if loaded and not self._client.outer:  # local SGD broadcasts shards between replicas
                 self._require_shards(fence)
             ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))
             self._share(fence, ranks, ranks)
+            for name in self._split:
+                if isinstance(part := getattr(self, name), torch.nn.Module):
+                    broadcast.parameters(self._client, part.state_dict(), ranks[0], f"{name}.")
+                else:
+                    broadcast.optimizer_state(self._client, part, ranks[0])
+
+    def _is_split(self, part: object) -> bool:
+        if isinstance(part, torch.nn.Module):
+            return self._client.is_split([*part.parameters(), *part.buffers()])
+        return isinstance(part, torch.optim.Optimizer) and self._client.is_split(
+            parameters_of(part)
+        )
 
     def _require_shards(self, fence: int) -> None:
         """Raise MismatchError if a rank has not loaded its shards, which no other rank can send."""
-        sharded = [name for name, part in self._parts() if has_sharded_state(part)]
+        sharded = [name for name, part in self._parts() if has_sharded_state(part)] + self._split
         if not sharded:
             return
         resumed = self._client.session.gather(f"shards at fence {fence}", self._resumed)
@@ -337,7 +351,7 @@ class State:
     def _snapshot(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for name, part in self._parts():
-            if has_sharded_state(part):  # each rank keeps its own shard
+            if name in self._split or has_sharded_state(part):  # each rank keeps its own shard
                 found[name] = None
             elif isinstance(part, torch.optim.Optimizer):
                 found[name] = without_local(part.state_dict())
@@ -352,7 +366,7 @@ class State:
                 hint="build the same State on every rank",
             )
         for name, part in self._parts():
-            if has_sharded_state(part):
+            if name in self._split or has_sharded_state(part):
                 continue
             if isinstance(part, torch.optim.Optimizer):
                 rank = self._client.session.rank

@@ -6,7 +6,8 @@ Rules:
   early if this rank has all gradients of it and of those before it, else at the end of the window.
 - The highest-priority buckets, which begin last, are collected first.
 - Parameters that are frozen when they are registered, and dtypes that machines do not sum, are
-  pushed by each rank. So a frozen parameter costs no bytes.
+  pushed by each rank. So a frozen parameter costs no bytes. Split parameters are also
+  pushed by each holder.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class BucketPushes(Pushes):
         fresh = [
             (index, tracked)
             for index, tracked in enumerate(self._tracked[first:], first)
-            if self._in_bucket(tracked.parameter)
+            if tracked.holders is None and self._in_bucket(tracked.parameter)
         ]
         for bucket in assign_buckets(fresh, group, len(self._buckets)):
             for position, index in enumerate(bucket.parameters):

@@ -231,6 +231,12 @@ def _create_group(
     client: Client, call: str, settings: str, parameters: Named, tensors: Named
 ) -> ReplicaGroup:
     """Check that all ranks make the same call, and find this rank's replicas."""
+    if client.is_split(tensor for _, tensor in tensors):
+        raise UsageError(
+            f"{call} with local steps ({settings}) does not support a model that is split over the "
+            "ranks, which cannot step independently",
+            hint="use DistributedOptimizer without slack and window",
+        )
     for name, tensor in tensors:
         require_dense(to_local(tensor), name)
     if not client.session.outside:

@@ -25,6 +25,7 @@ from gradsum.worker.training.moe.dispatch import run_experts
 from gradsum.worker.training.moe.experts import ExpertList
 from gradsum.worker.training.moe.huggingface import use_global_balance_loss
 from gradsum.worker.training.moe.placement import Sharding
+from gradsum.worker.training.sharded.patches import mark_split
 
 _SHARED = "post_expert_norm."  # Hugging Face applies this child to the output of every expert
 
@@ -60,6 +61,7 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
                     hint="pass the same model and arguments on all ranks",
                 )
 
+    mark_split(client)
     size = world.size // replicas
     start = world.index // size * size
     group = world if replicas == 1 else exchange.group(world.ranks[start : start + size])

@@ -26,15 +26,17 @@ from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced, untraced_frame
+from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group, steps_per_parameter
 from gradsum.worker.training.optimizer.gradients import Gradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder, Readers
+from gradsum.worker.training.sharded.patches import mark_split
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
-from gradsum.worker.training.steps.tracker import observe_scalers, run_step
+from gradsum.worker.training.steps.tracker import observe_scalers, parameters_of, run_step
 from gradsum.worker.training.wrapping import (
     add_mixin,
     original_class,
@@ -135,7 +137,8 @@ class Distributed(torch.optim.Optimizer):
 
     @untraced
     def _end_distributed_step(self) -> None:
-        self._gradients.rates.compare(self.__dict__["param_groups"])
+        self._gradients.compare_rates(self.__dict__["param_groups"])
+        self._gradients.mark_applied()
         self._gradients.mark_step()
 
     @untraced
@@ -153,7 +156,7 @@ class Distributed(torch.optim.Optimizer):
         if self._delayed is not None:
             self._delayed.defer_zero_grad(set_to_none)
         super().zero_grad(set_to_none)
-        self._gradients.mark_consumed()
+        self._gradients.mark_zeroed()
 
     @untraced
     def synchronize(self) -> None:
@@ -332,6 +335,8 @@ def wrap(
     if isinstance(optimizer, Distributed):
         raise UsageError("the optimizer is already wrapped", hint="wrap each optimizer once")
     require_wrappable(optimizer)
+    if any(find_holders(parameters_of(optimizer))):
+        mark_split(client)
     client.apply_delayed_steps()  # another optimizer of these parameters may have delayed steps
     compressor = resolve_compression(client, compression, client.session.settings.compression)
     passes = require_passes(backward_passes_per_step)

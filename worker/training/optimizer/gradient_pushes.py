@@ -28,7 +28,13 @@ from gradsum.worker.tensors.staging import (
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.packed_gradients import PackedGradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
-from gradsum.worker.training.optimizer.parameters import GradientRound, TensorRound, Tracked
+from gradsum.worker.training.optimizer.parameters import (
+    UNREGISTERED,
+    GradientRound,
+    LocalRound,
+    TensorRound,
+    Tracked,
+)
 from gradsum.worker.training.optimizer.small_gradients import SmallGradient, SmallGradients
 from gradsum.worker.training.optimizer.window import WindowEnd
 
@@ -85,8 +91,13 @@ class Pushes:
         packed = self._packed
         if packed.version != version:
             self._open_window(version)
-        grad = self._tracked[index].dense_grad()
-        if index not in packed.positions or not packed.add_gradient(index, grad):
+        tracked = self._tracked[index]
+        grad = tracked.dense_grad()
+        if tracked.scale is not None:
+            tracked.scale.apply(grad, tracked.spec.name)
+        if tracked.key == UNREGISTERED:
+            self._open_rounds.append(LocalRound(tracked, grad, self._priorities.get(index, index)))
+        elif index not in packed.positions or not packed.add_gradient(index, grad):
             self._push_alone(index, version, grad)
 
     def _open_window(self, version: int) -> None:
@@ -176,9 +187,9 @@ class Pushes:
 
     def _declare_absent(self, end: WindowEnd, *, wanted: bool) -> None:
         for index in end.absent:
-            if index in self._packed.positions:
-                continue
             tracked = self._tracked[index]
+            if index in self._packed.positions or tracked.key == UNREGISTERED:
+                continue
             sink = create_absent_sink(
                 tracked.parameter, tracked.spec, tracked.empty_grad, self._average, tracked.staging
             )
@@ -208,6 +219,8 @@ class Pushes:
             parameter = round_.tracked.parameter
             if parameter.grad is not None and parameter.grad is round_.grad:
                 parameter.grad = parameter.grad.clone()
+                if round_.tracked.scale is not None:
+                    round_.tracked.scale.mark_scaled()
 
     def _take_rounds(self) -> list[GradientRound]:
         rounds = self._open_rounds[:]

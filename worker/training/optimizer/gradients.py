@@ -9,6 +9,7 @@ A *window* is one gradient accumulation period, usually the backward passes of o
 - Parameters participate from the window in which they first appear. Frozen ones are registered and
   ABSENT (V3).
 - A parameter that replaces one of the same name, shape and dtype inherits its key.
+- A split parameter is averaged over its holders only, and not sent at all if it has just one.
 - Several optimizers may share a parameter, and any of them may step. They keep references to each
   other, and receive their sums in separate buffers.
 """
@@ -29,13 +30,16 @@ from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
 from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.hierarchical.bucket_pushes import pushes_for
 from gradsum.worker.training.optimizer.divergence_checks import DiscardCheck, LearningRateCheck
+from gradsum.worker.training.optimizer.gradient_pushes import Pushes
+from gradsum.worker.training.optimizer.gradient_scale import GradientScale, will_accumulate
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
-from gradsum.worker.training.optimizer.parameters import GradientRound, Tracked, will_accumulate
+from gradsum.worker.training.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
 from gradsum.worker.training.optimizer.window import FirstWindow, Window
 
 
@@ -56,10 +60,12 @@ class Gradients:
         compression: CompressionState,
         *,
         average: bool = True,
+        by_machine: bool = True,
     ) -> None:
         """Prepare to reduce the gradients of ``groups``; ``track_parameters`` registers them.
 
-        With ``average=False``, gradients are summed instead of averaged.
+        With ``average=False``, gradients are summed instead of averaged. With
+        ``by_machine=False``, they are never summed within the machine first.
         """
         self._client = client
         self._session = client.session
@@ -68,13 +74,17 @@ class Gradients:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._index: dict[str, int] = {}
+        self._records: dict[str, tuple[torch.Tensor, Holders | None]] = {}  # with placeholders
+        self._checked_changes = count_changes()
+        self._scales: list[GradientScale] = []
         self._all_gradients = client.gradient_owners
         self._overlapping: weakref.WeakSet[Gradients] = weakref.WeakSet()
         self.group = client.session.next_group()
         self._average = average
         self._compression = compression
-        self._pushes = pushes_for(
-            client, groups, self._tracked, self._overlapping, average, compression
+        shared = self._tracked, self._overlapping, average, compression
+        self._pushes = (
+            pushes_for(client, groups, *shared) if by_machine else Pushes(self._session, *shared)
         )
         client.gradient_owners.add(self)
         self._order = order
@@ -122,34 +132,81 @@ class Gradients:
                 )
 
     def _register(self, fresh: list[tuple[str, torch.Tensor]]) -> None:
-        first = self._window.version
-        specs = [
-            spec_of(f"{self.group}/{name}", p, Policy(pack=self.group), first, self._wire(p))
-            for name, p in fresh
-        ]
-        new = [
-            self._pushes.registered(p, spec)
-            for spec, (_, p) in zip(specs, fresh, strict=True)
-            if spec.name not in self._index
-        ]
-        part = self.group if not self._tracked else f"{self.group}+{len(self._tracked)}"
-        keys = dict(
-            zip((s.name for s in new), self._session.register(new, part), strict=True)
-            if new
-            else ()
-        )
-        for spec, (_, parameter) in zip(specs, fresh, strict=True):
-            if spec.name in keys:
-                self._index[spec.name] = len(self._tracked)
-                self._tracked.append(Tracked(parameter, spec, keys[spec.name]))
-            else:
-                self._replace(self._tracked[self._index[spec.name]], parameter, spec.shape)
+        """Register new parameters. Ranks may differ only in those that have a Holders record."""
+        records = find_holders(parameter for _, parameter in fresh)
+        if any(records) and self._session.size > 1 and not self._client.split:
+            raise UsageError(
+                "the model was split over the ranks of another job",
+                hint="build and split it again, then call gradsum.load_checkpoint()",
+            )
+        new: dict[str, Tracked] = {}
+        labels = {tracked.segment.name for tracked in self._tracked}
+        for (name, parameter), holders in zip(fresh, records, strict=True):
+            if name in self._index:
+                self._replace(self._tracked[self._index[name]], parameter)
+            elif holders is None or self._session.rank in holders.ranks:
+                labels.add(label := make_unique(holders.label, labels) if holders else name)
+                new[name] = self._create_tracked(label, parameter, holders)
+            self._records[name] = parameter, self._records.get(name, (None, holders))[1]
+        common = [tracked for tracked in new.values() if tracked.holders is None]
+        shared = [t for t in new.values() if t.holders and _has_replicas(t.parameter, t.holders)]
+        keys = []
+        if common or not self._tracked:
+            count = sum(tracked.holders is None for tracked in self._tracked)
+            specs = [self._pushes.registered(tracked.parameter, tracked.spec) for tracked in common]
+            keys += self._session.register(specs, f"{self.group}+{count}" if count else self.group)
+        if shared:
+            keys += self._session.register([tracked.spec for tracked in shared])
+        for tracked, key in zip(common + shared, keys, strict=True):
+            tracked.key = key
+        self._index |= {name: index for index, name in enumerate(new, len(self._tracked))}
+        self._tracked += new.values()
+        self._scales = [tracked.scale for tracked in self._tracked if tracked.scale]
         self._window.grow(len(new))
         self._pushes.grow(len(new), self.group)
         self._link_overlapping({id(parameter) for _, parameter in fresh})
 
-    def _replace(self, tracked: Tracked, parameter: torch.Tensor, shape: tuple[int, ...]) -> None:
-        if shape != tracked.spec.shape or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype:
+    def _create_tracked(
+        self, name: str, parameter: torch.Tensor, holders: Holders | None
+    ) -> Tracked:
+        ranks = holders.ranks if holders and holders.ranks != self._session.ranks else ()
+        wire = self._wire(parameter) if not holders or _has_replicas(parameter, holders) else None
+        policy = Policy(pack=self.group, ranks=ranks)
+        spec = spec_of(f"{self.group}/{name}", parameter, policy, self._window.version, wire)
+        tracked = Tracked(parameter, spec, UNREGISTERED)
+        tracked.holders = holders
+        self._attach_scale(tracked)
+        return tracked
+
+    def _attach_scale(self, tracked: Tracked) -> None:
+        if (holders := tracked.holders) is not None:
+            # The service divides a mean by the number of holders. A sum is world size times a mean.
+            count = len(holders.ranks) if self._average else self._session.size
+            tracked.scale = GradientScale.for_parameter(tracked.parameter, holders.scale * count)
+
+    def list_split(self) -> list[torch.Tensor]:
+        """Return the parameters that have a Holders record."""
+        return [parameter for parameter, holders in list(self._records.values()) if holders]
+
+    def _require_same_holders(self) -> None:
+        """Raise UsageError if a parameter was assigned to other ranks after its registration."""
+        if self._checked_changes == (changes := count_changes()):
+            return
+        current = find_holders(parameter for parameter, _ in self._records.values())
+        for (name, (_, holders)), now in zip(self._records.items(), current, strict=True):
+            if holders != now:
+                raise UsageError(
+                    f"the ranks that hold {name!r} have changed since the optimizer was wrapped",
+                    tensor=name,
+                    hint="split the model first, then create an optimizer and wrap it",
+                )
+        self._checked_changes = changes
+
+    def _replace(self, tracked: Tracked, parameter: torch.Tensor) -> None:
+        if (
+            parameter.shape != tracked.spec.shape
+            or SUMMABLE[parameter.dtype][0] != tracked.spec.dtype
+        ):
             raise UsageError(
                 f"parameter {tracked.spec.name!r} was replaced by one of another shape or dtype",
                 tensor=tracked.spec.name,
@@ -157,6 +214,7 @@ class Gradients:
             )
         tracked.unhook()
         tracked.parameter = parameter
+        self._attach_scale(tracked)
 
     def _wire(self, parameter: torch.Tensor) -> str | None:
         return self._compressor.form_for(parameter, alone=self._session.alone)
@@ -187,13 +245,17 @@ class Gradients:
 
     def after_accumulation(self, index: int) -> None:
         """Count an accumulation into a gradient, and push it if no more are expected."""
+        tracked = self._tracked[index]
+        if tracked.scale is not None:
+            tracked.scale.mark_accumulated()
         if self._stale:
             return
         if self._window.needs_counts:
             if self._pushes.waits:  # all ranks must begin with early pushes at the same hook
                 self._await_counts()
             self._poll_counts()
-        if self._window.fire(index, no_sync=self._no_sync_depth > 0) and not self._passive:
+        no_sync = self._no_sync_depth > 0 or tracked.key == UNREGISTERED
+        if self._window.fire(index, no_sync=no_sync) and not self._passive:
             self._check_finite(index)
             self._pushes.push(index, self._window.version)
             self._window.mark_pushed(index)
@@ -220,7 +282,7 @@ class Gradients:
         for round_ in self._end():
             if round_.wait() and len(cleared) < len(fired) and round_.tracked not in cleared:
                 round_.finish()
-                self._divide_sum(round_.tracked.parameter)
+                self._divide_sum(round_.tracked)
                 round_.tracked.mark_modified()
                 self._record_mean(round_)
         self._withdraw_means()
@@ -237,11 +299,11 @@ class Gradients:
             )
         self._window.continue_step()
 
-    def _divide_sum(self, parameter: torch.Tensor) -> None:
-        """Divide a summed gradient by the world size, since every rank will push it again."""
-        if not self._average and parameter.grad is not None:
+    def _divide_sum(self, tracked: Tracked) -> None:
+        """Divide a summed gradient by the number of holders, since each will push it again."""
+        if not self._average and (grad := tracked.parameter.grad) is not None:
             with torch.no_grad():
-                parameter.grad.div_(self._session.size)
+                grad.div_(len(tracked.spec.policy.ranks) or self._session.size)
 
     def _record_mean(self, round_: GradientRound) -> None:
         tracked = round_.tracked
@@ -267,6 +329,11 @@ class Gradients:
     def touched(self) -> bool:
         """Whether backward has produced gradients in the current accumulation window."""
         return self._window.touched and not self._passive
+
+    @property
+    def passive(self) -> bool:
+        """Whether another optimizer of the same parameters pushes their gradients."""
+        return self._passive
 
     @property
     def synchronized(self) -> bool:
@@ -307,6 +374,7 @@ class Gradients:
         self._session.check()
         self.track_parameters(groups)
         self._naming.require_current()
+        self._require_same_holders()
         if self._stale:
             self._drop_window()
         self._passive = self._stale = False
@@ -341,7 +409,10 @@ class Gradients:
         first = self._window.first_window()
         end = self._window.close(push)
         self._report_first_window(first)
-        return self._pushes.end(end)
+        rounds = self._pushes.end(end)
+        for scale in self._scales:
+            scale.stepped = False
+        return rounds
 
     def discard(self, groups: list[dict[str, Any]]) -> None:
         """Discard the accumulated gradients and their pending sums, for ``zero_grad``.
@@ -373,6 +444,24 @@ class Gradients:
         """Mark all current gradients as consumed, so that they are only sent again if modified."""
         for tracked in self._tracked:
             tracked.mark_consumed()
+
+    def compare_rates(self, groups: list[dict[str, Any]]) -> None:
+        """Count a step, and compare the learning rates across ranks when that is due."""
+        if self._client.split:  # ranks may differ in the groups that have only split parameters
+            split = set(map(id, self.list_split()))
+            groups = [group for group in groups if not split.issuperset(map(id, group["params"]))]
+        self.rates.compare(groups)
+
+    def mark_applied(self) -> None:
+        """Record that a step has used the gradients, so that manual writes start new ones."""
+        for scale in self._scales:
+            scale.stepped = not self._overlapping  # another optimizer may still step with them
+
+    def mark_zeroed(self) -> None:
+        """Record that ``zero_grad`` has reset the gradients."""
+        self.mark_consumed()
+        for scale in self._scales:
+            scale.mark_local()
 
     def catch_up(self) -> None:
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
@@ -439,7 +528,8 @@ class Gradients:
             return
         keys = [tracked.key for tracked in self._tracked]
         counts = {keys[i]: count for i, count in first.counts.items()}
-        self._session.report_window(self.group, counts, [keys[i] for i in first.order])
+        order = [keys[i] for i in first.order if keys[i] != UNREGISTERED]
+        self._session.report_window(self.group, counts, order)
         self._pushes.set_priorities(first.order, self._order)
         self._irregular = first.counts.keys() - self._window.filter_counts(first.counts)
 
@@ -466,6 +556,10 @@ class Gradients:
                     hint="gradsum status shows what they are waiting for",
                 )
             time.sleep(0.0005)
+
+
+def _has_replicas(parameter: torch.Tensor, holders: Holders) -> bool:
+    return len(holders.ranks) > 1 and parameter.numel() > 0
 
 
 @untraced

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 
@@ -16,21 +16,16 @@ from gradsum.errors import NonFinite, UsageError
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.interfaces import Handle, Result
 from gradsum.worker.tensors.coder import coder_of
+from gradsum.worker.tensors.holders import Holders
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.sinks import TensorSink
 from gradsum.worker.tensors.wire_bytes import VersionGuard, is_expanded, is_zero_copy
 from gradsum.worker.training.compression_state import Segment
+from gradsum.worker.training.optimizer.gradient_scale import GradientScale
 
-
-def will_accumulate(parameter: torch.Tensor) -> bool:
-    """Return whether the running backward pass adds to ``.grad``; autograd.grad() does not."""
-    with torch.enable_grad():  # before 2.5 torch finds no edge without
-        node = torch.autograd.graph.get_gradient_edge(parameter).node
-    try:
-        return bool(torch._C._will_engine_execute_node(node))
-    except RuntimeError:  # torch raises it for torch.autograd.grad()
-        return False
+UNREGISTERED: Final = -1
+"""The key of a parameter that no other rank holds. Its gradient is never sent."""
 
 
 class Tracked:
@@ -40,6 +35,8 @@ class Tracked:
         self.parameter = parameter
         self.spec = spec
         self.key = key
+        self.holders: Holders | None = None
+        self.scale: GradientScale | None = None
         self.step_pending = False
         """Whether ``cross_barrier`` has delayed an update of this parameter."""
         self.staging = Staging()
@@ -61,6 +58,8 @@ class Tracked:
             parameter.register_hook(before),
             parameter.register_post_accumulate_grad_hook(after),
         ]
+        if self.scale is not None:
+            self.scale.register_hook()
 
     def unhook(self) -> None:
         for hook in self.hooks:
@@ -72,6 +71,8 @@ class Tracked:
         grad = self.parameter.grad
         self._seen = None if grad is None else weakref.ref(grad)
         self._version = -1 if grad is None else grad._version
+        if self.scale is not None:
+            self.scale.mark_scaled()
 
     def mark_modified(self) -> None:
         """Mark the current gradient as modified, so that it is sent even if no hook fires."""
@@ -141,13 +142,13 @@ class Tracked:
     def take(self, mean: torch.Tensor) -> None:
         """Store ``mean`` in ``.grad``, overwriting an existing dense gradient in place."""
         grad = self.parameter.grad
-        if grad is mean:
-            return
         if grad is None or grad.layout != torch.strided:
             self.parameter.grad = mean
-        else:
+        elif grad is not mean:
             with torch.no_grad():
                 grad.copy_(mean)
+        if self.scale is not None:
+            self.scale.mark_scaled()
 
 
 class GradientRound(Protocol):
@@ -229,3 +230,26 @@ class TensorRound:
     def discard(self) -> None:
         if self.grad is not None and self.wait() and isinstance(self._sink, TensorSink):
             self._sink.finish()  # else a copy to the device could land after zero_grad()
+
+
+class LocalRound:
+    """The gradient of a parameter that no other rank holds; implements GradientRound."""
+
+    done = True
+
+    def __init__(self, tracked: Tracked, grad: torch.Tensor, urgency: int) -> None:
+        self.tracked = tracked
+        self.grad: torch.Tensor | None = grad
+        self.urgency = urgency
+        self._mean, self._watch = grad, VersionGuard(grad)
+
+    def wait(self) -> bool:
+        return True
+
+    def finish(self) -> None: ...
+
+    def mean(self) -> torch.Tensor:
+        self._watch.require_same(self._mean, self.tracked.spec.name)
+        return self._mean
+
+    def discard(self) -> None: ...

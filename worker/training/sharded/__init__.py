@@ -1,0 +1,1 @@
+"""Training and checkpoints of models that are split over the ranks."""

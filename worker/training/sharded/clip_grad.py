@@ -1,0 +1,93 @@
+"""Clips gradients by the norm of the whole model, which may be split over the ranks."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+from torch.linalg import vector_norm
+
+from gradsum.worker.calls.allgather import gather_floats
+from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.holders import find_holders
+from gradsum.worker.training.steps.weights import to_local
+
+
+@torch.no_grad()
+def clip_grad_norm_(
+    client: Client,
+    parameters: Tensor | Iterable[Tensor],
+    max_norm: float,
+    norm_type: float | str = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+) -> Tensor:
+    """Clip the averaged gradients and return their norm; see ``gradsum.clip_grad_norm_``."""
+    parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    order = float(norm_type)
+    _synchronize(client, parameters)
+    total = _compute_split_norm(client, parameters, order) if client.split else None
+    if total is None:
+        clip = torch.nn.utils.clip_grad_norm_
+        return clip(parameters, max_norm, order, error_if_nonfinite, foreach)
+    if error_if_nonfinite and not total.isfinite():
+        raise RuntimeError(f"the total norm of order {order} of the gradients is non-finite")
+    factor = float((float(max_norm) / (total + 1e-6)).clamp(max=1.0))
+    grads = [to_local(p.grad) for p in parameters if p.grad is not None]
+    if factor != 1:
+        for group in _group_tensors(grads):
+            torch._foreach_mul_(group, factor)
+    return total.to(grads[0].device) if grads else total
+
+
+def _synchronize(client: Client, parameters: list[Tensor]) -> None:
+    """Wait for the averaged gradients, through one wrapped optimizer for each parameter."""
+    keys = set(map(id, parameters))
+    for optimizer in sorted(client.optimizers(), key=lambda each: each._gradients.passive):
+        held = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        # A rank that holds none of the clipped parameters still takes part in the other sums.
+        if keys & held or (client.split and not parameters and optimizer._gradients.touched):
+            optimizer._synchronize_once()
+            keys -= held
+
+
+def _compute_split_norm(client: Client, parameters: list[Tensor], order: float) -> Tensor | None:
+    """Return the total norm, or None if no rank has passed a split parameter.
+
+    Each gradient is counted by its lowest holder, and all ranks combine the same partial norms.
+    """
+    session, records = client.session, find_holders(parameters)
+    norms = [torch.tensor([math.inf if order < 0 else 0.0], device="cpu")]  # the neutral element
+    grads = []
+    for parameter, holders in zip(parameters, records, strict=True):
+        counted = session.rank == (holders or session).ranks[0]
+        if (grad := parameter.grad) is None or not grad.numel():
+            continue
+        if hasattr(grad, "placements"):  # the norm of a DTensor is a collective call
+            norm = vector_norm(grad, order).full_tensor()
+            norms += [norm.reshape(1)] if counted else []
+        elif counted:
+            grads.append(grad.coalesce().values() if grad.is_sparse else grad)
+    for group in _group_tensors(grads):
+        dtype = torch.promote_types(group[0].dtype, torch.float32)
+        norms.append(torch.stack(torch._foreach_norm(group, order, dtype=dtype)))
+    partial = float(vector_norm(torch.cat([norm.cpu().double() for norm in norms]), order))
+    mine = [partial, any(records), any(norm.dtype == torch.float64 for norm in norms)]
+    partials, split, double = gather_floats(client, mine, "clip_grad_norm_").unbind(1)
+    if not split.any():
+        return None
+    if order == 0:
+        raise ValueError("norm_type=0 counts tensors, so it depends on how the model is split")
+    total: Tensor = vector_norm(partials, order)
+    return total if double.any() else total.float()
+
+
+def _group_tensors(tensors: list[Tensor]) -> Iterable[list[Tensor]]:
+    """Group tensors by device and dtype, as fused kernels require."""
+    groups = defaultdict(list)
+    for tensor in tensors:
+        groups[tensor.device, tensor.dtype].append(tensor)
+    return groups.values()

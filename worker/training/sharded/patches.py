@@ -1,0 +1,101 @@
+"""Adapts or refuses the parts of torch that assume a full copy of the model on each rank.
+
+Nothing is patched until a model is split, and other models are not affected.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import clip_grad
+
+from gradsum.errors import UsageError
+from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.holders import refuse_split
+from gradsum.worker.training.ddp import split_ddp
+from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
+from gradsum.worker.training.steps.patching import wrap_once
+
+_clients: weakref.WeakKeyDictionary[Client, threading.Thread] = weakref.WeakKeyDictionary()
+_lock = threading.Lock()
+
+
+def mark_split(client: Client) -> None:
+    """Record that the job has a split model. All ranks must call this, even without a share."""
+    if client.session.elastic:
+        raise UsageError(
+            "a model that is split over the ranks needs fixed members, but this job is elastic",
+            hint="start the job without --min-workers, and restart it from a checkpoint",
+        )
+    if client.session.size > 1 and not client.split:
+        client.split = True
+        with _lock:
+            _clients[client] = threading.current_thread()
+            _patch_torch()
+
+
+def _list_clients() -> list[Client]:
+    with _lock:
+        return [client for client in _clients if not client.session.closed]
+
+
+def _find_client() -> Client | None:
+    """Return the client of the job in which this thread has split a model."""
+    thread = threading.current_thread()
+    return next((client for client in _list_clients() if _clients[client] is thread), None)
+
+
+def _patch_torch() -> None:
+    wrap_once(GradScaler, "_unscale_grads_", partial(unscale_and_agree, _list_clients))
+    # Scripts may have imported clip_grad_norm_ by name, so patch a function that it calls.
+    wrap_once(clip_grad, "_group_tensors_by_device_and_dtype", _refuse_local_norm)
+    if not torch.distributed.is_available():
+        return
+    wrap_once(DistributedDataParallel, "__init__", partial(split_ddp.init_ddp, _find_client))
+    wrap_once(DistributedDataParallel, "_pre_forward", split_ddp.before_forward)
+    wrap_once(DistributedDataParallel, "_post_forward", split_ddp.after_forward)
+    wrap_once(torch.optim.Optimizer, "add_param_group", _refuse_zero)
+    fsdp = import_module("torch.distributed.fsdp")
+    package = "fsdp._fully_shard" if hasattr(fsdp, "fully_shard") else "_composable.fsdp"
+    groups = import_module(f"torch.distributed.{package}._fsdp_param_group")
+    for kind in (groups.FSDPParamGroup, fsdp._flat_param.FlatParamHandle):
+        wrap_once(kind, "__init__", _refuse_fsdp)
+
+
+@untraced
+def _refuse_local_norm(original: Callable[..., Any], lists: Any, *args: Any, **kwargs: Any) -> Any:
+    callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
+    is_norm = any("clip_grad_norm_" in n or "get_total_norm" in n for n in islice(callers, 6))
+    if is_norm:
+        grads = set(map(id, lists[0]))
+        owners = [owner for client in _list_clients() for owner in list(client.gradient_owners)]
+        refuse_split(
+            [p for owner in owners for p in owner.list_split() if id(p.grad) in grads],
+            "torch.nn.utils.clip_grad_norm_ (or get_total_norm)",
+            "call gradsum.clip_grad_norm_ on all ranks: it computes the norm of the whole model",
+        )
+    return original(lists, *args, **kwargs)
+
+
+def _refuse_fsdp(init: Callable[..., None], group: Any, params: Any, *args: Any, **kw: Any) -> None:
+    refuse_split(params, "FSDP", "use gradsum.DistributedOptimizer")
+    init(group, params, *args, **kw)
+
+
+def _refuse_zero(add: Callable[..., None], optimizer: Any, param_group: Any) -> None:
+    add(optimizer, param_group)
+    name = "ZeroRedundancyOptimizer"
+    if any(kind.__name__ == name for kind in type(optimizer).__mro__):
+        refuse_split(param_group["params"], name, "use a plain optimizer for split parameters")
