@@ -21,6 +21,7 @@ KINDS: Final = (
     "dtypes",
     "grouped",
     "habits",
+    "holders",
     "lifecycle",
     "numerics",
     "ported",

@@ -76,6 +76,7 @@ class Gradients:
         self._index: dict[str, int] = {}
         self._records: dict[str, tuple[torch.Tensor, Holders | None]] = {}  # with placeholders
         self._checked_changes = count_changes()
+        self._deferred: dict[int, bool] = {}
         self._scales: list[GradientScale] = []
         self._all_gradients = client.gradient_owners
         self._overlapping: weakref.WeakSet[Gradients] = weakref.WeakSet()
@@ -245,20 +246,34 @@ class Gradients:
 
     def after_accumulation(self, index: int) -> None:
         """Count an accumulation into a gradient, and push it if no more are expected."""
-        tracked = self._tracked[index]
-        if tracked.scale is not None:
-            tracked.scale.mark_accumulated()
+        if (scale := self._tracked[index].scale) is not None:
+            scale.mark_accumulated()
         if self._stale:
             return
         if self._window.needs_counts:
             if self._pushes.waits:  # all ranks must begin with early pushes at the same hook
                 self._await_counts()
             self._poll_counts()
-        no_sync = self._no_sync_depth > 0 or tracked.key == UNREGISTERED
+        no_sync = self._no_sync_depth > 0 or (scale is not None and self._defer_split(index))
         if self._window.fire(index, no_sync=no_sync) and not self._passive:
             self._check_finite(index)
             self._pushes.push(index, self._window.version)
             self._window.mark_pushed(index)
+
+    def _defer_split(self, index: int) -> bool:
+        """Decide whether a split parameter's gradient is left to the end of every window.
+
+        An extra backward pass blocks at its first pushed gradient until all ranks get there
+        (``_end_early``). So that must be a common one: a rank without the split parameter would
+        instead wait for this rank's activations.
+        """
+        tracked = self._tracked
+        if index not in self._deferred:
+            has_common = len(self._scales) < len(tracked)
+            self._deferred[index] = tracked[index].key == UNREGISTERED or (
+                has_common and all(tracked[each].holders for each in self._window.fired)
+            )
+        return self._deferred[index]
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
