@@ -205,7 +205,7 @@ def test_all_ranks_skip_an_overflow_of_one(layout, fused):
     def train(client, model):
         optimizer, scaler = make_sgd(model, fused=fused), torch.amp.GradScaler("cpu", 64.0)
         if hasattr(model, "a"):
-            model.a.register_hook(lambda grad: grad * (math.inf if model.calls in (2, 3) else 1))
+            model.a.register_hook(lambda grad: grad + (math.inf if model.calls in (2, 3) else 0))
         if client:
             wrap(client, optimizer)
         for step in range(5):
