@@ -65,6 +65,14 @@ def test_frameworks_train_the_digits(framework: str, tmp_path: Path) -> None:
     summed(tmp_path)
 
 
+@pytest.mark.long
+def test_expert_parallelism_of_transformers_runs_on_the_backend(tmp_path: Path) -> None:
+    worker = str(ROOT / "tests/e2e/transformers_experts_worker.py")
+    done = launch(4, worker, servers=1, GRADSUM_TRACE=str(tmp_path), HF_HUB_OFFLINE="1")
+    assert done.returncode == 0, done.stdout + done.stderr
+    summed(tmp_path, 10)
+
+
 PLAIN_TRAINER = """
 import torch, torch.distributed as dist, transformers
 import gradsum.torch
