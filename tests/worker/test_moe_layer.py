@@ -67,6 +67,17 @@ def test_experts_equal_a_dense_computation(kernel, gated, autocast):
     assert_close(*results, atol=0.05 if autocast else 1e-6, rtol=1e-6)
 
 
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+def test_a_kernel_is_found_for_any_size(dtype):
+    for hidden, width in ((8, 8), (4, 12), (8, 3), (3, 8)):
+        layer = MoE(hidden, 3, intermediate_size=width, dtype=dtype)
+        x = torch.randn(5, hidden, dtype=dtype)
+        index, weights, *_ = layer.gate(x)
+        expected = run_densely(layer.experts, x, index, weights.to(dtype))
+        assert_close(layer(x), expected, atol=4 * torch.finfo(dtype).eps, rtol=0)
+        layer(x).sum().backward()
+
+
 @gates
 @pytest.mark.parametrize("expert", [None, mlp])
 def test_an_empty_batch_gives_zero_gradients(gate, expert):

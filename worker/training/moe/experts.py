@@ -144,12 +144,12 @@ class FeedForwardExperts(Experts, FeedForward):
     ) -> Callable[[Tensor, list[int]], Tensor]:
         if not len(rows):
             return self._run_padded
+        if _prefers_grouped_mm(rows, self.up_proj, self.down_proj):
+            return self._run_grouped
         padded = len(counts) * max(counts)
         if rows.is_cpu:
             wasted = (padded - len(rows)) * self.up_proj.shape[1:].numel()
             return self._run_padded if wasted < _CPU_CALL_COST * len(counts) else self._run_loop
-        if _has_grouped_kernel(rows, self.up_proj, self.down_proj):
-            return self._run_grouped
         return self._run_padded if padded <= _MAX_PADDING * len(rows) else self._run_loop
 
     def _run_padded(self, rows: Tensor, counts: list[int]) -> Tensor:
@@ -210,13 +210,20 @@ def _linear(rows: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     return rows.mm(weight) if bias is None else bias.addmm(rows, weight)
 
 
-def _has_grouped_kernel(rows: Tensor, *weights: Tensor) -> bool:
-    """Return whether ``grouped_mm`` is a single kernel for these tensors, rather than a loop."""
+def _prefers_grouped_mm(rows: Tensor, *weights: Tensor) -> bool:
+    """Return whether ``grouped_mm`` supports these tensors and, on a GPU, is a single kernel."""
+    aligned = all(
+        w.is_contiguous() and w.data_ptr() % 16 == 0 and w.shape[1] * rows.element_size() % 16 == 0
+        for w in weights
+    )
+    if not (aligned and hasattr(functional, "grouped_mm")):
+        return False
+    if rows.is_cpu:
+        return rows.dtype != torch.float64
     return (
-        hasattr(functional, "grouped_mm")
-        and rows.is_cuda
+        rows.is_cuda
         and rows.dtype == torch.bfloat16
         and torch.version.hip is None
         and torch.cuda.get_device_capability(rows.device)[0] in (9, 10)
-        and all(len(w) < 1024 and w.shape[1] % 8 == 0 and w.data_ptr() % 16 == 0 for w in weights)
+        and len(weights[0]) < 1024
     )
