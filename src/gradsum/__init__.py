@@ -41,6 +41,10 @@ if TYPE_CHECKING:
     from gradsum.worker.api import shutdown as shutdown
     from gradsum.worker.api import size as size
     from gradsum.worker.api import synchronize as synchronize
+    from gradsum.worker.checkpoints import full_state_dict as full_state_dict
+    from gradsum.worker.checkpoints import load_checkpoint as load_checkpoint
+    from gradsum.worker.checkpoints import load_pretrained as load_pretrained
+    from gradsum.worker.checkpoints import save_checkpoint as save_checkpoint
     from gradsum.worker.lifecycle import resume as resume
     from gradsum.worker.lifecycle import run as run
     from gradsum.worker.lifecycle import suspend as suspend
@@ -66,9 +70,11 @@ _WRAPPERS: Final = (
     "LocalSGD",
     "State",
 )
+_CHECKPOINTS: Final = ("full_state_dict", "load_checkpoint", "load_pretrained", "save_checkpoint")
 _LIFECYCLE: Final = ("resume", "run", "suspend")
 _DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_WRAPPERS, "gradsum.worker.wrappers"),
+    **dict.fromkeys(_CHECKPOINTS, "gradsum.worker.checkpoints"),
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
     "Compression": "gradsum.worker.tensors.compression",
     "ElasticSampler": "gradsum.worker.training.elastic.sampler",

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+import gradsum
 from tests.e2e.test_examples import result_of, run
 
 pytestmark = [
@@ -50,3 +51,20 @@ def test_a_default_device_of_cuda() -> None:
 
 def test_the_backend_uses_nccl_if_each_rank_has_a_gpu() -> None:
     assert played(90, "backend_rank.py") == {"nccl": torch.cuda.device_count() >= 2}
+
+
+def test_a_checkpoint_restores_cuda_weights_optimizer_state_and_generator(tmp_path: Path) -> None:
+    models = [torch.nn.Linear(4, 4).cuda() for _ in range(2)]
+    saved, loaded = ((model, torch.optim.Adam(model.parameters(), fused=True)) for model in models)
+
+    def step(model: Any, optimizer: Any) -> None:
+        model(torch.randn(2, 4, device="cuda")).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    step(*saved)
+    gradsum.save_checkpoint(tmp_path, *saved)
+    step(*saved)
+    gradsum.load_checkpoint(tmp_path, *loaded)
+    step(*loaded)
+    assert torch.equal(gradsum.full_state_dict(models[1])["weight"], models[0].weight.cpu())

@@ -78,7 +78,7 @@ def save_parts(parts: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
                 wrappers[name] = saved[name]["rest"]
         else:
             values[name] = copy.deepcopy(part.state_dict() if isinstance(part, Stateful) else part)
-    local = {"values": values, "buffers": buffers, "rng": _get_rng_state(), "mid_epoch": mid_epoch}
+    local = {"values": values, "buffers": buffers, "rng": get_rng_state(), "mid_epoch": mid_epoch}
     local |= {"wrappers": wrappers, "shards": _locate_shards(parts)}
     shared = {"names": sorted(parts), "values": values}
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
@@ -216,7 +216,8 @@ def _to_cpu(state: Any) -> Any:
     return tree_map_only(torch.Tensor, torch.Tensor.cpu, state)
 
 
-def _get_rng_state() -> dict[str, Any]:
+def get_rng_state() -> dict[str, Any]:
+    """Return the state of the global random number generators of Python, NumPy and torch."""
     numpy_state: Any = np.random.get_state(legacy=False)
     return {
         "python": random.getstate(),

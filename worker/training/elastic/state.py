@@ -113,13 +113,16 @@ class State:
         self._resumed = False
         self._split: list[str] = []  # the parts that are split over the ranks
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, exclude: Sequence[object] = ()) -> dict[str, Any]:
         """Return everything that this rank needs to resume, including its random number generators.
 
         Inside a loop, the running iteration counts as complete once an optimizer has stepped in it.
+
+        Args:
+            exclude: Components that are saved separately.
         """
         self._client.apply_delayed_steps()
-        parts = dict(self._parts())
+        parts = dict(self._parts(exclude))
         parts["step"] += self._step.done
         parts["epoch"] += self._epoch.done and not self._step.running
         if self._step.done and self._batch is not None:
@@ -130,16 +133,19 @@ class State:
         mid_epoch = self._step.running and self._batch is not None
         return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch)
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(
+        self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
+    ) -> None:
         """Resume from a checkpoint, before or inside the training loop.
 
         Args:
             state_dict: The result of ``state_dict()``.
+            exclude: The components that were excluded from it.
 
         Raises:
             UsageError: If the checkpoint has different components than this State.
         """
-        values, own = load_parts(dict(self._parts()), state_dict, self._client.session.rank)
+        values, own = load_parts(dict(self._parts(exclude)), state_dict, self._client.session.rank)
         for name, value in values.items():
             setattr(self, name, value)
         self._resumed = True
@@ -345,8 +351,9 @@ class State:
                 steps.restore(outer[0][name])
         return True
 
-    def _parts(self) -> list[tuple[str, Any]]:
-        return [(name, getattr(self, name)) for name in self._names]
+    def _parts(self, exclude: Sequence[object] = ()) -> list[tuple[str, Any]]:
+        parts = [(name, getattr(self, name)) for name in self._names]
+        return [(name, part) for name, part in parts if not any(part is e for e in exclude)]
 
     def _snapshot(self) -> dict[str, Any]:
         found: dict[str, Any] = {}

@@ -25,6 +25,7 @@ from gradsum.worker.training.moe.dispatch import run_experts
 from gradsum.worker.training.moe.experts import ExpertList
 from gradsum.worker.training.moe.huggingface import use_global_balance_loss
 from gradsum.worker.training.moe.placement import Sharding
+from gradsum.worker.training.sharded.guards import guard_state_dicts
 from gradsum.worker.training.sharded.patches import mark_split
 
 _SHARED = "post_expert_norm."  # Hugging Face applies this child to the output of every expert
@@ -68,6 +69,8 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
     for name, experts in layers.items():
         sharding = Sharding(name, experts.num_experts, group, world, client.session.notes)
         _shard_layer(experts, sharding)
+    if group.size > 1:
+        guard_state_dicts(model, client.session.rank)
     if world.size > 1:
         use_global_balance_loss(model, sharding)
 

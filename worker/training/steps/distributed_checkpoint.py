@@ -1,7 +1,7 @@
 """Carries gradsum's state dict entry through torch.distributed.checkpoint (DCP).
 
 DCP keeps only "state" and "param_groups" of an optimizer, and loads only the keys that the target
-state dict has already. The wrappers here act on gradsum's entry and on nothing else.
+state dict has already. The wrappers here preserve gradsum's entry, and refuse split models.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
+from gradsum.errors import UsageError
 from gradsum.worker.tensors.saved_state import KEY, SHARED, SavedEntry, rank_key
 from gradsum.worker.training.steps.patching import unwrap_optimizer, wrap_once
+from gradsum.worker.training.steps.split_state import SPLIT_HINT, find_split_state
 
 _MODULE: Final = "torch.distributed.checkpoint"
 
@@ -46,6 +48,19 @@ def install() -> None:
         wrap_once(state_dict, "_get_optim_state_dict", _get_optimizer_state)
         wrap_once(state_dict, "_load_optim_state_dict", _load_optimizer_state)
         wrap_once(default_planner.DefaultLoadPlanner, "set_up_planner", _set_up_planner)
+        wrap_once(default_planner.DefaultSavePlanner, "set_up_planner", _refuse_split_state)
+
+
+def _refuse_split_state(
+    original: Callable[..., Any], planner: Any, state_dict: Any, *args: Any, **kwargs: Any
+) -> None:
+    if label := find_split_state(state_dict):
+        raise UsageError(
+            f"torch.distributed.checkpoint cannot save a split model: it would treat {label} as "
+            "replicated, and keep only one rank's part",
+            hint=SPLIT_HINT,
+        )
+    original(planner, state_dict, *args, **kwargs)
 
 
 def _keys(optimizers: Sequence[Any]) -> dict[str, int]:

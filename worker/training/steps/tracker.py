@@ -48,6 +48,7 @@ from gradsum.worker.training.steps.patching import (
     unwrap_optimizer,
     wrap_once,
 )
+from gradsum.worker.training.steps.split_state import label_optimizer_state, select_optimizer_state
 
 
 @dataclass
@@ -456,6 +457,7 @@ def _state_dict(original: Callable[..., Any], optimizer: Any, *args: Any, **kwar
     state_dict = original(optimizer, *args, **kwargs)
     if not isinstance(state_dict, dict) or KEY in state_dict:  # the base class has added it
         return state_dict
+    state_dict = label_optimizer_state(optimizer, state_dict)
     entry, states = _record_of(optimizer).loaded, SavedState({}, {})
     for name, tracker in _name_followers(optimizer):
         state = tracker.listener.save_state(optimizer)
@@ -474,6 +476,7 @@ def _load_state_dict(
     record = _record_of(optimizer)
     if record.loading or not isinstance(state_dict, dict):
         return original(optimizer, state_dict, *args, **kwargs)
+    state_dict = select_optimizer_state(optimizer, state_dict)
     entry = in_transit.get(id(optimizer)) or state_dict.get(KEY, record.inherited)
     entry = entry or _find_wrapper_entry(optimizer)
     # A wrapper that returns the state dict of its inner optimizer has saved that one's entry.

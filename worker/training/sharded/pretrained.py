@@ -1,0 +1,282 @@
+"""Loads a rank's part of a model from safetensors files, one tensor at a time.
+
+Keys are renamed and merged by transformers' own conversion mapping. A file is mapped only while one
+tensor is copied from it, so its pages do not accumulate in resident memory.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch.nn import Module, Parameter
+
+from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.tensors.holders import get_holders
+from gradsum.worker.training.sharded.state_dict import (
+    Entry,
+    Rows,
+    get_full_shape,
+    list_entries,
+    unwrap_model,
+)
+
+_WEIGHTS: Final = "model.safetensors"
+_INDEX: Final = f"{_WEIGHTS}.index.json"
+_HINT: Final = "build the model from the configuration of this checkpoint"
+_log = logging.getLogger("gradsum.worker")
+
+
+class _Files:
+    """The safetensors files of a directory or of a repository on the Hugging Face Hub."""
+
+    def __init__(self, source: str) -> None:
+        self.source = source
+        config = self.find("config.json")
+        if config and json.loads(config.read_text()).get("quantization_config"):
+            raise UsageError(
+                f"{source} is quantized, which load_pretrained does not support",
+                hint="dequantize it with from_pretrained, and save it with save_pretrained",
+            )
+        self.paths: dict[str, Path] = {}
+        index = None if self.find(_WEIGHTS) else self.find(_INDEX)
+        names = json.loads(index.read_text())["weight_map"].values() if index else [_WEIGHTS]
+        for name in sorted(set(names)):
+            if (path := self.find(name)) is None:
+                raise FileNotFoundError(f"{source} has no {name}")
+            with self._open(path) as file:
+                self.paths |= dict.fromkeys(file.keys(), path)
+
+    def find(self, name: str) -> Path | None:
+        """Return the path of a file, downloading it if necessary, or None if it does not exist."""
+        directory = Path(self.source)
+        if directory.is_dir() or directory.is_absolute():
+            return directory / name if (directory / name).exists() else None
+        from transformers.utils import cached_file
+
+        found = cached_file(self.source, name, _raise_exceptions_for_missing_entries=False)
+        return Path(found) if found else None
+
+    def _open(self, path: Path) -> Any:
+        from safetensors import SafetensorError, safe_open
+
+        try:
+            return safe_open(path, "pt")
+        except SafetensorError as error:
+            raise UsageError(
+                f"{path} is truncated or damaged: {error}", hint="download or copy it again"
+            ) from None
+
+    def map_tensor(self, key: str) -> torch.Tensor:
+        """Return a memory-mapped tensor. Only the rows that are accessed are read."""
+        with self._open(self.paths[key]) as file, torch.device("cpu"):
+            tensor: torch.Tensor = file.get_tensor(key)
+        return tensor
+
+
+@torch.no_grad()
+def load_pretrained(
+    rank: int, model: Module, source: str, device: torch.device | str | None = None
+) -> list[str]:
+    """Load the tensors that ``rank`` holds; see ``gradsum.load_pretrained``."""
+    model, files = unwrap_model(model), _Files(source)
+    entries = [e for e in list_entries(model) if isinstance(e.value, torch.Tensor)]
+    held = [entry for entry in entries if entry.is_held_by(rank)]
+    wanted = {name: entry for entry in held for name in entry.names}
+    for pair in getattr(model, "all_tied_weights_keys", {}).items():
+        for name, other in (pair, pair[::-1]):  # the stored name may be another rank's
+            if name in wanted:
+                wanted.setdefault(other, wanted[name])
+
+    target = torch.device(device or "cpu")
+    loaded: dict[int, torch.Tensor] = {}
+    for name, tensor in _read_tensors(model, files, wanted):
+        value = wanted[name].value
+        if (first := loaded.get(id(value))) is not None:
+            if not torch.equal(first, tensor.to(first)):
+                raise MismatchError(f"{name!r} is tied here, but not in {source}", hint=_HINT)
+        elif value.is_meta:
+            dtype = _choose_dtype(model, name, value.dtype)
+            loaded[id(value)] = torch.empty_like(value, dtype=dtype, device=target).copy_(tensor)
+        else:
+            loaded[id(value)] = value.copy_(tensor)
+
+    missing = [entry for entry in held if id(entry.value) not in loaded]
+    for entry in missing:
+        if entry.rows or not _is_transformers(model) or len(missing) == len(entries):
+            name = entry.names[0]
+            raise MismatchError(f"{source} has no {name!r}", tensor=name, hint=_HINT)
+    _materialize(rank, model, loaded, target)
+    if device is not None:
+        _move(rank, model, target)
+    generation = getattr(model, "generation_config", None)
+    if generation is not None and (path := files.find("generation_config.json")):
+        model.generation_config = generation.from_pretrained(path.parent)
+    names = [entry.names[0] for entry in missing]
+    if names:
+        _log.warning("not in %s, and therefore newly initialized: %s", source, ", ".join(names))
+    return names
+
+
+def _is_transformers(model: Module) -> bool:
+    return hasattr(model, "base_model_prefix") and hasattr(model, "initialize_weights")
+
+
+def _choose_dtype(model: Any, name: str, dtype: torch.dtype) -> torch.dtype:
+    """Return ``dtype``, or float32 for tensors that transformers keeps in full precision."""
+    plan = model._get_dtype_plan(dtype) if hasattr(model, "_get_dtype_plan") else {}
+    return next((plan[key] for key in plan if re.search(key.replace("*", ".*"), name)), dtype)
+
+
+def _map_keys(
+    model: Any, files: _Files, wanted: dict[str, Entry]
+) -> Iterator[tuple[str, str, str | None, Any]]:
+    """Yield each stored key with its name in the model, and the matching pattern and converter."""
+    if not _is_transformers(model):
+        yield from ((key, key, None, None) for key in files.paths)
+        return
+    if find_spec("transformers.core_model_loading") is None:
+        raise UsageError("load_pretrained needs transformers 5", hint="upgrade transformers")
+    from transformers import core_model_loading as loading
+    from transformers.conversion_mapping import get_model_conversion_mapping
+
+    mapping, prefix = get_model_conversion_mapping(model), model.base_model_prefix
+    renamings = [each for each in mapping if isinstance(each, loading.WeightRenaming)]
+    converters = [each for each in mapping if isinstance(each, loading.WeightConverter)]
+    by_pattern = {pattern: each for each in converters for pattern in each.source_patterns}
+    for key in sorted(files.paths, key=loading.dot_natural_key):
+        name, pattern = loading.rename_source_key(key, renamings, converters, prefix, wanted)
+        if name not in wanted and key in wanted:
+            name, pattern = key, None
+        yield key, name, pattern, by_pattern[pattern] if pattern else None
+
+
+def _read_tensors(
+    model: Module, files: _Files, wanted: dict[str, Entry]
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the name and this rank's rows of each wanted tensor that is stored."""
+
+    def select(name: str, tensor: torch.Tensor, is_sliced: bool = False) -> torch.Tensor:
+        entry = wanted[name]
+        shape = get_full_shape(tensor.shape, entry.rows if is_sliced else None)
+        if shape != entry.full_shape:
+            raise MismatchError(
+                f"{name!r} has shape {entry.full_shape} in the model, but {shape} in "
+                f"{files.source}",
+                tensor=name,
+                hint=_HINT,
+            )
+        return tensor[entry.rows[0] : entry.rows[1]] if entry.rows and not is_sliced else tensor
+
+    conversions: dict[str, tuple[Any, dict[str, list[str]]]] = {}
+    unused = []
+    for key, name, pattern, converter in _map_keys(model, files, wanted):
+        if name not in wanted:
+            unused.append(key)
+        elif pattern is None:
+            yield name, select(name, files.map_tensor(key))
+        else:
+            conversions.setdefault(name, (converter, defaultdict(list)))[1][pattern].append(key)
+    # Other ranks may hold the rest, unless this rank has some rows of every split tensor.
+    if unused and all(e.holders is None or (e.rows and len(e.value)) for e in list_entries(model)):
+        _log.warning("%d tensors of %s are unused: %s", len(unused), files.source, unused[:5])
+    for name, (template, sources) in conversions.items():
+        converter, rows = copy.deepcopy(template), wanted[name].rows
+        rows = rows if rows and _has_key_per_row(converter, sources, rows) else None
+        for pattern, keys in sources.items():
+            for key in keys[rows[0] : rows[1]] if rows else keys:
+                converter.add_tensor(name, key, pattern, files.map_tensor(key))
+        try:
+            results = converter.convert(name, model=_Unsplit(model, wanted), config=model.config)
+        except (RuntimeError, ValueError) as error:
+            raise MismatchError(
+                f"cannot assemble {name!r} from {files.source}: {error}", tensor=name, hint=_HINT
+            ) from error
+        for each in results.keys() & wanted.keys():
+            result = results.pop(each)
+            yield each, select(each, result[0] if isinstance(result, list) else result, bool(rows))
+
+
+def _has_key_per_row(converter: Any, sources: dict[str, list[str]], rows: Rows) -> bool:
+    """Return whether row i of the result depends only on the i-th key of each source pattern."""
+    first, *rest = ((type(op).__name__, getattr(op, "dim", 0)) for op in converter.operations)
+    return (
+        first == ("MergeModulelist", 0)
+        and all(kind == "Concatenate" and dim > 0 for kind, dim in rest)
+        and all(len(keys) == rows[2] for keys in sources.values())
+    )
+
+
+class _Unsplit:
+    """A view of the model with full shapes, from which converters decide whether to transpose."""
+
+    def __init__(self, model: Module, entries: dict[str, Entry]) -> None:
+        self._model, self._entries = model, entries
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    def get_parameter(self, name: str) -> torch.Tensor:
+        return torch.empty(self._entries[name].full_shape, device="meta")
+
+
+def _is_placeholder(rank: int, tensor: torch.Tensor) -> bool:
+    return (holders := get_holders(tensor)) is not None and rank not in holders.ranks
+
+
+def _materialize(
+    rank: int, model: Any, loaded: dict[int, torch.Tensor], device: torch.device
+) -> None:
+    """Give all meta tensors their data, and initialize those that the checkpoint lacks."""
+    tensors = dict([*model.named_parameters(), *model.named_buffers()])
+    fresh = {}
+    for name, tensor in tensors.items():
+        if tensor.is_meta and id(tensor) not in loaded:
+            if _is_placeholder(rank, tensor) or not tensor.numel():
+                loaded[id(tensor)] = tensor.new_zeros((), device=device).expand(tensor.shape)
+            elif _is_transformers(model):
+                fill = torch.nan if tensor.is_floating_point() else 0
+                _set_data(tensor, torch.full_like(tensor, fill, device=device))
+                fresh[name] = tensor
+            else:
+                raise _describe_uninitialized(name)
+    if fresh:
+        for name, tensor in tensors.items():
+            tensor._is_hf_initialized = name not in fresh
+        for module in model.modules():
+            module._is_hf_initialized = False
+        model.initialize_weights()  # cannot overwrite loaded tensors, which are still meta
+    for tensor in tensors.values():
+        if tensor.is_meta:
+            _set_data(tensor, loaded[id(tensor)])
+    for name in fresh:
+        if model.get_parameter_or_buffer(name).isnan().any():
+            raise _describe_uninitialized(name)
+
+
+def _describe_uninitialized(name: str) -> UsageError:
+    return UsageError(
+        f"{name!r} is on the meta device, but is neither stored nor initialized by the model",
+        tensor=name,
+        hint="create it on a real device before load_pretrained",
+    )
+
+
+def _move(rank: int, model: Module, device: torch.device) -> None:
+    for tensor in (*model.parameters(), *model.buffers()):
+        if not _is_placeholder(rank, tensor):
+            tensor.data = tensor.data.to(device)
+
+
+def _set_data(tensor: torch.Tensor, data: torch.Tensor) -> None:
+    """Materialize a meta tensor in place, which preserves ties and optimizers' references."""
+    new = Parameter(data, tensor.requires_grad) if isinstance(tensor, Parameter) else data
+    torch._C._swap_tensor_impl(tensor, new)

@@ -1,0 +1,238 @@
+"""Reads and writes checkpoint directories in the format of torch.distributed.checkpoint (DCP).
+
+Each rank writes one data file under a new name. Renaming ``.metadata`` then commits the checkpoint,
+so the previous one stays intact until the new one is complete. DCP's own writer overwrites files in
+place and needs a process group.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle  # noqa: TID251  (DCP's metadata is a pickle; only its own classes are loaded)
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch.distributed.checkpoint import metadata as dcp
+from torch.distributed.checkpoint.filesystem import _StorageInfo
+from torch.distributed.checkpoint.utils import _create_file_view
+from torch.utils._pytree import tree_map_only
+
+from gradsum.errors import UsageError
+from gradsum.worker.training.sharded.state_dict import Rows, find_missing_row, get_full_shape
+
+METADATA: Final = ".metadata"
+Key = tuple[str, ...]
+"""A path in the nested state dict."""
+
+_METADATA_GLOBALS: Final = {
+    ("torch", "Size"),
+    ("torch.serialization", "_get_layout"),
+    (_StorageInfo.__module__, _StorageInfo.__name__),
+    *(("torch", name) for name, each in vars(torch).items() if isinstance(each, torch.dtype)),
+    *(
+        (dcp.__name__, name)
+        for name, each in vars(dcp).items()
+        if isinstance(each, type) and each.__module__ == dcp.__name__
+    ),
+}
+
+
+class Item(NamedTuple):
+    """A tensor, a slice of one, or an object. Tied weights have several keys."""
+
+    keys: list[Key]
+    value: Any
+    rows: Rows | None = None
+
+
+def is_dense(value: object) -> bool:
+    """Return whether ``value`` is stored as a tensor rather than as an object."""
+    return isinstance(value, torch.Tensor) and value.layout == torch.strided
+
+
+def get_data_path(directory: Path, save_id: str, rank: int | str) -> Path:
+    """Return the path of a rank's data file."""
+    return directory / f"gradsum-{save_id}-{rank}.distcp"
+
+
+def write_items(path: Path, items: Iterable[Item], required: list[Key]) -> int:
+    """Write a data file, one item at a time, and return the offset of its index.
+
+    ``required`` lists the keys that this rank expects any rank to write.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    index = []
+    with path.open("wb") as file:
+        for keys, value, rows in items:
+            offset, layout = file.tell(), None
+            if is_dense(value):
+                layout = (value.dtype, tuple(value.shape), rows)
+                tensor = value.detach().cpu()
+                is_view = tensor.untyped_storage().nbytes() != tensor.nbytes
+                torch.save(tensor.clone() if is_view else tensor, file)
+            else:
+                file.write(_serialize(keys[0], value))
+            index += [(key, offset, file.tell() - offset, layout) for key in keys]
+        offset = file.tell()
+        torch.save((index, required), file)
+        _sync(file)
+    return offset
+
+
+def _serialize(key: Key, value: Any) -> memoryview:
+    buffer = io.BytesIO()
+    try:
+        torch.save(tree_map_only(np.generic, lambda scalar: scalar.item(), value), buffer)
+        buffer.seek(0)
+        _deserialize(buffer)
+    except (pickle.PickleError, AttributeError, TypeError) as error:
+        raise UsageError(
+            f"{key[0]!r} contains an object that torch.load(weights_only=True) cannot load",
+            hint="use tensors and built-in types, or call torch.serialization.add_safe_globals",
+        ) from error
+    return buffer.getbuffer()
+
+
+def _deserialize(file: Any) -> Any:
+    return torch.load(file, map_location="cpu", weights_only=True)  # noqa: TID251
+
+
+def _sync(file: IO[bytes]) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
+    """Make the ranks' data files the directory's checkpoint, and delete older data files."""
+    files = {get_data_path(directory, save_id, rank): offsets[rank] for rank in sorted(offsets)}
+    metadata = _build_metadata(files)
+    temporary = directory / f"{METADATA}.tmp"
+    with temporary.open("wb") as file:
+        pickle.dump(metadata, file)
+        _sync(file)
+    temporary.replace(directory / METADATA)
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    for path in set(directory.glob(get_data_path(directory, "*", "*").name)) - files.keys():
+        path.unlink(missing_ok=True)
+
+
+def _build_metadata(files: Mapping[Path, int]) -> dcp.Metadata:
+    """Merge the indexes of the data files, and verify that they cover the whole model."""
+    entries: dict[str, Any] = {}
+    keys, locations, required = {}, {}, set()
+    for path, index_offset in files.items():
+        if not path.exists():
+            raise UsageError(
+                f"{path}, which another rank wrote, is not visible here",
+                hint="pass the same directory on all ranks, on a shared file system",
+            )
+        with path.open("rb") as file:
+            file.seek(index_offset)
+            index, expected = _deserialize(io.BytesIO(file.read()))
+        required.update(expected)
+        for key, offset, length, layout in index:
+            name, corner = ".".join(key), None
+            keys[name] = key
+            if layout is None:
+                entries[name] = dcp.BytesStorageMetadata()
+            else:
+                dtype, shape, rows = layout
+                size = torch.Size(get_full_shape(shape, rows))
+                corner = torch.Size(rows[0] if rows and not d else 0 for d in range(len(shape)))
+                empty = dcp.TensorStorageMetadata(dcp.TensorProperties(dtype), size, [])
+                chunks = entries.setdefault(name, empty).chunks
+                if dcp.MetadataIndex(name, corner) not in locations:
+                    chunks.append(dcp.ChunkStorageMetadata(corner, torch.Size(shape)))
+            location = _StorageInfo(path.name, offset, length)
+            locations.setdefault(dcp.MetadataIndex(name, corner), location)
+    for name in sorted(map(".".join, required)):
+        entry = entries.get(name)
+        size = getattr(entry, "size", torch.Size())
+        if entry is None or (size and find_missing_row(_get_ranges(entry), size[0]) is not None):
+            raise UsageError(
+                f"the ranks have not saved all of {name!r}",
+                hint="build and split the same model on all ranks",
+            )
+    return dcp.Metadata(entries, planner_data=keys, storage_data=locations)
+
+
+def _get_ranges(entry: Any) -> list[tuple[int, int]]:
+    return [(chunk.offsets[0], chunk.offsets[0] + chunk.sizes[0]) for chunk in entry.chunks]
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) not in _METADATA_GLOBALS:
+            raise pickle.UnpicklingError(f"unexpected class {module}.{name}")
+        return super().find_class(module, name)
+
+
+class Reader:
+    """A committed checkpoint. Opening it verifies that no file is missing or truncated."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        with (directory / METADATA).open("rb") as file:
+            try:
+                metadata = _MetadataUnpickler(file).load()
+            except Exception as error:
+                problem = f"is damaged, or was not written by save_checkpoint ({error})"
+                raise self._describe_damage(METADATA, problem) from error
+        self._entries, self._locations = metadata.state_dict_metadata, metadata.storage_data
+        self.keys: set[Key] = set(metadata.planner_data.values())
+        ends: dict[str, int] = {}
+        for each in self._locations.values():
+            ends[each.relative_path] = max(
+                ends.get(each.relative_path, 0), each.offset + each.length
+            )
+        for name, end in ends.items():
+            if not (directory / name).exists():
+                raise self._describe_damage(name, "is missing")
+            if (size := (directory / name).stat().st_size) < end:
+                raise self._describe_damage(name, f"is truncated: {size} of {end} bytes")
+
+    def _describe_damage(self, name: str, problem: str) -> UsageError:
+        return UsageError(
+            f"the checkpoint file {self.directory / name} {problem}",
+            hint="copy the whole directory again, or load another checkpoint",
+        )
+
+    def get_shape(self, key: Key) -> tuple[int, ...]:
+        """Return the full shape of a stored tensor."""
+        return tuple(self._entries[".".join(key)].size)
+
+    def read(self, key: Key, rows: Rows | None = None) -> Any:
+        """Return an object, a tensor or some of its rows. Only overlapping slices are read."""
+        name = ".".join(key)
+        entry = self._entries[name]
+        if isinstance(entry, dcp.BytesStorageMetadata):
+            return self._read_chunk(name, None)
+        if not entry.size:
+            return self._read_chunk(name, entry.size)
+        start, stop = rows[:2] if rows else (0, entry.size[0])
+        shape = (stop - start, *entry.size[1:])
+        result = torch.empty(shape, dtype=entry.properties.dtype, device="cpu")
+        for chunk, (first, last) in zip(entry.chunks, _get_ranges(entry), strict=True):
+            if (first, last) == (start, stop):
+                return self._read_chunk(name, chunk.offsets)
+            if (low := max(start, first)) < (high := min(stop, last)):
+                stored = self._read_chunk(name, chunk.offsets)
+                result[low - start : high - start] = stored[low - first : high - first]
+        return result
+
+    def _read_chunk(self, name: str, corner: torch.Size | None) -> Any:
+        location = self._locations[dcp.MetadataIndex(name, corner)]
+        with (self.directory / location.relative_path).open("rb") as file:
+            try:
+                return _deserialize(_create_file_view(file, location.offset, location.length))
+            except Exception as error:
+                problem = f"has unreadable data for {name!r}"
+                raise self._describe_damage(location.relative_path, problem) from error
