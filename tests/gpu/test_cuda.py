@@ -68,3 +68,7 @@ def test_a_checkpoint_restores_cuda_weights_optimizer_state_and_generator(tmp_pa
     gradsum.load_checkpoint(tmp_path, *loaded)
     step(*loaded)
     assert torch.equal(gradsum.full_state_dict(models[1])["weight"], models[0].weight.cpu())
+
+
+def test_the_exchange_uses_nccl_if_each_rank_has_a_gpu() -> None:
+    assert played(90, "exchange_rank.py") == {"nccl": torch.cuda.device_count() >= 2}

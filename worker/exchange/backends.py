@@ -53,9 +53,10 @@ class Backends:
         """
         peers = self._peers
         try:
-            if (ranks, gpus) not in self._open:
-                self._open[ranks, gpus] = self._connect(ranks, gpus, device, what), device
-            work = launch(self._open[ranks, gpus][0])
+            found = self._open.get((ranks, gpus))
+            if found is None:
+                found = self._open[ranks, gpus] = self._connect(ranks, gpus, device, what), device
+            work = launch(found[0])
             while not gpus and not work.is_completed():
                 try:
                     work.wait(_INTERVAL)
@@ -111,14 +112,15 @@ class Backends:
         options = gloo._Options()
         options._devices = [gloo.create_device(hostname=self._host)]
         options._timeout, options._threads = timeout, 1
-        return gloo(store, ranks.index(rank), len(ranks), options)
+        backend = gloo(store, ranks.index(rank), len(ranks), options)
+        backend.barrier().wait()  # the first member must not exit while others use its store
+        return backend
 
     def abort(self, lost: set[int] | None = None) -> None:
         """Interrupt all backends, or those that include a ``lost`` rank."""
-        for ranks, gpus in list(self._open):
+        for (ranks, gpus), (backend, device) in list(self._open.items()):
             if lost is not None and lost.isdisjoint(ranks):
                 continue
-            backend, device = self._open[ranks, gpus]
             if gpus:
                 with contextlib.suppress(PeerLost):  # aborted kernels leave invalid results
                     if lost:

@@ -26,7 +26,7 @@ from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.serialization import decode, encode
 from gradsum.worker.tensors.wire_bytes import dtype_name
 
-INLINE_BYTES: Final = 1 << 20
+INLINE_BYTES: Final = 4 << 20
 """The most tensor bytes that a rank sends along with the description of a collective."""
 
 _REDUCTIONS: Final[dict[str, Callable[[Tensor, Tensor], Tensor]]] = {
@@ -265,8 +265,7 @@ class Group:
             for each in tensors
         ]
         if defer:
-            events = [torch.cuda.current_stream(device).record_event() for device in devices]
-            peers.send_after(events, rank, channel, header, frames)
+            peers.send_after(_record_events(devices), rank, channel, header, frames)
         else:
             peers.send(rank, channel, header, frames)
         return Sent()
@@ -311,6 +310,19 @@ class _AllToAll(torch.autograd.Function):
 
 
 _apply_all_to_all: Callable[..., Tensor] = _AllToAll.apply
+
+
+def _record_events(devices: Iterable[torch.device]) -> Callable[[], None]:
+    """Return a function with which another thread waits for the work enqueued so far."""
+    cuda: Any = torch.cuda
+    events = {d: cuda.current_stream(d).record_event(cuda.Event(blocking=True)) for d in devices}
+
+    def wait() -> None:
+        for device, event in events.items():
+            cuda.set_device(device)  # a new thread would use device 0
+            event.synchronize()
+
+    return wait
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

@@ -89,14 +89,13 @@ class Peers:
         return self._deferred is not None and not self._deferred.done()
 
     def send_after(
-        self, events: Sequence[Any], rank: int, channel: str, value: Any, frames: Sequence[Any]
+        self, wait: Callable[[], None], rank: int, channel: str, value: Any, frames: Sequence[Any]
     ) -> None:
-        """Send a message from a background thread, once the device ``events`` have completed."""
+        """Send a message from a background thread, once ``wait()`` has returned there."""
 
         def send() -> None:
             try:
-                for event in events:
-                    event.synchronize()
+                wait()
                 self.mailbox.send(rank, (self.rank, "data", channel, value), frames)
             except Exception as error:
                 self.fail(GradsumError(f"could not send to {self.describe(rank)}: {error!r}"))
