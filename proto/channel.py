@@ -89,7 +89,10 @@ class Channel:
         """Raise ProtocolError if a control message does not have the next sequence number."""
         self._envelopes_in += 1
         if envelope.seq != self._envelopes_in:
-            raise ProtocolError(f"control message {envelope.seq}, expected {self._envelopes_in}")
+            raise ProtocolError(
+                f"the peer sent a message out of sequence: control message {envelope.seq}, "
+                f"expected {self._envelopes_in}"
+            )
 
     def encode(
         self, frame: Frame, place: bytes | None = None
@@ -119,12 +122,16 @@ class Channel:
         """Decode a message of data connection ``index``. Returns the frames that are next in
         order."""
         if len(head) > MAX_HEADER:
-            raise ProtocolError(f"a data header of {len(head)} bytes, limit {MAX_HEADER}")
+            raise ProtocolError(
+                f"the peer sent a data header of {len(head)} bytes, but the limit is {MAX_HEADER}"
+            )
         protection = self._incoming[index]
         if protection is not None:
             head, body = protection.unseal(head, body)
         if len(head) < HEAD.size:
-            raise ProtocolError(f"a data header of {len(head)} bytes, at least {HEAD.size}")
+            raise ProtocolError(
+                f"the peer sent a data header of {len(head)} bytes, expected at least {HEAD.size}"
+            )
         fields = HEAD.unpack_from(head)
         seq, form, mask_bytes = fields[14:]
         end = HEAD.size + mask_bytes
@@ -136,7 +143,7 @@ class Channel:
             or end > len(head)
             or (len(head) - end) % RELEASE.size
         ):
-            raise ProtocolError(f"an invalid data header: {header}")
+            raise ProtocolError(f"the peer sent an invalid data header: {header}")
         frame = Frame(self.peer, header, body, fields[11:14], head[end:])
         if form != PLAIN or len(body or b"") != header.length:
             self._expand(frame, form)
@@ -157,7 +164,10 @@ class Channel:
             except ProtocolError as error:
                 raise UnreadableMemory(error.message) from None
         else:
-            raise ProtocolError(f"{header} with {len(body or b'')} bytes in form {form}")
+            raise ProtocolError(
+                "the peer sent a frame whose body does not match its header or transport: "
+                f"{header} with {len(body or b'')} bytes in form {form}"
+            )
 
     def _reorder(self, index: int, seq: int, frame: Frame) -> list[Frame]:
         expected = self._frames_in + 1
@@ -165,7 +175,10 @@ class Channel:
         self._latest[index] = seq
         skipped = min(self._latest) > expected  # no connection can deliver it any more
         if repeated or skipped or not expected <= seq < expected + MAX_IN_FLIGHT:
-            raise ProtocolError(f"data frame {seq} ({frame.header}), expected {expected}")
+            raise ProtocolError(
+                f"the peer sent a frame out of sequence: data frame {seq} ({frame.header}), "
+                f"expected {expected}"
+            )
         self._overtaking[seq] = frame
         ready = []
         while self._frames_in + 1 in self._overtaking:

@@ -32,7 +32,7 @@ def unpack(data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
     """Deserialize msgpack data. Raise ProtocolError if it is invalid or exceeds ``limit`` bytes."""
     most = len(data)  # also limits element counts, for which msgpack preallocates
     if most > limit:
-        raise ProtocolError(f"message of {most} bytes, limit {limit}")
+        raise ProtocolError(f"received an oversized message of {most} bytes, limit {limit}")
     try:
         return msgpack.unpackb(
             data,
@@ -46,13 +46,17 @@ def unpack(data: bytes | memoryview, limit: int = MAX_CONTROL) -> Any:
             max_bin_len=most,
         )
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"not a msgpack message: {type(error).__name__}") from None
+        raise ProtocolError(
+            f"the received data is not a msgpack message: {type(error).__name__}"
+        ) from None
 
 
 def other_protocol(what: str, version: Any) -> ProtocolError:
     """Build the error for a protocol version mismatch, naming both versions."""
     named = f"protocol {version}" if type(version) is int else "no protocol version"
-    return ProtocolError(f"{what} of {named}, this is {PROTOCOL}", hint=UPGRADE)
+    return ProtocolError(
+        f"received a {what} of {named}, but this process uses protocol {PROTOCOL}", hint=UPGRADE
+    )
 
 
 def reader_of(annotation: Any) -> Reader:
@@ -166,10 +170,12 @@ class Codec:
     def build(self, value: Any) -> Any:
         """Validate a decoded ``(kind, *fields)`` tuple and return it as a message."""
         if not isinstance(value, tuple) or not value or not isinstance(value[0], str):
-            raise ProtocolError("not a message: no kind")
+            raise ProtocolError(
+                "the received data is not a message: it does not start with a message kind"
+            )
         kind = self._kinds.get(value[0])
         if kind is None:
-            raise ProtocolError(f"unknown message kind {value[0][:40]!r}")
+            raise ProtocolError(f"received an unknown message kind {value[0][:40]!r}")
         if self._plain.get(value[0]) == tuple(map(type, value)):
             maps = self._maps[value[0]]
             if not maps:
@@ -180,7 +186,10 @@ class Codec:
             return kind(*fields)
         readers = self._readers[value[0]]
         if not self._least[value[0]] < len(value) <= len(readers) + 1:
-            raise ProtocolError(f"{value[0]}: {len(value) - 1} fields, expected {len(readers)}")
+            raise ProtocolError(
+                f"the received {value[0]} message has {len(value) - 1} fields, expected "
+                f"{len(readers)}"
+            )
         pairs = zip(readers, value[1:], strict=False)
         return kind(*(self._read(value[0], *r, v) for r, v in pairs))
 
@@ -189,4 +198,6 @@ class Codec:
         try:
             return reader(value)
         except TypeError as error:
-            raise ProtocolError(f"{kind}.{name}: wrong type, {error}") from None
+            raise ProtocolError(
+                f"received a message with an invalid field {kind}.{name}: wrong type, {error}"
+            ) from None

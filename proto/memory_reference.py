@@ -43,7 +43,7 @@ def decode_reference(data: bytes | memoryview) -> MemoryRef:
     """Deserialize a shared-memory reference. Raise ProtocolError if it is invalid."""
     fields = unpack(data, MAX_REFERENCE)
     if not isinstance(fields, tuple) or len(fields) != len(MemoryRef._fields):
-        raise ProtocolError("malformed shared-memory reference")
+        raise ProtocolError("the peer sent a malformed shared-memory reference")
     for value in fields:
         if type(value) is not int or not 0 <= value <= MAX_INT:
             raise ProtocolError("a shared-memory reference has a field out of range")

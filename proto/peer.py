@@ -250,9 +250,15 @@ def decode_envelope(data: bytes | memoryview) -> Envelope:
     if isinstance(raw, tuple) and raw and raw[0] != PROTOCOL:
         raise other_protocol("control message", raw[0])
     if not isinstance(raw, tuple) or tuple(map(type, raw)) != (int, int, int, tuple) or not raw[3]:
-        raise ProtocolError("not a control message")
+        raise ProtocolError(
+            "the received data is not a control message: expected a protocol version, a sequence "
+            "number, a plan version and at least one record"
+        )
     records = tuple(map(PEER.build, raw[3]))
     for record in records:
         if type(record) is Release and len(record.entries) % RELEASE.size:
-            raise ProtocolError(f"Release.entries: {len(record.entries)} bytes")
+            raise ProtocolError(
+                f"the peer sent {len(record.entries)} bytes in Release.entries, expected a "
+                f"multiple of {RELEASE.size}"
+            )
     return Envelope(PROTOCOL, raw[1], raw[2], records)

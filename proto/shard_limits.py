@@ -20,7 +20,9 @@ def count_shards(requested: int | None, *, relay: bool) -> int:
         cores_each, most = (4, 8) if relay else (2, 16)
         return max(1, min(int(machine_limits.cores() / cores_each), most))
     if requested < 1:
-        raise ConfigError(f"--shards {requested}", hint="use at least 1, or auto")
+        raise ConfigError(
+            f"--shards {requested} is not a valid number of shards", hint="use at least 1, or auto"
+        )
     if relay and requested > MAX_RELAY_SHARDS:
         hint = f"use at most {MAX_RELAY_SHARDS}, or auto"
         raise ConfigError(f"a relay cannot have {requested} shards", hint=hint)

@@ -69,7 +69,8 @@ def run(
         )
     if jobs and settings.http and parse_address(settings.http).port:
         raise ConfigError(
-            f"--http {settings.http} with --jobs: each job has a server process of its own",
+            f"--http {settings.http} cannot be combined with --jobs: each job has a server "
+            "process of its own, and they cannot share a port",
             hint="use port 0 to give each a free port, or read their metrics from the coordinator",
         )
     if settings.coordinator is None:

@@ -52,7 +52,8 @@ class SumPattern(NamedTuple):
         """
         if not 1 <= size <= MAX_RANKS[wire]:
             raise ValueError(
-                f"{size} ranks: sums are exact for 1 to {MAX_RANKS[wire]} with {wire} on the wire"
+                f"the benchmark cannot check {size} ranks: sums are exact for 1 to "
+                f"{MAX_RANKS[wire]} with {wire} on the wire"
             )
         if wire == "fp32":
             return cls(65521, 509)

@@ -66,7 +66,7 @@ def query_coordinator(
         raise error(reply.message, hint=reply.hint)
     if not isinstance(reply, kind):
         raise ProtocolError(
-            f"{coordinator} answered with {type(reply).__name__}",
+            f"{coordinator} answered with {type(reply).__name__} instead of {kind.__name__}",
             peer=coordinator,
             hint="is it a coordinator of this gradsum release?",
         )

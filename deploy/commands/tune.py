@@ -28,7 +28,7 @@ def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> 
     status = fetch_status(settings, timeout, job)
     if not status.get("tunes"):
         raise UsageError(
-            "tuning is off",
+            "tuning is off on this coordinator, so there are no results to show",
             hint="start the coordinator, or launch --standalone, with --tune or GRADSUM_TUNE=1",
         )
     state = status.get("tune") or {"state": "no job", "current": None, "best": None, "points": []}
@@ -44,7 +44,10 @@ def show(path: Path, *, as_json: bool) -> int:
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}", hint="see --file") from None
     except ValueError as error:
-        raise ConfigError(f"{path}: {error}", hint="is it a tune_file of this release?") from None
+        raise ConfigError(
+            f"cannot load tuning results from {path}: {error}",
+            hint="is it a tune_file of this release?",
+        ) from None
     print(dump(records).rstrip() if as_json else join_printable(_describe_records(records)))
     return 0
 

@@ -15,15 +15,20 @@ def run(name: str) -> int:
     """Copy a template directory into the working directory and list its files. Raises
     ConfigError."""
     if name not in FOLDERS:
-        raise ConfigError(f"no files for {name!r}", hint=f"there are {', '.join(FOLDERS)}")
+        raise ConfigError(
+            f"there are no deployment files for {name!r}", hint=f"there are {', '.join(FOLDERS)}"
+        )
     target = Path(name)
     try:
         shutil.copytree(Path(__file__).parent / name, target)
     except FileExistsError:
         raise ConfigError(
-            f"{target.absolute()} exists", hint="move it, or run this command in another directory"
+            f"cannot write the deployment files: {target.absolute()} exists",
+            hint="move it, or run this command in another directory",
         ) from None
     except OSError as error:
-        raise ConfigError(f"{target.absolute()}: {error.strerror}") from None
+        raise ConfigError(
+            f"cannot write the deployment files to {target.absolute()}: {error.strerror}"
+        ) from None
     print("\n".join(sorted(map(str, target.iterdir()))))
     return 0

@@ -25,7 +25,10 @@ def resolve(words: Sequence[str], *, module: bool = False, no_python: bool = Fal
         ConfigError: If the command is empty, or the script or program is not found.
     """
     if not words:
-        raise ConfigError("nothing to run", hint="gradsum launch ... -- python train.py")
+        raise ConfigError(
+            "nothing to run: gradsum launch was given no command for the workers",
+            hint="gradsum launch ... -- python train.py",
+        )
     if module:
         return [sys.executable, "-m", *words]
     if no_python:
@@ -69,7 +72,11 @@ def _check_script(name: str | None) -> None:
     if not path.is_file():
         if any(map(str.isspace, name)) and (shutil.which(name.split()[0]) or ".py " in name):
             hint = "it was passed as one argument: remove the quotes around the whole command"
-            raise ConfigError(f"{name!r} is not a script", hint=hint)
+            raise ConfigError(
+                f"{name!r} is not a script: no such file exists, and the name looks like a whole "
+                "command line",
+                hint=hint,
+            )
         raise ConfigError(f"script {name!r} does not exist", hint=f"looked in {Path.cwd()}")
     if not os.access(path, os.R_OK):
         raise ConfigError(f"script {name!r} cannot be read", hint="check its permissions")

@@ -109,7 +109,9 @@ def validate_options(args: argparse.Namespace) -> None:
     """Raise ConfigError for options that contradict each other."""
     if args.standalone and args.coordinator:
         raise ConfigError(
-            "--standalone starts a coordinator of its own", hint="remove --coordinator"
+            "--standalone starts a coordinator of its own, so it cannot be combined with "
+            "--coordinator",
+            hint="remove --coordinator",
         )
     if args.servers and not args.standalone:
         raise ConfigError("--servers needs --standalone", hint="add --standalone")
@@ -153,13 +155,19 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
     the launcher's options."""
     if least > workers:
         hint = f"use a value from 1 to --nproc-per-node, {workers}"
-        raise ConfigError(f"--min-workers {least} exceeds the {workers} workers", hint=hint)
+        raise ConfigError(
+            f"--min-workers {least} exceeds the {workers} workers that the job starts with",
+            hint=hint,
+        )
     if most and not least:
         hint = "add --min-workers, which lets workers join and leave"
         raise ConfigError(f"--max-workers {most} requires --min-workers", hint=hint)
     if most and most < workers:
         hint = f"use at least --nproc-per-node, {workers}"
-        raise ConfigError(f"--max-workers {most} is less than the {workers} workers", hint=hint)
+        raise ConfigError(
+            f"--max-workers {most} is less than the {workers} workers that the job starts with",
+            hint=hint,
+        )
 
 
 NO_HTTP: Final = ("--http", "off")

@@ -50,7 +50,9 @@ class Mappings:
                 return memory[offset : offset + length]
         place = decode_reference(data)
         if pid is not None and place.pid != pid:
-            raise ProtocolError(f"shared memory belongs to process {place.pid}, expected {pid}")
+            raise ProtocolError(
+                f"the peer's shared memory belongs to process {place.pid}, expected {pid}"
+            )
         return self.view(place, length)
 
     def view(self, place: MemoryRef, length: int) -> memoryview:
@@ -63,12 +65,16 @@ class Mappings:
         found = self._maps.get(key)
         if found is None:
             if len(self._maps) >= self._most:
-                raise ProtocolError(f"more than {self._most} segments of shared memory")
+                raise ProtocolError(
+                    f"the peer refers to more than {self._most} segments of shared memory, which "
+                    "is the limit"
+                )
             found = self._maps[key] = _map(place)
             self._prefixes[encode_prefix(place)] = place.pid, found
         if place.offset + length > len(found):
             raise ProtocolError(
-                f"cannot read {length} bytes at {place.offset} of a segment of {len(found)} bytes",
+                f"the peer's shared-memory reference is out of bounds: cannot read {length} bytes "
+                f"at {place.offset} of a segment of {len(found)} bytes",
                 peer=f"process {place.pid}",
             )
         return found[place.offset : place.offset + length]
@@ -105,5 +111,6 @@ def _require_segment(known: os.stat_result, place: MemoryRef) -> None:
 
 def _refusal(place: MemoryRef, why: str) -> ProtocolError:
     return ProtocolError(
-        f"segment {place.fd} of process {place.pid} {why}", peer=f"process {place.pid}"
+        f"shared-memory segment {place.fd} of process {place.pid} {why}",
+        peer=f"process {place.pid}",
     )

@@ -92,11 +92,13 @@ def keys_of(settings: Settings, role: str) -> Keys | None:
         return None
     if settings.insecure:
         raise ConfigError(
-            "keys and insecure are both set", hint="leave out --insecure: keys are enough"
+            "the settings keys and insecure are both set, but they are mutually exclusive",
+            hint="leave out --insecure: keys are enough",
         )
     if not zmq.has("curve"):
         raise ConfigError(
-            "this libzmq has no CURVE", hint="install pyzmq's own wheel: pip install pyzmq"
+            "this libzmq has no CURVE support, which authentication with keys requires",
+            hint="install pyzmq's own wheel: pip install pyzmq",
         )
     return Keys(Path(settings.keys), role)
 
@@ -106,11 +108,11 @@ def _read(path: Path) -> bytes:
         text = textfile.read(path).strip().encode()
     except OSError as error:
         raise ConfigError(
-            f"key file {path}: {error.strerror}",
+            f"cannot read key file {path}: {error.strerror}",
             hint="check the key directory; for a new service, create one with gradsum keygen DIR",
         ) from None
     except ValueError as error:
-        raise ConfigError(f"key file {path}: {error}") from None
+        raise ConfigError(f"cannot read key file {path}: {error}") from None
     if not _KEY.fullmatch(text):
         raise ConfigError(f"key file {path} holds no key", hint="one line of 40 characters, Z85")
     return text
@@ -147,7 +149,8 @@ def generate(folder: Path, roles: Sequence[str] = ROLES) -> list[Path]:
     there = [path for pair in places for path in pair if path.exists()]
     if there:
         raise ConfigError(
-            f"{there[0]} exists", hint="use another directory; keys are never overwritten"
+            f"cannot generate keys: {there[0]} exists",
+            hint="use another directory; keys are never overwritten",
         )
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -157,7 +160,7 @@ def generate(folder: Path, roles: Sequence[str] = ROLES) -> list[Path]:
             _write(secret_file, bytes(secret), 0o600)
             _write(public_file, bytes(public), 0o644)
     except OSError as error:
-        raise ConfigError(f"{error.filename}: {error.strerror}") from None
+        raise ConfigError(f"cannot write keys to {error.filename}: {error.strerror}") from None
     return [path for pair in places for path in pair]
 
 

@@ -133,7 +133,7 @@ def check_replan(message: Replan, table: Table, waiting: int) -> UsageError | No
     size, pack = message.slice_bytes, message.pack_bytes
     nbytes = sum(spec.nbytes for spec in table.since(0))
     if not (0 <= size <= MAX_SLICE and 0 <= pack <= MAX_INT):
-        text = f"out of range: slice_bytes={size}, pack_bytes={pack}"
+        text = f"the requested plan is out of range: slice_bytes={size}, pack_bytes={pack}"
         return UsageError(
             text,
             hint=f"slice_bytes must be 1 to {MAX_SLICE}; pass 0 for either to keep its current "
@@ -146,6 +146,6 @@ def check_replan(message: Replan, table: Table, waiting: int) -> UsageError | No
         hint = f"plan changes require at most {MAX_FENCED} tensors and no running value"
         return UsageError(why, hint=hint)
     if waiting >= MAX_WAITING:
-        text = f"{MAX_WAITING} changes are queued already"
+        text = f"cannot change the plan: {MAX_WAITING} changes are queued already"
         return UsageError(text, hint="gradsum status shows the current plan")
     return None

@@ -201,7 +201,10 @@ class Registry:
     def _key(self, name: str) -> int:
         key = self.table.key(name)
         if key is None:
-            raise ProtocolError(f"tensor {name!r} is not in the table", tensor=name)
+            raise ProtocolError(
+                f"a request names tensor {name!r}, which is not in the table of registered tensors",
+                tensor=name,
+            )
         return key
 
     def _new_specs(self, specs: Sequence[TensorSpec]) -> list[TensorSpec]:
@@ -247,7 +250,7 @@ class Registry:
         count = len(self.table) + len(fresh)
         if count > self._max_tensors:
             raise ProtocolError(
-                f"too many tensors: needs {count}, the limit is {self._max_tensors}",
+                f"too many tensors: the job needs {count}, the limit is {self._max_tensors}",
                 hint="raise max_tensors on the coordinator",
             )
         total = self.nbytes + added

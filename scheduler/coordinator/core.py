@@ -323,7 +323,9 @@ class CoordinatorCore:
     def _on_replan(self, sender: bytes, peer: bytes, message: Replan) -> None:
         """Request a new slice size or packing for the running job, and reply to the caller."""
         if self.job is None or self.phase is not JobPhase.RUNNING:
-            error = UsageError("no job is running", hint="start one, then change its plan")
+            error = UsageError(
+                "cannot change the plan: no job is running", hint="start one, then change its plan"
+            )
             self._outbox.peer(peer, failed(message.req, error))
         else:
             self._outbox.peer(peer, self.job.replan(sender, message))

@@ -350,7 +350,9 @@ class CoordinatorDaemon:
         try:
             self._disconnects.note(frames[-1], peer)
             if len(frames) != 2:
-                raise ProtocolError(f"{len(frames) - 1} frames, expected 1")
+                raise ProtocolError(
+                    f"the peer sent a message of {len(frames) - 1} frames, expected 1"
+                )
             message = decode(frames[1].buffer)
             if self._authenticator is not None:
                 role = str(frames[1].get("User-Id"))

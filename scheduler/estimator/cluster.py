@@ -126,7 +126,7 @@ class Cluster:
         own, extra = shares(self.workers, self.servers)
         if self.scale > 1 and len({*self.workers, *self.servers}) > 1:
             raise ConfigError(
-                f"more than {EXACT} workers need equal links",
+                f"simulations of more than {EXACT} workers need equal links",
                 hint="use one rate for all links, or simulate fewer workers",
             )
         return self._grouped(self.workers, own), self._grouped(self.servers, extra)

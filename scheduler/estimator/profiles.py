@@ -161,7 +161,10 @@ def profile(name: str) -> Profile:
     """
     source = _SOURCES.get(name)
     if source is None:
-        raise ConfigError(f"no profile of {name!r}", hint=f"choose one of {', '.join(MODELS)}")
+        raise ConfigError(
+            f"there is no built-in profile of the model {name!r}",
+            hint=f"choose one of {', '.join(MODELS)}",
+        )
     return Profile(name, _layers(source()))
 
 
@@ -197,7 +200,9 @@ def _layer(row: Any, where: str) -> Layer:
             float(row["backward"]),
         )
     except (TypeError, KeyError, ValueError) as error:
-        raise ConfigError(f"{where}: {error!r}", hint=_FORM) from None
+        raise ConfigError(
+            f"{where} has a missing or invalid field: {error!r}", hint=_FORM
+        ) from None
     if min((layer.forward, layer.backward, *layer.tensors)) < 0:
         raise ConfigError(f"{where}: a size or time is negative", hint=_FORM)
     return layer

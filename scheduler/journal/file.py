@@ -47,11 +47,13 @@ class JournalFile:
             found = read(data)
         except OSError as error:
             raise ConfigError(
-                f"journal {path}: {error.strerror}",
+                f"cannot open journal {path}: {error.strerror}",
                 hint="--journal must name a writable file on a local disk",
             ) from None
         except ConfigError as error:
-            raise ConfigError(f"journal {path}: {error.message}", hint=error.hint) from None
+            raise ConfigError(
+                f"cannot use journal {path}: {error.message}", hint=error.hint
+            ) from None
         for record in found.records:
             self.durable.apply(record)
         if found.end < len(data):

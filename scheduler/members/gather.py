@@ -121,7 +121,8 @@ class Gathers:
         if sum(map(len, values.values())) + 16 * len(values) > MAX_CONTROL - 1024:
             total = sum(map(len, values.values()))
             error = ProtocolError(
-                f"gather {key[0]!r}: {total} bytes over all ranks, limit {MAX_CONTROL}",
+                f"the values for gather {key[0]!r} are too large: {total} bytes over all ranks, "
+                f"limit {MAX_CONTROL}",
                 hint="send less from each rank",
             )
             return [(rank, failed(gather.req, error)) for rank, gather in sent.items()]

@@ -91,6 +91,6 @@ def page() -> Answer:
 def _hash(text: str, tag: str) -> str:
     found = re.search(f"<{tag}>(.*?)</{tag}>", text, re.DOTALL)
     if found is None:
-        raise ValueError(f"the page has no {tag}")
+        raise ValueError(f"the HTML of the monitoring page has no {tag}")
     digest = hashlib.sha256(found[1].encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"

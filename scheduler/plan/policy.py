@@ -121,14 +121,16 @@ def _require_seed(policy: Policy, tensor: str) -> None:
     root = policy.root
     if policy.kind != SUM:
         raise UsageError(
-            f"the running value {tensor!r} is declared for {policy.kind}",
+            f"the running value {tensor!r} is declared for {policy.kind}, but a running value "
+            "must be a sum",
             tensor=tensor,
             hint="omit kind: all ranks add to a running value and read it",
         )
     if root < 0 or not policy.concerns(root):
         of = f", which is not in its domain {policy.ranks}" if root >= 0 else ""
         raise UsageError(
-            f"the running value {tensor!r} has root {root}{of}",
+            f"the running value {tensor!r} has root {root}{of}; the root must be a participating "
+            "rank",
             tensor=tensor,
             hint="set the rank whose first push initializes it: Policy(op='state', root=0)",
         )

@@ -61,7 +61,8 @@ def _validate_dtype(spec: TensorSpec) -> None:
         )
     if numbers_of(spec.wire) > 1 or spec.wire in HALVES:
         raise UsageError(
-            f"the running value {spec.name!r} is pushed with compression",
+            f"the running value {spec.name!r} is pushed with compression, which running values do "
+            "not support",
             tensor=spec.name,
             hint="disable compression for this tensor: its errors would accumulate",
         )

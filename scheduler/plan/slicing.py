@@ -101,7 +101,8 @@ class Layout:
         """
         if slice_bytes < 1 or not weights or min(weights) < 0 or sum(weights) <= 0:
             raise ConfigError(
-                f"cannot slice tensors with slice_bytes={slice_bytes}, weights={weights}"
+                f"cannot slice tensors with slice_bytes={slice_bytes}, weights={weights}: "
+                "slice_bytes must be positive, and the weights non-negative with a positive sum"
             )
         self._table = table
         self._slice_bytes = min(slice_bytes, MAX_SLICE)

@@ -113,7 +113,10 @@ class Table:
         Raise ProtocolError if its name is already registered.
         """
         if spec.name in self._keys:
-            raise ProtocolError(f"tensor {spec.name!r} is in the table already", tensor=spec.name)
+            raise ProtocolError(
+                f"cannot add a duplicate entry: tensor {spec.name!r} is in the table already",
+                tensor=spec.name,
+            )
         key = len(self._specs)
         self._specs.append(spec)
         self.nbytes += spec.nbytes
@@ -172,15 +175,21 @@ def parse_spec(raw: object) -> TensorSpec:
     try:
         spec = _READ_SPEC(raw)
     except TypeError as error:
-        raise ProtocolError(f"not a tensor spec: {error}") from None
+        raise ProtocolError(f"the received value is not a tensor spec: {error}") from None
     wrong = name_error(spec.name)
     if wrong:
         raise ProtocolError(wrong, hint=NAME_HINT)
     if len(spec.shape) > MAX_DIMS or any(not 0 <= d <= MAX_INT for d in spec.shape):
-        raise ProtocolError(f"invalid shape {spec.shape} of tensor {spec.name!r}", tensor=spec.name)
+        raise ProtocolError(
+            f"received an invalid shape {spec.shape} of tensor {spec.name!r}: expected at most "
+            f"{MAX_DIMS} dimensions, each from 0 to {MAX_INT}",
+            tensor=spec.name,
+        )
     if not 0 <= spec.nbytes <= MAX_INT or spec.first < 1:
         raise ProtocolError(
-            f"invalid size or first version of tensor {spec.name!r}", tensor=spec.name
+            f"received an invalid size or first version of tensor {spec.name!r}: {spec.nbytes} "
+            f"bytes (expected 0 to {MAX_INT}), version {spec.first} (expected at least 1)",
+            tensor=spec.name,
         )
     validate_policy(spec.policy, spec.name)
     return typing.cast(TensorSpec, spec)

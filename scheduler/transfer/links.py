@@ -159,7 +159,10 @@ class Links(Generic[T]):
         timeouts = self._timeouts.get(number, 0)
         if link.stalled_for > self.uplink.timeout(self.queue.in_flight) * (1 + timeouts):
             self._timeouts[number] = timeouts + 1
-            raise ProtocolError(f"no data has been acknowledged for {link.stalled_for:.1f} s")
+            raise ProtocolError(
+                "the connection has stalled: no data has been acknowledged for "
+                f"{link.stalled_for:.1f} s"
+            )
 
     # -- receiving -----------------------------------------------------------------------------
 
@@ -172,7 +175,10 @@ class Links(Generic[T]):
         link = self._pending[frame.peer] = self.by_peer[frame.peer]
         inflow = link.inflow
         if inflow.seen >= inflow.granted or frame.grant[0] > link.lane.sent:
-            raise ProtocolError(f"{frame.header} violates flow control")
+            raise ProtocolError(
+                f"frame {frame.header} violates flow control: the peer exceeded its send credit "
+                "or acknowledged bytes that were never sent"
+            )
         inflow.seen += frame.header.length + FRAME_COST
         inflow.last = now
         if frame.grant != link.last_grant:
@@ -183,7 +189,9 @@ class Links(Generic[T]):
         """Apply send credit that a peer has granted on the control connection."""
         lane = self.by_peer[number].lane
         if grant[0] > lane.sent:
-            raise ProtocolError(f"{grant[0]} bytes are acknowledged, but {lane.sent} were sent")
+            raise ProtocolError(
+                f"the peer acknowledged {grant[0]} bytes, but only {lane.sent} were sent"
+            )
         self.queue.grant(lane, *grant)
 
     # -- sending -------------------------------------------------------------------------------

@@ -175,7 +175,10 @@ class Workers:
             self._send_reset(route, "")  # a late message of a connection that has been replaced
             return
         if not 1 <= attach.connections <= MAX_CONNECTIONS:
-            raise ProtocolError(f"{attach.connections} data connections, limit {MAX_CONNECTIONS}")
+            raise ProtocolError(
+                f"rank {rank} requested {attach.connections} data connections, expected 1 to "
+                f"{MAX_CONNECTIONS}"
+            )
         self.disconnect(rank, now)
         pid = self._memory.accept(rank, attach.home, attach.probe)
         plan = self._engine.plan
@@ -206,7 +209,12 @@ class Workers:
     def redeem_ticket(self, ticket: bytes, host: str) -> bool:
         """Consume a new data connection's single-use ticket, and return whether it is valid."""
         if ticket not in self._issued:
-            self._report(host, ProtocolError("a data connection without a valid ticket"))
+            self._report(
+                host,
+                ProtocolError(
+                    "a peer opened a data connection without a valid ticket from the handshake"
+                ),
+            )
             return False
         self._redeemed[ticket] = self._issued.pop(ticket)
         return True

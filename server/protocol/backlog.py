@@ -33,7 +33,9 @@ class Backlog:
         """Buffer a message for later. If the budget is exceeded, keep only a frame's header."""
         parked = self.messages.setdefault(rank, [])
         if len(parked) >= MAX_MESSAGES:
-            raise ProtocolError(f"more than {MAX_MESSAGES} messages for an unknown plan or tensor")
+            raise ProtocolError(
+                f"rank {rank} sent more than {MAX_MESSAGES} messages for an unknown plan or tensor"
+            )
         if isinstance(message, Frame) and not self._parking.reserve(len(message.payload or b"")):
             message = replace(message, payload=None, packed=None)
         parked.append(message)
@@ -55,4 +57,7 @@ class Backlog:
         if rank in self.messages:
             self._fetch()
             if now - self._since.setdefault(rank, now) > TIMEOUT:
-                raise ProtocolError(f"the plan or tensor is still unknown after {TIMEOUT:g} s")
+                raise ProtocolError(
+                    f"rank {rank} sent messages for a plan or tensor that is still unknown to "
+                    f"this server after {TIMEOUT:g} s"
+                )

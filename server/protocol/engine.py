@@ -334,7 +334,10 @@ class Engine:
         elif isinstance(record, peer.Standing):
             self._mark_absent(rank, record)
         elif not isinstance(record, peer.Pull | peer.Spare | peer.Report | peer.Dropped):
-            raise ProtocolError(f"an unexpected {type(record).__name__} record")
+            raise ProtocolError(
+                f"rank {rank} sent an unexpected {type(record).__name__} record, which a server "
+                "does not accept on an established connection"
+            )
         elif (slot := self.state.slot(record.key, record.slice)) is None:
             self._backlog.park(rank, Records(rank, epoch, (record,)))
         elif isinstance(record, peer.Pull):

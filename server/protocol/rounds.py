@@ -109,7 +109,11 @@ class Rounds:
         )
         if not ordinary and (why := self._validate_push(slot, frame)):
             self._links.tell(rank, peer.Nack(slot.key, slot.index, header.version, why))
-            raise ProtocolError(f"{header}: {why}", tensor=self._state.table.name(slot.key))
+            raise ProtocolError(
+                f"the server rejected the push of rank {rank} ({header}) because it does not "
+                f"match the plan for this slice: {why}",
+                tensor=self._state.table.name(slot.key),
+            )
         ranks = abs(header.members) if rank in self._state.relays else 1
         fields = (
             None if header.kind == data.ABSENT else frame.payload or b"",

@@ -70,9 +70,15 @@ class Takeover:
             return
         payload = frame.payload or b"" if header.present else None
         if header.present and not fits(slot.wire, payload, slot.length):
-            raise ProtocolError(f"{header} is not a sum of {slot.length} bytes of {slot.wire}")
+            raise ProtocolError(
+                f"rank {frame.peer} sent an invalid copy of a lost server's sum: {header} is not "
+                f"a sum of {slot.length} bytes of {slot.wire}"
+            )
         if slot.mask_bytes and len(header.mask) != slot.mask_bytes:
-            raise ProtocolError(f"{header} is missing the mask of its packed buffer")
+            raise ProtocolError(
+                f"rank {frame.peer} sent an invalid copy of a lost server's sum: {header} is "
+                "missing the mask of its packed buffer"
+            )
         done = CompletedRound.from_header(header.version, payload, header, set(gathering.lagging))
         self._open(slot, gathering, header.version, done)
 

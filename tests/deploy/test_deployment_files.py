@@ -25,7 +25,7 @@ def test_a_folder_is_copied_once(
     assert f"{tmp_path / 'slurm'} exists" in capsys.readouterr().err
     assert main(["files", "nomad"]) == 2
     said = capsys.readouterr().err
-    assert "no files for 'nomad'" in said
+    assert "no deployment files for 'nomad'" in said
     assert "container, grafana, kubernetes, slurm, systemd" in said
 
 

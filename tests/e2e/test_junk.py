@@ -332,7 +332,7 @@ def test_another_protocol_version_is_refused_with_both_named(
         server.send(msgpack.packb(envelope))
         assert server.poll(5000)
         (reset,) = peer.decode_envelope(server.recv()).records
-        assert f"of protocol {version}, this is {PROTOCOL}" in reset.reason
+        assert f"of protocol {version}, but this process uses protocol {PROTOCOL}" in reset.reason
         assert "same release" in reset.reason
         if version == 1:
             said = partial(_said, server, msgpack.packb(envelope), service.servers[0], version)
@@ -350,7 +350,7 @@ def _said(dealer: zmq.Socket[bytes], text: bytes, server: Process, version: int)
     """Such lines come at a limited rate: send until one of them is about this version."""
     dealer.send(text)
     time.sleep(0.05)
-    return f"of protocol {version}, this is {PROTOCOL}" in server.err
+    return f"of protocol {version}, but this process uses protocol {PROTOCOL}" in server.err
 
 
 @pytest.mark.parametrize("role", ["worker", "server", "relay"])

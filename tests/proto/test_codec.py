@@ -73,16 +73,16 @@ def test_a_changed_byte_is_another_message_or_a_protocol_error(
     ("value", "why"),
     [
         (("Nobody", 1), "unknown message kind 'Nobody'"),
-        (("Inner", "a"), "Inner: 1 fields, expected 2"),
-        (("Inner", "a", 1, 2), "Inner: 3 fields, expected 2"),
+        (("Inner", "a"), "Inner message has 1 fields, expected 2"),
+        (("Inner", "a", 1, 2), "Inner message has 3 fields, expected 2"),
         (("Inner", 5, 1), "Inner.name: wrong type, int"),
         (("Inner", "a", True), "Inner.size: wrong type, bool"),
         (("Inner", "a", 1.0), "Inner.size: wrong type, float"),
         (("Outer", ("a", 1), (), {}, (1, "text"), True), "Outer.pair: wrong type, str"),
         (("Outer", ("a", 1), (), {"1": 1.0}, (1, b""), True), "Outer.counts: wrong type, str"),
-        ((), "no kind"),
-        ((7,), "no kind"),
-        ("Inner", "no kind"),
+        ((), "does not start with a message kind"),
+        ((7,), "does not start with a message kind"),
+        ("Inner", "does not start with a message kind"),
     ],
 )
 def test_what_is_wrong_is_named(value: object, why: str) -> None:

@@ -61,7 +61,9 @@ def test_a_changed_envelope_is_a_valid_one_or_a_protocol_error(
 
 
 def test_another_protocol_is_refused_with_both_versions() -> None:
-    with pytest.raises(ProtocolError, match=f"protocol 1, this is {PROTOCOL}"):
+    with pytest.raises(
+        ProtocolError, match=f"protocol 1, but this process uses protocol {PROTOCOL}"
+    ):
         peer.decode_envelope(pack((1, "job", 3, 1, 4, 1, 1, (("Ping",),))))
 
 
@@ -69,7 +71,10 @@ def test_another_protocol_is_refused_with_both_versions() -> None:
 def test_only_a_number_is_named_as_the_version_of_a_stranger(version: bytes) -> None:
     with pytest.raises(ProtocolError) as raised:
         peer.decode_envelope(b"\x91" + version)
-    assert raised.value.message == f"control message of no protocol version, this is {PROTOCOL}"
+    assert raised.value.message == (
+        "received a control message of no protocol version, "
+        f"but this process uses protocol {PROTOCOL}"
+    )
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ def test_a_profile_of_the_users() -> None:
         ("[", "mine is not JSON"),
         ("{}", "mine is not a list of layers"),
         ("[]", "not a list"),
-        ('[{"name": "a"}]', "mine, layer 0: KeyError"),
+        ('[{"name": "a"}]', "mine, layer 0 has a missing or invalid field: KeyError"),
         ("[3]", "layer 0"),
         ('[{"name": "a", "tensors": [-1], "forward": 1, "backward": 1}]', "negative"),
         ('[{"name": "a", "tensors": [1], "forward": 0, "backward": 0}]', "no computation"),
@@ -63,5 +63,5 @@ def test_what_is_no_profile(text: str, said: str) -> None:
 
 
 def test_an_unknown_model_is_named() -> None:
-    with pytest.raises(ConfigError, match="no profile of 'alexnet'"):
+    with pytest.raises(ConfigError, match="no built-in profile of the model 'alexnet'"):
         profile("alexnet")

@@ -30,7 +30,7 @@ def test_f1_a_frame_without_credit_ends_the_generation():
 
 
 def test_f1_an_acknowledgement_of_unsent_bytes_ends_the_generation():
-    with pytest.raises(ProtocolError, match="272 bytes are acknowledged, but 0 were sent"):
+    with pytest.raises(ProtocolError, match="acknowledged 272 bytes, but only 0 were sent"):
         OneWorker().tell(0, peer.Credit(272, 1000, 1000))
 
 

@@ -86,6 +86,6 @@ def test_a_child_that_imports_a_script_without_a_main_guard_hears_of_the_guard(
 def test_a_spawned_loader_that_asks_for_its_rank_is_told_to_be_given_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert str(not_initialized_error()) == "not initialized: call gradsum.init()"
+    assert str(not_initialized_error()) == "gradsum is not initialized: call gradsum.init()"
     monkeypatch.setattr(multiprocessing, "parent_process", multiprocessing.current_process)
     assert "give its dataset what it needs" in str(not_initialized_error())

@@ -86,14 +86,16 @@ def test_absent_is_not_present(session: LocalSession) -> None:
 def test_versions_follow_one_another(session: LocalSession) -> None:
     (key,) = session.register([spec("x")._replace(first=3)])
     session.submit(key, 3, None, None)
-    with pytest.raises(ProtocolError, match="version 5 of 'x' after 3"):
+    with pytest.raises(ProtocolError, match="version 5 of 'x' .* expected version 4"):
         session.submit(key, 5, None, None)
 
 
 def test_names_are_checked_as_in_a_job(session: LocalSession) -> None:
     first = session.register([spec("x"), spec("y")])
     assert session.register([spec("y"), spec("x")], "opt0") == first[::-1]
-    with pytest.raises(MismatchError, match=r"'x' is float32\[2\], not float32\[3\]"):
+    with pytest.raises(
+        MismatchError, match=r"'x' is already registered as float32\[2\], not float32\[3\]"
+    ):
         session.register([spec("x", 3)])
     with pytest.raises(NotBuilt):
         session.register([spec("z", policy=Policy(slack=1))])

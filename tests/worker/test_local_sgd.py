@@ -193,7 +193,10 @@ def test_arguments_that_cannot_be_used() -> None:
             ("sync_every=0 is not an integer of at least 1", {"sync_every": 0}),
             ("overlap=-1", {"sync_every": 5, "overlap": -1}),
             ("fragments=3, but sync_every=2", {"sync_every": 2, "fragments": 3}),
-            ("is missing 2 parameters, such as '2.weight'", {"sync_every": 5, "outer": part}),
+            (
+                "is missing 2 parameters that the inner optimizer trains; the first is '2.weight'",
+                {"sync_every": 5, "outer": part},
+            ),
         ]
         for text, how in wrong:
             with pytest.raises(UsageError, match=text):

@@ -75,7 +75,7 @@ class Client:
             entry = self._entries.get(name)
             if (entry.spec.policy if entry else self._policies.setdefault(name, chosen)) != chosen:
                 raise MismatchError(
-                    f"name {name!r} already has another policy",
+                    f"tensor name {name!r} already has another policy",
                     tensor=name,
                     hint="declare a name once, before its first use",
                 )
@@ -192,7 +192,7 @@ def _require_same(old: TensorSpec, new: TensorSpec) -> None:
     if old == new:
         return
     raise MismatchError(
-        f"name {new.name!r} was {old.describe()}, now {new.describe()}; use another name",
+        f"tensor name {new.name!r} was {old.describe()}, now {new.describe()}; use another name",
         tensor=new.name,
         hint="a name stands for one dtype, shape and policy; give each size its own name",
     )

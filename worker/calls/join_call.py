@@ -75,7 +75,8 @@ def _tensors(prefix: str, state: Any) -> list[tuple[str, torch.Tensor]]:
         }
     if not isinstance(state, Mapping):
         raise TypeError(
-            f"{type(state).__name__}: pass modules, wrapped optimizers or dicts of tensors"
+            f"join() cannot use state of type {type(state).__name__}: pass modules, wrapped "
+            "optimizers or dicts of tensors"
         )
     return [(f"{prefix}{k}", v) for k, v in state.items() if isinstance(v, torch.Tensor)]
 

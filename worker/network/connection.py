@@ -155,11 +155,18 @@ class Connection:
             self.reset(now, kind(f"it reports {record.reason[:300]!r}") if record.reason else None)
             return
         if not isinstance(record, peer.Accept) or self._channel is not None:
-            raise ProtocolError(f"an unexpected {type(record).__name__} record")
+            raise ProtocolError(
+                f"the server sent an unexpected {type(record).__name__} record during the "
+                "handshake, expected a single Accept or a Reset"
+            )
         attach, address = self._attach, self._dialer.resolve(self.info.data)
         weaker = record.encrypt < attach.encrypt or record.checksum < attach.checksum
         if weaker or not 1 <= len(record.tickets) <= attach.connections:
-            raise ProtocolError("its Accept does not match the requested connections")
+            raise ProtocolError(
+                "the server's Accept does not match the requested connections: it disables "
+                f"encryption or checksums, or does not grant 1 to {attach.connections} data "
+                "connections"
+            )
         if not record.local and self._settings.transport == "shm":
             raise ConfigError(
                 f"{self._name} shares no memory with this process (transport shm)",

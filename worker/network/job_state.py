@@ -158,4 +158,4 @@ class JobState:
 
 
 def _over() -> UsageError:
-    return UsageError("the job is over for this rank")
+    return UsageError("the call cannot complete because the job is over for this rank")

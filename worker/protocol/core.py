@@ -321,7 +321,9 @@ class Core:
     def _receive_frame(self, frame: Frame, now: float) -> None:
         try:
             if frame.header.kind != data.SUM:
-                raise ProtocolError(f"an unexpected frame: {frame.header}")
+                raise ProtocolError(
+                    f"the server sent an unexpected frame: {frame.header}, expected a SUM frame"
+                )
             self.links.receive(frame, now)
             if frame.releases and frame.header.epoch == self.operations.epoch:
                 self._receiver.mark_stable(frame.releases, now)
@@ -363,4 +365,7 @@ class Core:
                 if record == self._standing:
                     self._confirmed.add(server)
             case _:
-                raise ProtocolError(f"an unexpected {type(record).__name__} record")
+                raise ProtocolError(
+                    f"the server sent an unexpected {type(record).__name__} record, which a "
+                    "worker does not accept on an established connection"
+                )

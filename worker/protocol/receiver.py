@@ -84,14 +84,18 @@ class Receiver:
             or unit.slices[index].server != frame.peer
             or not stream.reads
         ):
-            raise ProtocolError(f"{header} is a sum that the plan does not expect from this server")
+            raise ProtocolError(
+                f"the received frame {header} is a sum that the plan does not expect from this "
+                "server"
+            )
         payload, length = (
             frame.payload or _EMPTY if header.present else None,
             unit.slices[index].length,
         )
         if header.present and header.length != length and not fits(unit.wire, payload, length):
             raise ProtocolError(
-                f"{header}, expected {length} bytes", tensor=operations.table.name(unit.key)
+                f"the server sent a sum of the wrong size: {header}, expected {length} bytes",
+                tensor=operations.table.name(unit.key),
             )
         if stream.running and not header.version:
             self._spares.keep(stream, header, payload)
@@ -106,7 +110,10 @@ class Receiver:
         if unsure or round_ is None or round_.version != header.version:
             # For a worker, only a broadcast can be ahead of its round.
             if self._delivery.immediate and stream.writes:
-                raise ProtocolError(f"{header} is the sum of a round that has not begun here")
+                raise ProtocolError(
+                    f"the received frame {header} is the sum of a round that has not begun on "
+                    "this rank"
+                )
             self._park(frame)
             return
         flight = round_.flights[index]

@@ -45,7 +45,8 @@ class GlobalSession:
             self.client.session.check()
             if settings != self.settings:
                 raise UsageError(
-                    "already initialized with different settings",
+                    "gradsum.init() was called, but gradsum is already initialized with "
+                    "different settings",
                     hint="call gradsum.shutdown() first",
                 )
             return

@@ -56,7 +56,7 @@ def require_rank(settings: Settings) -> None:
     """
     if settings.world_size is not None and settings.rank is None:
         raise ConfigError(
-            "not set: rank",
+            f"the world size is {settings.world_size}, but a required setting is not set: rank",
             hint="set RANK, or start the workers with gradsum launch, which sets it",
         )
 
@@ -78,7 +78,7 @@ def check_not_bootstrapping() -> None:
 def not_initialized_error() -> UsageError:
     """Build the error for a call before ``init()``, with a hint for DataLoader workers."""
     if multiprocessing.parent_process() is None:
-        return UsageError("not initialized: call gradsum.init()")
+        return UsageError("gradsum is not initialized: call gradsum.init()")
     return UsageError(
         "gradsum is not initialized in this multiprocessing child process",
         hint="a DataLoader worker is not a member of the job: give its dataset what it needs, "

@@ -117,7 +117,9 @@ class LocalSession:
             elif self._table[key] != spec:
                 old = self._table[key].describe()
                 raise MismatchError(
-                    f"name {spec.name!r} is {old}, not {spec.describe()}", tensor=spec.name
+                    f"tensor name {spec.name!r} is already registered as {old}, not "
+                    f"{spec.describe()}",
+                    tensor=spec.name,
                 )
             keys.append(key)
         return keys
@@ -136,7 +138,9 @@ class LocalSession:
         spec = self._table[key]
         if version != self._versions[key] + 1:
             raise ProtocolError(
-                f"version {version} of {spec.name!r} after {self._versions[key]}", tensor=spec.name
+                f"version {version} of {spec.name!r} was pushed out of order, expected version "
+                f"{self._versions[key] + 1}",
+                tensor=spec.name,
             )
         self._versions[key] = version
         if spec.policy.op == STATE and source is not None:
@@ -179,7 +183,9 @@ class LocalSession:
         """Return ``{0: value}``, enforcing the same size limit as a networked gather."""
         self.check()
         if len(pack(value)) > MAX_GATHER:
-            raise UsageError(f"gather of {tag!r}: more than {MAX_GATHER} bytes")
+            raise UsageError(
+                f"the value for gather {tag!r} is too large: more than {MAX_GATHER} bytes"
+            )
         return {0: value}
 
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
@@ -256,7 +262,10 @@ class LocalSession:
     def check(self) -> None:
         """Raise UsageError if the session is closed or this process is a forked child."""
         if self.closed:
-            raise UsageError("the session is closed", hint="call gradsum.init() again")
+            raise UsageError(
+                "gradsum has been shut down: the session is closed",
+                hint="call gradsum.init() again",
+            )
         if os.getpid() != self._process:
             raise UsageError(
                 "this process was forked after gradsum.init()",

@@ -66,7 +66,7 @@ class Session:
         self._pid = os.getpid()
         if settings.coordinator is None:
             raise ConfigError(
-                "no coordinator address",
+                "cannot join a job: no coordinator address is set",
                 hint="set GRADSUM_COORDINATOR=HOST:PORT, or start with: gradsum launch",
             )
         addresses = parse_addresses(settings.coordinator, "coordinator")
@@ -348,7 +348,8 @@ class Session:
         spec, sizes = self._specs[key]
         if source is not None and source.nbytes not in sizes:
             raise UsageError(
-                f"tensor {spec.name!r}: {source.nbytes} bytes given, {spec.nbytes} registered",
+                f"the pushed buffer has the wrong size for tensor {spec.name!r}: {source.nbytes} "
+                f"bytes given, {spec.nbytes} registered",
                 tensor=spec.name,
             )
         self._waits.pushed[key] = version
@@ -413,7 +414,9 @@ class Session:
         self._require_admitted(f"gather {tag!r}")
         packed = pack(value)
         if len(packed) > MAX_GATHER:
-            raise UsageError(f"gather {tag!r}: {len(packed)} bytes, limit {MAX_GATHER}")
+            raise UsageError(
+                f"the value for gather {tag!r} has {len(packed)} bytes, limit {MAX_GATHER}"
+            )
         with self._lock:
             turn = self.turns[tag] = self.turns.get(tag, 0) + 1
         future = self._send_request(control.Gather(0, tag, turn, packed), f"gather {tag!r}")

@@ -48,7 +48,9 @@ def encode_blocks(coding: Coding, values: Tensor, seed: int) -> Tensor:
             body = values.gather(1, _draw_indices(coding, head))
             body.masked_fill_(~values.abs().amax(1, keepdim=True).isfinite(), math.nan)
         case _:
-            raise NotImplementedError(type(coding).__name__)
+            raise NotImplementedError(
+                f"{type(coding).__name__} compression has no encoder for device tensors"
+            )
     return torch.cat((_reinterpret(head, torch.uint8), _reinterpret(body, torch.uint8)), dim=1)
 
 
@@ -70,7 +72,9 @@ def decode_blocks(coding: Coding, coded: Tensor) -> Tensor:
         case RandomK():
             return _scatter(coding, _draw_indices(coding, _reinterpret(head, torch.int32)), body)
         case _:
-            raise NotImplementedError(type(coding).__name__)
+            raise NotImplementedError(
+                f"{type(coding).__name__} compression has no decoder for device tensors"
+            )
     return levels.mul_(_reinterpret(head, torch.float32))
 
 

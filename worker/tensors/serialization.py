@@ -76,7 +76,7 @@ def _untag(raw: Any) -> Any:
     if tag == "tensor":
         return _tensor(*rest)
     if tag not in ("array", "number"):
-        raise ValueError(tag)
+        raise ValueError(f"the encoded object has an unknown type tag {tag!r}")
     dtype, shape, data = rest
     array = np.frombuffer(data, dtype=dtype).reshape(shape).copy()
     return array if tag == "array" else array[()]
@@ -85,7 +85,7 @@ def _untag(raw: Any) -> Any:
 def _tensor(name: str, shape: tuple[int, ...], data: bytes) -> torch.Tensor:
     dtype = getattr(torch, name)
     if not isinstance(dtype, torch.dtype):
-        raise ValueError(name)
+        raise ValueError(f"the encoded tensor has an unknown dtype {name!r}")
     tensor = torch.empty(shape, dtype=dtype, device="cpu")
     wire_bytes(tensor)[:] = data
     return tensor

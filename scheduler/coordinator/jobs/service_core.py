@@ -171,7 +171,7 @@ class ServiceCore:
         if isinstance(message, Replan):
             hosted = next(iter(active.values())) if len(active) == 1 else None
             error = UsageError(
-                f"{len(active)} jobs are running",
+                f"cannot change the plan while {len(active)} jobs are running",
                 hint="a plan can be changed only while exactly one job is running",
             )
         else:

@@ -388,7 +388,9 @@ def add_top(parser: argparse.ArgumentParser) -> None:
 def _interval(text: str) -> object:
     value = checked(seconds())(text)
     if isinstance(value, float) and value < SHORTEST_INTERVAL:
-        raise argparse.ArgumentTypeError(f"{text!r} is less than {SHORTEST_INTERVAL:g} seconds")
+        raise argparse.ArgumentTypeError(
+            f"the interval {text!r} is less than {SHORTEST_INTERVAL:g} seconds"
+        )
     return value
 
 

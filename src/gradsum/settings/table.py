@@ -261,8 +261,8 @@ class Settings:
             return True
         if self.rank is None:
             raise ConfigError(
-                f"not set: coordinator, rank, though there are {self.world_size} workers "
-                f"({self.origin('world_size')})",
+                "required settings are not set: coordinator, rank, though there are "
+                f"{self.world_size} workers ({self.origin('world_size')})",
                 hint="set GRADSUM_COORDINATOR=HOST:PORT and each worker's RANK, or start all with "
                 "gradsum launch",
             )
@@ -281,7 +281,8 @@ class Settings:
                 f"{o.name}: {o.flag} or {', '.join((o.variable, *o.also))}" for o in missing
             )
             raise ConfigError(
-                f"not set: {', '.join(o.name for o in missing)}", hint=f"set them ({ways})"
+                f"required settings are not set: {', '.join(o.name for o in missing)}",
+                hint=f"set them ({ways})",
             )
 
 

@@ -168,4 +168,6 @@ def _require_attachable(client: Client, model: DistributedDataParallel) -> None:
         if p.requires_grad and p.dtype not in SUMMABLE
     ]
     if refused:
-        raise TypeError(f"parameters of a dtype that cannot be summed: {', '.join(refused[:5])}")
+        raise TypeError(
+            f"the model has parameters of a dtype that cannot be summed: {', '.join(refused[:5])}"
+        )

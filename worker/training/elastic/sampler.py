@@ -41,7 +41,7 @@ class ElasticSampler(Sampler[int]):
             ValueError: If the dataset is empty.
         """
         if not len(dataset):
-            raise ValueError("the dataset is empty")
+            raise ValueError("ElasticSampler needs at least one sample, but the dataset is empty")
         self.share = (0, 1)
         self._samples = len(dataset)
         self._shuffle = shuffle

@@ -101,7 +101,11 @@ class State:
 
     def __init__(self, client: Client, parts: dict[str, Any]) -> None:
         if wrong := sorted(parts.keys() & _METHODS | {n for n in parts if n[0] == "_"}):
-            raise UsageError(f"State cannot have a part named {wrong[0]!r}", hint="rename it")
+            raise UsageError(
+                f"State cannot have a part named {wrong[0]!r}: the names of its methods and names "
+                "that start with an underscore are reserved",
+                hint="rename it",
+            )
         self._client = client
         self._names = tuple(sorted(_COUNTERS | parts))
         self._fence = -1
@@ -369,7 +373,8 @@ class State:
     def _restore(self, found: dict[str, Any]) -> None:
         if found.keys() != set(self._names):
             raise UsageError(
-                f"State has {', '.join(self._names)} here, {', '.join(sorted(found))} elsewhere",
+                f"State has {', '.join(self._names)} here, but the state being restored has "
+                f"{', '.join(sorted(found))}",
                 hint="build the same State on every rank",
             )
         for name, part in self._parts():

@@ -58,7 +58,8 @@ class LocalSteps:
         delay = require_int(overlap, "overlap", 0)
         if parts > every:
             raise UsageError(
-                f"fragments={parts}, but sync_every={every}",
+                f"fragments must not exceed sync_every: got fragments={parts}, but "
+                f"sync_every={every}",
                 hint="use fewer fragments: each needs its own step within sync_every",
             )
         _require_unmanaged(client, optimizer)
@@ -117,7 +118,7 @@ class LocalSteps:
     def _require_entered(self, call: str) -> Synchronizer:
         if self._synchronizer is None:
             raise UsageError(
-                f"{call} outside of the block of LocalSGD or DiLoCo",
+                f"{call} was called outside of the block of LocalSGD or DiLoCo",
                 hint="call it inside the `with` statement",
             )
         return self._synchronizer
@@ -295,12 +296,16 @@ def _require_outer(
 ) -> None:
     """Raise UsageError unless ``outer`` is a second optimizer of all trainable parameters."""
     if unwrap_optimizer(outer) is unwrap_optimizer(inner):
-        raise UsageError("inner and outer are the same optimizer", hint="create two optimizers")
+        raise UsageError(
+            "DiLoCo needs two optimizers, but inner and outer are the same optimizer",
+            hint="create two optimizers",
+        )
     held = set(parameters_of(outer))
     missing = [name for name, p in named if p.requires_grad and p not in held]
     if missing:
         raise UsageError(
-            f"the outer optimizer is missing {len(missing)} parameters, such as {missing[0]!r}",
+            f"DiLoCo's outer optimizer is missing {len(missing)} parameters that the inner "
+            f"optimizer trains; the first is {missing[0]!r}",
             tensor=missing[0],
             hint="create both optimizers from model.parameters()",
         )

@@ -128,7 +128,7 @@ class Distributed(torch.optim.Optimizer):
             return True
         if closure is None and self._skipping and self._gradients.touched:
             raise UsageError(
-                "step() inside skip_synchronize(), but gradients are not summed",
+                "step() was called inside skip_synchronize(), but gradients are not summed yet",
                 hint="call optimizer.synchronize() after backward(), before step()",
             )
         if closure is None and not self._skipping and not self._gradients.synchronized:
@@ -333,7 +333,10 @@ def wrap(
     if isinstance(given, torch.optim.Optimizer):
         optimizer = unwrap_optimizer(given)
     if isinstance(optimizer, Distributed):
-        raise UsageError("the optimizer is already wrapped", hint="wrap each optimizer once")
+        raise UsageError(
+            "the optimizer is already wrapped by DistributedOptimizer",
+            hint="wrap each optimizer once",
+        )
     require_wrappable(optimizer)
     if any(find_holders(parameters_of(optimizer))):
         mark_split(client)

@@ -222,7 +222,8 @@ class TensorRound:
             self._watch.require_same(self.grad, self.tracked.spec.name)
         if self._sink is None:
             raise UsageError(
-                f"the sum of {self.tracked.spec.name!r} was discarded",
+                f"cannot read the averaged gradient: the sum of {self.tracked.spec.name!r} was "
+                "discarded",
                 tensor=self.tracked.spec.name,
             )
         return self._sink.finish()
