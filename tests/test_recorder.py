@@ -99,7 +99,7 @@ def test_it_says_where_other_threads_are(tmp_path: Path) -> None:
 def test_a_process_has_one_file_for_its_owner_only_and_speaks_of_it_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "gradsum.tracing.flight")
+    caplog.set_level("INFO", "gradsum.flight")
     recorder = FlightRecorder("server", str(tmp_path / "new" / "folder"))
     written(recorder)
     recorder.note("reset")

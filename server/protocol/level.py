@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gradsum.errors import ProtocolError
-from gradsum.scheduler.plan.policy import STATE, SUM, Policy
+from gradsum.scheduler.plan.policy import SUM, Policy
 from gradsum.scheduler.plan.slicing import Unit
 from gradsum.server.protocol.events import Action, FromUpstream
 from gradsum.server.protocol.shard_state import ShardState
@@ -55,10 +55,12 @@ class Level:
         return slot.missing(self.state.writers(policy))
 
     def is_root_lost(self, policy: Policy, slice_id: tuple[int, int]) -> bool:
-        """Return whether the root rank of a broadcast or of a running value is lost."""
-        plan = self.state.plan
-        has_root = policy.kind != SUM or policy.op == STATE
-        return has_root and plan is not None and policy.root not in plan.members
+        """Return whether a broadcast slice can never complete because its root is lost."""
+        return policy.kind != SUM and self.is_lost(policy.root)
+
+    def is_lost(self, rank: int) -> bool:
+        """Return whether the current plan no longer includes ``rank``."""
+        return self.state.plan is not None and rank not in self.state.plan.members
 
     def mark_consumed(self, slot: Slot, done: CompletedRound) -> bool:
         """Record that this process's readers have consumed a sum.

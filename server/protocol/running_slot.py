@@ -128,7 +128,7 @@ class RunningSlot(Slot):
         if self.seeded:
             return None
         name, root = (self.key, self.index, version), self.unit.policy.root
-        lost = level.is_root_lost(self.unit.policy, name[:2])
+        lost = level.is_lost(root)
         return peer.Nack(*name, "gone") if lost else peer.Open(*name, (root,))
 
     def build_frame(self, done: CompletedRound, rank: int, epoch: int, local: bool) -> Frame:
