@@ -182,6 +182,13 @@ def test_checkpointing_changes_neither_gradients_nor_counts(gate):
         balance_loss(model)
 
 
+def test_a_skipped_layer_adds_no_balance_loss():
+    model, x = nn.Sequential(MoE(8, 2), MoE(8, 2)), torch.randn(5, 8)
+    model.eval()(x)
+    model.train()[1](x)
+    assert balance_loss(model).item() == pytest.approx(1)
+
+
 def test_a_bfloat16_layer_routes_in_float32_and_can_be_copied():
     layer, x = MoE(8, 4, shared_experts=2), torch.randn(5, 8).bfloat16()
     bias = layer.gate.e_score_correction_bias.fill_(0.501).clone()

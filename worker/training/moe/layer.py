@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Self, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -124,6 +124,12 @@ class MoELayer(nn.Module):
     def __getstate__(self) -> dict[str, Any]:
         """Leave the autograd graph of the last forward pass out of copies and pickles."""
         return {**super().__getstate__(), "last_forward": None}  # type: ignore[no-untyped-call]
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode. An evaluation pass does not enter the next training step's balance loss."""
+        if mode and not self.training:
+            self.last_forward = None
+        return super().train(mode)
 
     def get_client(self) -> Client | None:
         """Return the client of this process's job. The public subclass overrides it."""

@@ -1,0 +1,96 @@
+"""MoE layers on several ranks, sharded or replicated, train like a single process."""
+
+import pytest
+import torch
+from torch import nn
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+from gradsum.errors import UsageError
+from gradsum.moe import MoE, balance_loss, stats
+from gradsum.worker.tensors.holders import get_holders
+from gradsum.worker.training.moe.balance import BiasBalancer
+from gradsum.worker.training.moe.shard import shard_model
+from gradsum.worker.training.optimizer.distributed import wrap
+from tests.worker.models import seeded
+from tests.worker.naive import NaiveCluster
+
+
+def train(client, sizes, gate, replicas, steps):
+    """Train on this rank's part of 24 tokens; return the balance losses and the model."""
+    options = {"gate": gate, "noise": False, "capacity_factor": 0.9}
+    model = seeded(
+        lambda: nn.ModuleList(
+            [MoE(8, 5, shared_experts=1, **options), MoE(8, 3, expert=linear, **options)]
+        )
+    )
+    for layer in model:
+        layer.get_client = lambda: client
+    if replicas:
+        shard_model(client, model, replicas)
+    optimizer = wrap(client, torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters())
+    BiasBalancer(client, model, optimizer, 0.01)
+    generator, losses = torch.Generator().manual_seed(1), []
+    for _ in range(steps):
+        x = torch.randn(24, 8, generator=generator).split(sizes)[client.session.rank]
+        mask = x[:, 0] < 1
+        optimizer.zero_grad()
+        x = x + model[0](x, mask=mask)
+        x = x + checkpoint(model[1], x, use_reentrant=False, preserve_rng_state=False)
+        loss = balance_loss(model, mask)
+        (x.square().sum() * len(sizes) / (24 * 8) + 0.1 * loss).backward()
+        optimizer.step()
+        losses.append(loss.item())
+    client.session.barrier()
+    client.close()
+    return losses, model
+
+
+def linear():
+    return nn.Linear(8, 8)
+
+
+def count(model):
+    return torch.tensor([n for each in stats(model).values() for n in (*each.tokens, each.dropped)])
+
+
+@pytest.mark.parametrize("steps", [3, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("gate", "sizes", "replicas"),
+    [
+        ("topk", [15, 0, 9], None),
+        ("noisy", [7, 17], None),
+        ("topk", [7, 17], 1),
+        ("noisy", [0, 24], 1),
+        ("gshard", [3, 9, 0, 12], 1),
+        ("switch", [3, 9, 5, 7], 2),
+    ],
+)
+def test_training_equals_a_single_process(gate, sizes, replicas, steps):
+    [(expected, whole)] = NaiveCluster(1).run(lambda c: train(c, [24], gate, None, steps))
+    ranks = NaiveCluster(len(sizes)).run(lambda c: train(c, sizes, gate, replicas, steps))
+    for losses, model in ranks:
+        assert losses == pytest.approx(expected, abs=1e-5)
+        for name, tensor in model.state_dict().items():
+            holders = get_holders(tensor)
+            rows = slice(*holders.rows[:2]) if holders and holders.rows else slice(None)
+            assert_close(tensor, whole.state_dict()[name][rows], atol=1e-6, rtol=0)
+    assert torch.equal(sum(count(model) for _, model in ranks), count(whole))
+    assert count(whole).all() and whole[0].gate.e_score_correction_bias.any()
+
+
+def test_an_elastic_job_needs_a_local_capacity():
+    def work(client):
+        client.session.elastic = True
+        layer = MoE(8, 2, capacity_factor=0.5)
+        layer.get_client = lambda: client
+        with pytest.raises(UsageError, match="global_batch=False"):
+            layer(torch.ones(4, 8))
+        layer.global_batch = False
+        layer(torch.ones(4, 8))
+        balance_loss(layer)
+        return stats(layer)["experts"]
+
+    cluster = NaiveCluster(2)
+    assert cluster.run(work) == [([2, 2], 4)] * 2
+    assert not cluster.pushes
