@@ -49,10 +49,13 @@ def run_experts(
 
     anchor = hidden.new_empty(0, requires_grad=route.inputs_need_grad)
     rows, local_index, row_weights = _Dispatch.apply(route, hidden, index, weights, anchor)
-    if route.assignments:
-        output, idle = forward(rows, local_index, row_weights).to(hidden.dtype), []
+    if not route.assignments:
+        output = rows
+    elif forward_sorted := getattr(experts, "forward_sorted", None):
+        output = forward_sorted(rows, route.loads) * row_weights
     else:
-        output, idle = rows, trainable
+        output = forward(rows, local_index, row_weights)
+    output, idle = output.to(hidden.dtype), [] if route.assignments else trainable
     anchor = hidden.new_empty(0, requires_grad=route.needs_grad)
     result: Tensor = _Combine.apply(route, _Attach.apply(output, anchor, row_weights, *idle))
     return result
@@ -115,18 +118,15 @@ class _Route:
         wanted[group.index] = False
         counts = torch.cat([wanted.sum(1), _count(index.flatten(), sharding.num_experts + 1)]).cpu()
         self.send_counts, self.counts = counts[: group.size].tolist(), counts[group.size :]
-        per_expert = self.counts.tolist()
-        ranges = map(sharding.experts_of, range(group.size))
-        per_rank = [sum(per_expert[r.start : r.stop]) for r in ranges]
 
         dtypes = _DTYPES.index(hidden.dtype), _DTYPES.index(weights.dtype)
         call = _Call(hidden.shape[1], top_k, *dtypes, int(torch.is_grad_enabled()))
         flags = int(hidden.requires_grad or weights.requires_grad), int(trainable)
         table = group.all_gather_ints(
-            [*self.send_counts, *per_rank, *call, *flags], self._describe("forward")
+            [*counts.tolist(), *call, *flags], self._describe("forward")
         )
         for rank, row in zip(group.ranks, table, strict=True):
-            if (other := _Call(*row[2 * group.size : -2])) != call:
+            if (other := _Call(*row[len(counts) : -2])) != call:
                 raise MismatchError(
                     f"rank {group.ranks[group.index]} calls {sharding.name!r} with {call}, "
                     f"but rank {rank} with {other}",
@@ -134,7 +134,8 @@ class _Route:
                     "with the same autocast and no_grad settings",
                 )
         self.recv_counts = [row[group.index] for row in table]
-        self.assignments = sum(row[group.size + group.index] for row in table)
+        self.loads = [sum(row[group.size + e] for row in table) for e in sharding.local_experts]
+        self.assignments = sum(self.loads)
         self.inputs_need_grad = any(row[-2] for row in table)
         self.needs_grad = any(row[-2] or row[-1] for row in table)
         positions = _nonzero(wanted.flatten(), sum(self.send_counts))

@@ -31,19 +31,15 @@ class Sharding:
     world: Group
     notes: dict[str, Any]
 
-    def experts_of(self, index: int) -> range:
-        """Return the experts of the group member at ``index``. The range may be empty."""
-        start, stop = (-(-i * self.num_experts // self.group.size) for i in (index, index + 1))
-        return range(start, stop)
-
     def find_owners(self, experts: torch.Tensor) -> torch.Tensor:
         """Map expert indices to group members, and dropped assignments to the group's size."""
         return experts * self.group.size // self.num_experts
 
     @property
     def local_experts(self) -> range:
-        """The experts of this rank."""
-        return self.experts_of(self.group.index)
+        """The experts of this rank. The range may be empty."""
+        bounds = self.group.index, self.group.index + 1
+        return range(*(-(-i * self.num_experts // self.group.size) for i in bounds))
 
     @property
     def holders(self) -> tuple[int, ...]:
