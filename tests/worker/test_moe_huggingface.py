@@ -8,7 +8,7 @@ from torch.testing import assert_close
 
 from gradsum.worker.training.moe.shard import shard_model
 from gradsum.worker.training.optimizer.distributed import wrap
-from gradsum.worker.training.sharded.clip_grad import clip_grad_norm
+from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
 from tests.worker.sharded_experts import local_rows, run_ranks
 
 COMMON = {
@@ -80,7 +80,7 @@ def compare_training(
         shard_model(client, model, replicas)
         optimizer = wrap(client, torch.optim.SGD(model.parameters(), 0.2), model.named_parameters())
         own = batches[:, rank : rank + 1]
-        return train(prepare(model), optimizer, lambda *args: clip_grad_norm(client, *args), own)
+        return train(prepare(model), optimizer, lambda *args: clip_grad_norm_(client, *args), own)
 
     losses = sum(run_ranks(size, work)) / size
     optimizer = torch.optim.SGD(whole.parameters(), 0.2)

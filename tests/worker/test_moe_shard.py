@@ -248,3 +248,16 @@ def test_ranks_that_disagree():
 
     with pytest.raises(MismatchError, match=r"forward pass of '0.experts'"):
         run_ranks(2, work)
+
+
+def test_backward_passes_of_different_batches():
+    whole = make_model(experts=2)
+
+    def work(client):
+        model = copy.deepcopy(whole)
+        shard_model(client, model)
+        losses = [model(torch.randn(2, WIDTH)).sum() for _ in range(2)]
+        losses[client.session.rank].backward()
+
+    with pytest.raises(MismatchError, match="backward pass of '1.experts'"):
+        run_ranks(2, work)

@@ -23,6 +23,7 @@ from gradsum.worker.training.moe.placement import Sharding
 from gradsum.worker.training.moe.statistics import record_routing
 
 _DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
+_numbers = itertools.count(1)
 
 
 def run_experts(
@@ -123,16 +124,18 @@ class _Route:
         call = _Call(hidden.shape[1], top_k, *dtypes, int(torch.is_grad_enabled()))
         flags = int(hidden.requires_grad or weights.requires_grad), int(trainable)
         table = group.all_gather_ints(
-            [*counts.tolist(), *call, *flags], self._describe("forward")
+            [*counts.tolist(), *call, next(_numbers), *flags],
+            f"the forward pass of {sharding.name!r}",
         )
         for rank, row in zip(group.ranks, table, strict=True):
-            if (other := _Call(*row[len(counts) : -2])) != call:
+            if (other := _Call(*row[len(counts) : -3])) != call:
                 raise MismatchError(
                     f"rank {group.ranks[group.index]} calls {sharding.name!r} with {call}, "
                     f"but rank {rank} with {other}",
                     hint="all ranks must make every forward pass, also in evaluation, "
                     "with the same autocast and no_grad settings",
                 )
+        self._number = table[0][-3]  # distinguishes the backward passes of two batches
         self.recv_counts = [row[group.index] for row in table]
         self.loads = [sum(row[group.size + e] for row in table) for e in sharding.local_experts]
         self.assignments = sum(self.loads)
@@ -158,7 +161,8 @@ class _Route:
         self, tensors: list[Tensor], send: list[int], recv: list[int], phase: str
     ) -> list[Tensor]:
         """Exchange the rows of tensors of any dtypes in a single all-to-all."""
-        group, what = self.sharding.group, self._describe(phase)
+        group = self.sharding.group
+        what = f"the {phase} pass of {self.sharding.name!r}, dispatch {self._number}"
         if len(tensors) == 1:
             return [group.all_to_all(tensors[0], send, recv, what)]
         unit = max(t.element_size() for t in tensors)
@@ -175,9 +179,6 @@ class _Route:
         for field, tensor in zip(unpack(packed), tensors, strict=True):
             field.copy_(tensor)
         return unpack(group.all_to_all(packed, send, recv, what))
-
-    def _describe(self, phase: str) -> str:
-        return f"the {phase} pass of {self.sharding.name!r}"
 
 
 class _Dispatch(torch.autograd.Function):
