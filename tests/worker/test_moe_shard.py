@@ -208,9 +208,9 @@ def test_bad_input_leaves_the_model_unchanged():
             assert [id(p) for p in model.parameters()] == before
 
         refuse(UsageError, "Linear has no experts", nn.Linear(2, 2))
-        refuse(ValueError, "top_k=5 exceeds the 4 experts", Block(4, 5))
-        refuse(ValueError, "replicas", make_model(), 0)
-        refuse(ValueError, "replicas=3 must divide", make_model(), 3)
+        refuse(UsageError, "top_k=5 exceeds the 4 experts", Block(4, 5))
+        refuse(UsageError, "replicas", make_model(), 0)
+        refuse(UsageError, "replicas=3 must divide", make_model(), 3)
         model = make_model()
         model[1].experts.weight = model[0].experts.weight
         refuse(UsageError, "tied", model)

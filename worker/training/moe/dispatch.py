@@ -38,7 +38,7 @@ def run_experts(
     if not (hidden.dim() == index.dim() == 2 and len(hidden) == len(index)) or (
         index.shape != weights.shape
     ):
-        raise ValueError(
+        raise UsageError(
             f"{sharding.name!r} expects shapes [tokens, width], [tokens, k] and [tokens, k], "
             f"got {list(hidden.shape)}, {list(index.shape)} and {list(weights.shape)}"
         )

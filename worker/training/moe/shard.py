@@ -38,7 +38,7 @@ def shard_model(client: Client, model: nn.Module, replicas: int = 1) -> None:
     model = getattr(model, "_orig_mod", model)  # torch.compile
     replicas = require_int(replicas, "replicas", 1)
     if client.session.size % replicas:
-        raise ValueError(
+        raise UsageError(
             f"replicas={replicas} must divide the number of ranks, {client.session.size}"
         )
     if client.session.elastic:
@@ -149,7 +149,7 @@ def _check_layers(model: nn.Module, layers: dict[str, Any]) -> None:
         block = model.get_submodule(name.rpartition(".")[0])
         for router in (block, *block.children()):
             if isinstance(top_k := getattr(router, "top_k", None), int) and top_k > count:
-                raise ValueError(f"top_k={top_k} exceeds the {count} experts of {name!r}")
+                raise UsageError(f"top_k={top_k} exceeds the {count} experts of {name!r}")
         for path, tensor in _named_tensors(experts):
             if type(tensor) not in (Tensor, nn.Parameter):
                 problem = f"it is a {type(tensor).__name__}"
