@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch.testing import assert_close
 
+from gradsum.worker.training.moe.huggingface import uses_grouped_mm
 from gradsum.worker.training.moe.shard import shard_model
 from gradsum.worker.training.optimizer.distributed import wrap
 from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
@@ -105,9 +106,12 @@ def test_replicas():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("implementation", ["eager", "batched_mm"])
+@pytest.mark.parametrize("implementation", ["eager", "batched_mm", "grouped_mm"])
 def test_experts_implementations(implementation):
-    compare_training(make_model("gpt_oss", experts_implementation=implementation), 2, 2)
+    model = make_model("gpt_oss", experts_implementation=implementation)
+    experts = model.model.layers[0].mlp.experts
+    assert uses_grouped_mm(experts, type(experts).forward) == (implementation == "grouped_mm")
+    compare_training(model, 2, 2)
 
 
 @pytest.mark.long

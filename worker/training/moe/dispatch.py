@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from gradsum.errors import MismatchError
+from gradsum.worker.training.moe.huggingface import run_grouped_mm, uses_grouped_mm
 from gradsum.worker.training.moe.placement import Sharding
 from gradsum.worker.training.moe.statistics import record_routing
 
@@ -29,12 +30,12 @@ _numbers = itertools.count(1)
 def run_experts(
     experts: nn.Module,
     sharding: Sharding,
-    forward: Callable[[Tensor, Tensor, Tensor], Tensor],
+    forward: Callable[..., Tensor],
     hidden: Tensor,
     index: Tensor,
     weights: Tensor,
 ) -> Tensor:
-    """Return the weighted sum of each token's experts. ``forward`` runs this rank's experts."""
+    """Return the weighted sum of each token's experts. ``forward`` is the original method."""
     if not (hidden.dim() == index.dim() == 2 and len(hidden) == len(index)) or (
         index.shape != weights.shape
     ):
@@ -46,7 +47,7 @@ def run_experts(
     route = _Route(sharding, hidden, index.long(), weights, bool(trainable))
     record_routing(experts, route.counts[:-1], route.counts[-1])
     if sharding.group.size == 1 and route.assignments:
-        return forward(hidden, index, weights)
+        return forward(experts, hidden, index, weights)
 
     anchor = hidden.new_empty(0, requires_grad=route.inputs_need_grad)
     rows, local_index, row_weights = _Dispatch.apply(route, hidden, index, weights, anchor)
@@ -54,8 +55,10 @@ def run_experts(
         output = rows
     elif forward_sorted := getattr(experts, "forward_sorted", None):
         output = forward_sorted(rows, route.loads) * row_weights
+    elif uses_grouped_mm(experts, forward):
+        output = run_grouped_mm(experts, rows, local_index.flatten()) * row_weights
     else:
-        output = forward(rows, local_index, row_weights)
+        output = forward(experts, rows, local_index, row_weights)
     output, idle = output.to(hidden.dtype), [] if route.assignments else trainable
     anchor = hidden.new_empty(0, requires_grad=route.needs_grad)
     result: Tensor = _Combine.apply(route, _Attach.apply(output, anchor, row_weights, *idle))

@@ -1,4 +1,4 @@
-"""The load-balancing loss of Hugging Face models, computed over the batches of all ranks.
+"""Support for Hugging Face models: a fast path for sorted tokens, and a global balance loss.
 
 Each modeling file has its own ``load_balancing_loss_func``, which all instances of its models
 share. A sharded model marks its router logits, and a wrapper of that function computes the global
@@ -22,6 +22,36 @@ from gradsum.worker.training.moe.placement import Sharding
 
 _FUNCTION = "load_balancing_loss_func"
 _ARGUMENTS = ["gate_logits", "num_experts", "top_k", "attention_mask"]
+_KERNELS = "transformers.integrations.moe"
+_LAYOUT = {"gate_up_proj", "down_proj", "has_gate"}
+_BIASES = {"gate_up_proj_bias", "down_proj_bias", "has_bias"}
+
+
+def uses_grouped_mm(experts: Any, forward: Any) -> bool:
+    """Return whether ``forward`` is transformers' default kernel, with no unknown features."""
+    kernels = getattr(forward, "__globals__", {})
+    if kernels.get("__name__") != _KERNELS or "_grouped_linear" not in kernels:
+        return False
+    features = {name for name, value in vars(experts).items() if name.startswith("has_") and value}
+    features.update(name for name, _ in experts.named_parameters())
+    kernel = kernels.get("ALL_EXPERTS_FUNCTIONS", {}).get(experts.config._experts_implementation)
+    is_default = kernel is not None and kernel is kernels.get("grouped_mm_experts_forward")
+    return is_default and features in (_LAYOUT, _LAYOUT | _BIASES)
+
+
+def run_grouped_mm(experts: Any, rows: Tensor, index: Tensor) -> Tensor:
+    """Run that kernel without its permutations, on rows that are sorted by expert ``index``."""
+    all_experts = torch.arange(experts.num_experts, device=index.device)
+    ends = torch.searchsorted(index, all_experts, right=True, out_int32=True)
+
+    def linear(rows: Tensor, name: str) -> Tensor:
+        bias = getattr(experts, f"{name}_bias")[index] if experts.has_bias else None
+        output: Tensor = sys.modules[_KERNELS]._grouped_linear(
+            rows, getattr(experts, name), offs=ends, bias=bias, is_transposed=experts.is_transposed
+        )
+        return output
+
+    return linear(experts._apply_gate(linear(rows, "gate_up_proj")), "down_proj")
 
 
 class _RouterLogits(tuple[Tensor, ...]):

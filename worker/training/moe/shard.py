@@ -112,10 +112,9 @@ def _make_sharded_class(cls: Any) -> type:
                 f"the sharded experts {self.sharding.name!r} have a parametrization or an adapter",
                 hint="apply adapters such as LoRA only to layers other than the experts",
             )
-        local_forward = functools.partial(cls.forward, self)
         if kwargs:
-            args = inspect.signature(local_forward).bind(*args, **kwargs).args
-        return run_experts(self, self.sharding, local_forward, *args)
+            args = inspect.signature(cls.forward).bind(self, *args, **kwargs).args[1:]
+        return run_experts(self, self.sharding, cls.forward, *args)
 
     return type(cls.__name__, (cls,), {"forward": forward})
 
