@@ -222,6 +222,8 @@ def test_bad_input_leaves_the_model_unchanged():
         del optimizer
         shard_model(client, model)
         refuse(UsageError, "already sharded", model)
+        with pytest.raises(UsageError, match="expects shapes"):
+            model[0].experts(torch.ones(2, WIDTH), torch.zeros(3, 2), torch.ones(3, 2))
         nn.utils.parametrize.register_parametrization(model[0].experts, "weight", nn.Identity())
         with pytest.raises(UsageError, match="adapter"):
             model(torch.ones(1, WIDTH))

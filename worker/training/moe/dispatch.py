@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-from gradsum.errors import MismatchError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.training.moe.huggingface import run_grouped_mm, uses_grouped_mm
 from gradsum.worker.training.moe.placement import Sharding
 from gradsum.worker.training.moe.statistics import record_routing
