@@ -189,7 +189,7 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatReply(NamedTuple):
-    """The coordinator's current state, from which a member detects updates that it missed."""
+    """The reply to a heartbeat: job state from which a member detects updates that it missed."""
 
     epoch: int
     table: int

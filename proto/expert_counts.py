@@ -20,13 +20,13 @@ MAX_EXPERTS: Final = 2048  # per heartbeat, and therefore per layer
 
 
 class ExpertReporter:
-    """Selects the layers for each heartbeat of a worker, round-robin."""
+    """Selects, round-robin, the MoE layers whose token counts a worker's heartbeat carries."""
 
     def __init__(self) -> None:
         self._next = 0
 
     def build_report(self, layers: Mapping[str, Any]) -> tuple[int, dict[str, tuple[int, ...]]]:
-        """Return the number of layers, and ``(dropped, *tokens)`` for the next few."""
+        """Return the MoE layer count, and ``(dropped, *tokens_per_expert)`` for the next few."""
         eligible = [
             (name, counts)
             for name, counts in dict(layers).items()  # copied: the training thread adds layers
@@ -44,7 +44,7 @@ class ExpertReporter:
 
 
 class ExpertCounts:
-    """The latest counts that the coordinator has received from one worker."""
+    """The coordinator's copy of one worker's latest token counts per MoE layer and expert."""
 
     def __init__(self) -> None:
         self.layers: dict[str, NDArray[np.float64]] = {}

@@ -163,7 +163,7 @@ class MemberProtocol(ABC):
 
     @abstractmethod
     def _handle_connect_timeout(self, now: float) -> None:
-        """Handle a Hello that was not answered within the connect timeout."""
+        """Fail or keep waiting when the coordinator has not answered within the connect timeout."""
 
     @abstractmethod
     def _check_silence(self, welcome: control.Welcome, delay: float, now: float) -> None:

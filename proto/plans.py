@@ -13,7 +13,7 @@ MAX_RELAY_SHARDS: Final = 16
 
 
 class ServerInfo(NamedTuple):
-    """A server in a plan; weight is its relative share of the bytes."""
+    """A server's entry in a plan: its addresses and its relative share of the bytes to sum."""
 
     number: int
     incarnation: int

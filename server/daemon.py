@@ -112,7 +112,7 @@ def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) 
 
 
 def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
-    """Run one process per shard with the same arguments, and terminate all if one fails."""
+    """Run ``shards`` server or relay processes and return an exit code. If one fails, stop all."""
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
     addresses = [monitoring_address(http, shard) for shard in range(shards)]
     follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
@@ -136,7 +136,7 @@ def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
 
 
 def monitoring_address(http: str | None, shard: int) -> str:
-    """Return the address of a shard's metrics endpoint. Shards use consecutive ports."""
+    """Return the ``--http`` value for server process number ``shard``; ports are consecutive."""
     if http is None:
         return "off"
     host, port = parse_address(http, "--http")

@@ -13,7 +13,7 @@ _CHUNK: Final = 1 << 18  # elements to compare at a time: they fit in the proces
 
 
 class Mismatch(NamedTuple):
-    """The number of wrong elements of one rank in one round, and the first of them."""
+    """The count of wrong elements in one rank's all-reduce result, and the first of them."""
 
     elements: int
     tensor: int = -1
@@ -43,7 +43,7 @@ class Payload:
         self._bases = [base[SHIFT * t :][:count] for t, count in enumerate(counts)]
 
     def fill(self, tensors: Sequence[torch.Tensor], round_number: int) -> None:
-        """Fill the tensors with this rank's test pattern for a round."""
+        """Fill the tensors with this rank's test pattern for one benchmark iteration."""
         for t, (tensor, base) in enumerate(zip(tensors, self._bases, strict=True)):
             torch.add(base, self._numbers.stamp(self._rank, round_number, t), out=tensor)
 

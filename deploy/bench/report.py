@@ -65,7 +65,7 @@ def figures(seconds: Sequence[float], total_bytes: int) -> TimingStats:
 
 
 def link_bytes(name: str, job: BenchConfig) -> float:
-    """Return the bytes per round that one rank's link carries in each direction."""
+    """Return the bytes that one rank sends, and also receives, per benchmark iteration."""
     if name in TITLES:
         return 2 * (job.workers - 1) / job.workers * job.total_bytes
     return job.total_bytes * (1.0 if job.wire == "fp32" else 0.5)

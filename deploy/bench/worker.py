@@ -87,7 +87,7 @@ def measure(
     payload: Payload,
     rounds: int,
 ) -> RankResults:
-    """Time and verify all rounds, alternating between the implementations under benchmark."""
+    """Time and verify ``rounds`` all-reduces of each implementation, alternating between them."""
     seconds = torch.zeros(len(contenders), rounds, dtype=torch.float64)
     usage = torch.zeros(len(contenders), rounds, len(CpuUsage._fields), dtype=torch.float64)
     wrong = torch.zeros(len(contenders), dtype=torch.int64)

@@ -34,7 +34,7 @@ Ends = dict[str, Event]
 
 @dataclass(frozen=True, slots=True)
 class TraceFile:
-    """The timeline of one process."""
+    """The parsed trace file of one process: its metadata and its Chrome trace events."""
 
     path: Path
     about: dict[str, Any]

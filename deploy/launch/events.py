@@ -49,7 +49,7 @@ class ChildMonitor:
                 self._selector.register(pipe, selectors.EVENT_READ, (child, number, pipe))
 
     def running(self, *, daemons: bool) -> list[Child]:
-        """Return the daemons or the workers that are still running."""
+        """Return the running daemons if ``daemons`` is True, otherwise the running workers."""
         return [child for child in self.children if child.running and child.daemon is daemons]
 
     def tick(self, limit: float = TICK) -> list[Child]:

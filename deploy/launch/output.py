@@ -56,7 +56,7 @@ class Lines:
         return _final(self._rest)
 
     def close(self) -> list[bytes]:
-        """End the stream. Returns the unfinished line, if there is one."""
+        """Clear the buffer and return its unterminated line in a list, or [] if it is blank."""
         rest, self._rest = _final(self._rest), b""
         return [rest] if rest.strip() else []
 
@@ -74,7 +74,7 @@ def strip_rank_prefix(line: bytes, label: str) -> bytes:
 
 
 class Console:
-    """The launcher's own stdout and stderr."""
+    """Writes child processes' lines and progress bars to the launcher's stdout and stderr."""
 
     def __init__(
         self, stdout: BinaryIO, stderr: BinaryIO, clock: Callable[[], float] = time.monotonic

@@ -347,7 +347,7 @@ class _Launcher:
         return False
 
     def _tick(self) -> None:
-        """Handle the next events: restart children that have failed, or note the failure."""
+        """Poll the child processes, and restart, tolerate or record each one that has failed."""
         for child in self._monitor.tick():
             if child.code and self._can_continue_without(child):
                 again = self._restart(child)

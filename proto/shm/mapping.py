@@ -28,7 +28,7 @@ _Key = tuple[int, int, int, int]
 
 
 class Mappings:
-    """Views of one peer's memory, for one thread. A view stays valid without this object."""
+    """Maps another process's shared memory, for one thread. Views outlive this object."""
 
     def __init__(self, most: int = MAX_SEGMENTS) -> None:
         self._maps: dict[_Key, memoryview] = {}

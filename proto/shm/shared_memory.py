@@ -29,7 +29,7 @@ SHARE: Final = 2  # a process shares at most 1/SHARE of its memory limit
 
 
 class SharedMemory:
-    """This process's own shared memory, and its views of other processes'."""
+    """Allocates this process's shared memory, and maps that of other processes on the host."""
 
     def __init__(self, wanted: bool) -> None:
         """Set up shared memory. If ``wanted`` is False, all peers use TCP."""

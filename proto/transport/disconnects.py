@@ -119,7 +119,10 @@ class Disconnects:
 
     @property
     def descriptor(self) -> int:
-        """Descriptor for an event loop; call ``take`` when it fires, and after each receive."""
+        """The file descriptor to poll for disconnects.
+
+        Call ``take`` when it is readable, and after each receive.
+        """
         return int(self.monitor.getsockopt(zmq.FD))
 
     def note(self, frame: zmq.Frame, peer: bytes) -> None:

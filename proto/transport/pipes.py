@@ -188,7 +188,7 @@ class Dialer:
 
 
 class TicketGate:
-    """Answers the authentication requests (ZAP, RFC 27) of the context that holds a data port."""
+    """Authenticates connections to a server's data port by single-use ticket (ZAP, RFC 27)."""
 
     def __init__(self, context: Context) -> None:
         self.socket = context.socket(zmq.ROUTER)

@@ -55,7 +55,7 @@ class PortGuard:
             self.due = min(self.due, now + INTERVAL)
 
     def trust(self, owner: Hashable, descriptor: int) -> None:
-        """Lift the limits of a connection that has been authenticated."""
+        """Exempt an authenticated connection from the limits on its bytes and lifetime."""
         if (ends := self._identify(descriptor)) is not None:
             self._trusted.setdefault(owner, {})[ends] = descriptor
             self._watched.pop(ends, None)

@@ -152,7 +152,7 @@ class AutoReplan:
         senders: list[Member],
         now: float,
     ) -> None:
-        """Request the tuner's next setting, once the links are measured."""
+        """Pass the latest step time to the autotuner, and queue any plan change it proposes."""
         took = tuning.sample({w.rank: w.pace for w in workers}, busy=self._fences.busy)
         if took is None:
             return

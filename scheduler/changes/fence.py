@@ -77,7 +77,7 @@ class Fences:
 
     @property
     def change(self) -> Change:
-        """The plan change that the open fence will apply."""
+        """The plan change in progress, or an empty ``Change`` if there is none."""
         return self._open.change if self._open else Change()
 
     @property
@@ -194,7 +194,7 @@ class Fences:
         return (self._open.target if self._open else None) or {}
 
     def commit(self) -> None:
-        """Mark the fence as irrevocable, because its plan is being sent to the servers."""
+        """Make the plan change in progress irrevocable, since it is being sent to the servers."""
         if self._open:
             self._open.committed = True
 

@@ -39,7 +39,7 @@ class HookReports:
 
     @property
     def taught(self) -> dict[str, tuple[dict[int, int], tuple[int, ...]]]:
-        """The hook counts and gradient order of each group whose reports have been merged."""
+        """The gradient hook counts and order of each optimizer or model, merged over all ranks."""
         return {group: (done.counts, self._orders[group]) for group, done in self._done.items()}
 
     def restore(self, group: str, counts: dict[int, int], order: tuple[int, ...]) -> None:

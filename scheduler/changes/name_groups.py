@@ -17,7 +17,7 @@ SHOWN: Final = 5  # missing names listed per rank in an error
 
 
 class NameGroups:
-    """Checks that all ranks register the same tensor names in each group."""
+    """Checks that all ranks register the same tensor names for a group, such as an optimizer."""
 
     def __init__(self) -> None:
         self._turns: dict[str, dict[int, list[frozenset[str]]]] = {}  # ended, not compared yet
@@ -31,7 +31,7 @@ class NameGroups:
         return self._equal
 
     def joined_late(self, rank: int) -> bool:
-        """Return whether a rank joined the running job."""
+        """Return whether ``rank`` joined after the job had started."""
         return rank in self._ahead
 
     def admit(self, rank: int) -> None:

@@ -222,7 +222,7 @@ class Reconfiguration:
         self.proposal = replace_relay(plan, relay.rank, relay_info(relay), len(self._table))
 
     def _begin_forced_epoch(self) -> None:
-        """Prepare an immediate plan change by abandoning the open fence, unless it is committed."""
+        """Prepare an immediate plan change by canceling any uncommitted one in progress."""
         self._needs_rebalance = True
         self._abandoned = max(self._abandoned, self.fences.abort())
         if self._abandoned:
@@ -286,7 +286,7 @@ class Reconfiguration:
         return order if worth_packing(self._table, order, pack_bytes) else ()
 
     def abandon(self, cause: str, level: str = "warning") -> None:
-        """Abandon the open fence: the ranks continue with the current plan."""
+        """Cancel the plan change in progress, and tell the workers to keep the current plan."""
         number = self.fences.abort()
         self.auto_replan.on_fence_abandoned()
         if number:
@@ -347,7 +347,10 @@ def admission_error(table: Table, workers: Iterable[Member]) -> UsageError | Non
 
 
 def release_leaving_workers(config: Config, members: Membership, outbox: Outbox) -> set[int]:
-    """Release the workers that were asked to leave, if enough others remain (protocol rule E6)."""
+    """Remove the workers that requested to leave an elastic job, and return their ranks.
+
+    None is removed if fewer than ``min_workers`` would remain (protocol rule E6).
+    """
     workers = members.workers
     leaving = {rank for rank in members.training_ranks if workers[rank].info.get(LEAVES)}
     stay = members.ranks(*PARTICIPATING) - leaving

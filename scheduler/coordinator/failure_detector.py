@@ -33,7 +33,7 @@ BUSY_CAUSE: Final = (
 
 
 class FailureDetector:
-    """Checks all members at every tick, and evicts those that failed."""
+    """Detects failed workers, servers and relays by heartbeats and probes, and evicts them."""
 
     def __init__(
         self,

@@ -84,7 +84,7 @@ class JournalDiff:
                 self._emit(_seat(member, late=late))
 
     def _diff_plan(self, plan: PlanMessage | None, job: RunningJob | None) -> None:
-        """Emit journal records for the plan and the open fence if they have changed."""
+        """Emit journal records for the plan and the plan change in progress, if they are new."""
         kept, fence = self._durable.plan, None if job is None else job.plans.fences.current
         if plan is not None and (kept is None or kept.epoch != plan.epoch):
             self._emit(plan)

@@ -112,7 +112,7 @@ class CoordinatorMonitoring:
     # -- in the thread of the port ----------------------------------------------------------------
 
     def _make_route(self, look: Callable[[], Any], answer: Callable[[Any], Answer]) -> Route:
-        """Return a route that calls ``look`` on the coordinator's loop and renders the result."""
+        """Return an HTTP handler for ``answer(look())``. ``look`` runs on the main event loop."""
 
         async def seen() -> Any:
             return look()

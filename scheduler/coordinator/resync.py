@@ -43,7 +43,7 @@ class Resync:
             self.fetch_plan(member, FetchPlan(0))
 
     def fetch_plan(self, member: Member, message: FetchPlan) -> None:
-        """Send the plan, the tensor table from ``start`` on, and the state of the latest fence."""
+        """Send a member the plan, the requested tensor entries and the state of any plan change."""
         if member.state is MemberState.JOINING:
             return  # it is in no plan yet
         job, plan = self._phases.job, self._plan_for(member)

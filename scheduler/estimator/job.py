@@ -14,7 +14,7 @@ from gradsum.scheduler.transfer.queue_presets import Schedule
 
 
 class SliceVersion(NamedTuple):
-    """One version of a slice, as it is sent through the simulated network."""
+    """Identifies one tensor slice of one training step in the simulated network."""
 
     unit: int
     slice: Slice

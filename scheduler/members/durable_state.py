@@ -31,7 +31,7 @@ class Service(NamedTuple):
 
 
 class Highest(NamedTuple):
-    """Journal record of the highest process incarnation, plan version and fence number so far."""
+    """Journal record of the highest IDs issued so far to processes, plans and plan changes."""
 
     incarnation: int
     epoch: int
@@ -73,7 +73,7 @@ class Named(NamedTuple):
 
 
 class Equal(NamedTuple):
-    """Journal record of how many registrations of a group have matched on all ranks."""
+    """Journal record of how often all ranks have registered the same tensor names for ``group``."""
 
     group: str
     turns: int

@@ -114,7 +114,7 @@ class Membership:
 
     @property
     def together(self) -> bool:
-        """Whether all members share the memory of one host."""
+        """Whether all members run on one host and can communicate through shared memory."""
         homes = {member.hello.home for member in self.everyone()}
         return len(homes) == 1 and "" not in homes
 

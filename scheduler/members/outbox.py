@@ -48,7 +48,7 @@ class Outbox:
         self._present((m for m in self._members.everyone() if not m.is_worker), message)
 
     def log(self, level: str, text: str, key: str = "") -> None:
-        """Log a line; lines with a key are logged at a limited rate."""
+        """Queue a log message. Messages that share a nonempty ``key`` are rate-limited."""
         self._actions.append(Log(level, text, key))
 
     def reject_message(self, peer: bytes, text: str) -> None:

@@ -49,7 +49,7 @@ def find_partitions(
 
 
 def _silent(member: Member) -> dict[str, Any]:
-    """Return the servers that a member reports as silent."""
+    """Return the servers that are not responding to this member, according to its heartbeat."""
     silent = member.info.get(SILENT)
     return silent if isinstance(silent, dict) else {}
 

@@ -20,7 +20,11 @@ RELAYED = "relay"
 
 
 class Relays:
-    """The relay shards of a job. ``members`` holds the current ones by number."""
+    """The coordinator's registry of relays, which sum a machine's tensors before the servers do.
+
+    A relay runs as one or more processes (shards). ``members`` maps job-wide IDs to the current
+    ones.
+    """
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
@@ -28,7 +32,7 @@ class Relays:
         self._vacant: dict[int, str] = {}  # machines of shards that the journal has as lost
 
     def number(self, hello: Hello) -> int:
-        """Return a relay shard's number, assigning one if needed. It is stable for the job."""
+        """Return a relay process's job-wide ID, assigned on first use. Replacements inherit it."""
         machine, _ = seat = _shard_id(hello)
         if seat not in self._numbers:
             taken = {*self._numbers.values(), *self._vacant}
@@ -43,14 +47,14 @@ class Relays:
         self._numbers[_shard_id(relay.hello)] = relay.rank
 
     def resume(self, plan: PlanMessage, workers: Mapping[int, Member]) -> None:
-        """After a coordinator restart, reserve lost shards' numbers for their replacements."""
+        """After a coordinator restart, reserve lost relay processes' IDs for their replacements."""
         for machine in plan.machines:
             for rank in machine.ranks:
                 if rank in workers and machine.number not in self.members:
                     self._vacant[machine.number] = workers[rank].machine
 
     def reset(self) -> None:
-        """Release the numbers of all relays that are gone, in preparation for the next job."""
+        """Free the IDs of relay processes that are gone, in preparation for the next job."""
         self._numbers = {_shard_id(relay.hello): number for number, relay in self.members.items()}
         self._vacant.clear()
 
@@ -119,7 +123,7 @@ class Relays:
 
 
 def _shard_id(hello: Hello) -> tuple[str, int]:
-    """Return the machine and the shard that a relay process was started for."""
+    """Return a relay process's machine, and its index among that machine's relay processes."""
     return hello.machine or hello.host, hello.rank or 0
 
 

@@ -39,7 +39,7 @@ class Metric(NamedTuple):
 
 
 def _info(*names: str) -> Callable[[Snapshot], Any]:
-    """Return a function that sums the named counters of a member, skipping missing ones."""
+    """Return a function that adds up these counters in a member's status; None if it has none."""
 
     def read(member: Snapshot) -> Any:
         info = member.get("info") or {}
@@ -295,7 +295,7 @@ ALL: Final = (
 
 
 def families(snapshot: Snapshot) -> Iterator[Family]:
-    """Yield the metric families for a status. A server's own status has no job-level metrics."""
+    """Convert a status snapshot to Prometheus metrics. Only a coordinator's has job-level ones."""
     job = {JOB: snapshot.get("job") or ""}
     members = [
         (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)

@@ -24,7 +24,7 @@ class Peer(NamedTuple):
 
 
 def local_plan(message: PlanMessage, shards: Sequence[Machine]) -> PlanMessage:
-    """Return the plan as the workers of a machine see it: its relay's shards are the servers."""
+    """Return the plan for one machine's workers, with its relay processes listed as the servers."""
     if len(shards) == 1:
         return message._replace(servers=shards[0].relays, lost=shards[0].lost)
     taken = {
@@ -55,7 +55,7 @@ def local_server_index(shard: Machine, generation: int) -> int:
 
 
 def shards_of(message: PlanMessage, rank: int) -> tuple[Machine, ...]:
-    """Return the shards of a rank's relay in order; none if the rank pushes to the servers."""
+    """Return the plan entries of a rank's relay processes in order, or () if it has no relay."""
     found = (machine for machine in message.machines if rank in machine.ranks)
     return tuple(sorted(found, key=lambda machine: machine.shard))
 

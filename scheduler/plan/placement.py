@@ -70,7 +70,10 @@ def _machines(
 def shares(
     workers: Sequence[float], extras: Sequence[float]
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return the optimal shares of co-located servers and of CPU machines for these link rates."""
+    """Return the optimal fractions of all bytes to sum on each worker and server-only machine.
+
+    ``workers`` and ``extras`` are the link rates of these two kinds of machine.
+    """
     n = len(workers)
     if n == 1:
         own, extra = [float(not extras)], list(extras)

@@ -105,7 +105,7 @@ class Plan:
         return policy.stripe % relay.shards == relay.shard
 
     def shard_of(self, peer: int) -> int:
-        """Return a peer's shard index within its relay, or 0 for a worker."""
+        """Return a relay process's index among those of its machine, or 0 for a worker."""
         return self.relays[peer].shard if peer in self.relays else 0
 
     def incarnation(self, peer: int) -> int:

@@ -49,15 +49,15 @@ class Policy(NamedTuple):
         return not self.ranks or rank in self.ranks
 
     def domain(self, ranks: Iterable[int]) -> list[int]:
-        """Return those of ``ranks`` that take part, in the given order."""
+        """Return those of ``ranks`` that take part in this tensor's sum or broadcast, in order."""
         return [rank for rank in ranks if self.concerns(rank)]
 
     def writes(self, rank: int) -> bool:
-        """Return whether ``rank`` contributes to each round."""
+        """Return whether ``rank`` sends data: any participant of a sum, or a broadcast's root."""
         return self.concerns(rank) if self.kind == SUM else rank == self.root
 
     def reads(self, rank: int) -> bool:
-        """Return whether ``rank`` receives each round's result."""
+        """Return whether ``rank`` receives the result: any participant but a broadcast's root."""
         return self.concerns(rank) and (self.kind == SUM or rank != self.root)
 
 

@@ -42,7 +42,7 @@ class Slice(NamedTuple):
 
 
 class UnitMember(NamedTuple):
-    """The byte range that one tensor occupies in a unit, such as a packed buffer."""
+    """The byte range of one tensor in the buffer that is sent, which may pack several tensors."""
 
     key: int
     offset: int
@@ -179,7 +179,10 @@ class Layout:
             self.unit_of[member.key] = unit
 
     def _cut(self, key: int, nbytes: int, wire: str) -> tuple[Slice, ...]:
-        """Split a unit into slices at element boundaries. An empty tensor gets one empty slice."""
+        """Split a tensor or packed buffer into slices of whole elements, and assign their servers.
+
+        An empty tensor gets one empty slice.
+        """
         element = size_of(wire)
         most, unit = self._slice_bytes // element, None
         if numbers_of(wire) > 1:

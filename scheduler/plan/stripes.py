@@ -57,7 +57,7 @@ class StripePolicy(Policy):
 
     @property
     def stripe(self) -> int:
-        """The stripe index, which selects the relay shard that forwards these slices."""
+        """The index, within each machine, of the relay process that forwards these slices."""
         return cast("int", self[-1])
 
     def __repr__(self) -> str:
@@ -65,7 +65,7 @@ class StripePolicy(Policy):
 
 
 class _Striped(Layout):
-    """Distributes slices over relay shards, identically within and between machines."""
+    """A layout that spreads slices over a machine's relay processes, the same way everywhere."""
 
     def __init__(self, table: Table, stripes: int, **options: Any) -> None:
         self._stripes = Shares((1.0,) * stripes)

@@ -48,7 +48,7 @@ class Bounds(NamedTuple):
 
 
 class Inflow:
-    """The bytes that have arrived on one connection, and the credit granted for it."""
+    """A receiver's flow control state for one sender: bytes received and bytes allowed."""
 
     def __init__(self) -> None:
         self.seen = 0
@@ -80,7 +80,7 @@ class Skew:
         self.second: Inflow | None = None
 
     def update(self, inflows: Iterable[Inflow], now: float) -> None:
-        """Find the two recently active senders that have made the least progress."""
+        """Set ``slowest`` and ``second`` to the recently active senders with the least progress."""
         slowest = second = None
         for inflow in inflows:
             if now - inflow.last >= ACTIVE:

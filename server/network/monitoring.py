@@ -21,7 +21,10 @@ from gradsum.system import machine_limits
 
 
 class Monitoring:
-    """Serves a shard's metrics over HTTP. Binds immediately, so a bad address fails at startup."""
+    """Serves a server or relay process's metrics and health checks over HTTP.
+
+    The port is bound on construction, so that a bad address fails at startup.
+    """
 
     def __init__(self, settings: Settings, role: str) -> None:
         self._group = "relays" if role == "relay" else "servers"

@@ -30,7 +30,7 @@ def _ranks(plan: Plan | None, peers: Sequence[int]) -> tuple[int, ...]:
 
 
 class Recorder(FlightRecorder):
-    """The flight recorder of a server or relay shard. Only the shard's thread may use it."""
+    """Keeps a server or relay process's recent protocol events for diagnosis. Not thread-safe."""
 
     def __init__(self, folder: str | None, engine: Engine, role: str = "server") -> None:
         super().__init__(role, folder)

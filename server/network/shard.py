@@ -361,7 +361,7 @@ class Shard:
             self._coordinator.flush()
 
     def _flush(self, now: float) -> float:
-        """Send the engine's pending frames and records, and return the time of the next flush."""
+        """Send pending data and control messages, and return when the next flush is due."""
         due = math.inf if self._servers is None else self._servers.flush(now)
         engine, workers = self._engine, self._workers
         if frames := engine.transmit(now):

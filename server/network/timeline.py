@@ -24,7 +24,7 @@ from gradsum.tracing.trace import Flow, SliceArgs, Span, Trace, arrow
 
 
 class Stepper(Protocol):
-    """A state machine that processes a shard's events: an engine or a relay."""
+    """The interface of a server's or relay's protocol state machine, as needed for tracing."""
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Process an event and return the resulting actions."""
@@ -34,7 +34,7 @@ KEPT: Final = 2  # versions of a slice in progress: one complete and still neede
 
 
 class _RoundTimes:
-    """The timestamps and traced peers of one version of a slice."""
+    """Trace state for one sum of a slice: start and completion times, and the peers traced."""
 
     __slots__ = ("complete", "first", "readers", "writers")
 
@@ -46,7 +46,7 @@ class _RoundTimes:
 
 
 class Timeline:
-    """Records the trace spans of one shard. Only the shard's thread may use it."""
+    """Records the trace spans of one server or relay process. Not thread-safe."""
 
     def __init__(
         self, trace: Trace, engine: Engine, clock: Callable[[], float] = time.monotonic

@@ -30,7 +30,10 @@ class Backlog:
         self._since: dict[int, float] = {}
 
     def park(self, rank: int, message: Frame | Records) -> None:
-        """Buffer a message for later. If the budget is exceeded, keep only a frame's header."""
+        """Buffer a message whose plan or tensor is unknown, and request these from the coordinator.
+
+        A data frame that exceeds the memory budget is kept without its payload.
+        """
         parked = self.messages.setdefault(rank, [])
         if len(parked) >= MAX_MESSAGES:
             raise ProtocolError(

@@ -67,7 +67,7 @@ class ServerProtocol(MemberProtocol):
         self.start(now)
 
     def claim_shard(self, shard: int, shards: int) -> None:
-        """Introduce this process as one shard of a relay. Call it before anything is sent."""
+        """Register as relay process ``shard`` of ``shards``. Call it before anything is sent."""
         self.hello = self.hello._replace(rank=shard, world=shards)
         self.outbox[:] = [self.hello]
 

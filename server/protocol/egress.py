@@ -21,7 +21,7 @@ Sum = tuple[Slot, CompletedRound]
 
 
 class Egress:
-    """Sends a shard's completed sums over ``links`` and tracks their acknowledgments."""
+    """Sends a server process's completed sums to its clients and tracks their acknowledgments."""
 
     def __init__(
         self, state: ShardState, level: Level, backlog: Backlog, bounds: Bounds, schedule: Schedule
@@ -73,7 +73,7 @@ class Egress:
                 self.drop(slot, done)
 
     def drop(self, slot: Slot, done: CompletedRound | None) -> None:
-        """Release a sum that all readers have acknowledged, and request any deferred pushes."""
+        """Release a sum that all recipients have acknowledged, and request any deferred pushes."""
         if done is not None:
             if self._level.mark_consumed(slot, done):
                 self.announce_stable(slot, done.version)
@@ -89,7 +89,7 @@ class Egress:
         self.links.release(slot.roster.audience, entry, slot.unit.policy.kind != SUM)
 
     def confirm_stable(self, slot: Slot, rank: int, version: int) -> None:
-        """Notify one peer again that all readers have consumed ``version``, if they have."""
+        """Tell ``rank`` again that all recipients have used this version of a sum, if they have."""
         kept = slot.done is not None and slot.done.version == version
         if version <= slot.base and not kept and self._level.is_stable(slot, version):
             entry = RELEASE.pack(slot.key, slot.index, version)

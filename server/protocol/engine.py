@@ -65,7 +65,7 @@ COUNTERS: Final = (
 
 
 class Engine:
-    """The protocol state machine of one server shard. ``Reset`` clears all but the counters."""
+    """The protocol state machine of one server process. ``Reset`` clears all but the counters."""
 
     def __init__(
         self,
@@ -269,7 +269,7 @@ class Engine:
             self._replay(self._pop_backlog(), now)
 
     def _fetch(self) -> None:
-        """Request a plan or table that this shard does not have yet."""
+        """Queue a request to the coordinator for the plan and any newly registered tensors."""
         self._actions.append(FetchPlan(len(self.table)))
 
     def _pop_backlog(self) -> list[Frame | Records]:

@@ -23,7 +23,7 @@ OnStable = Callable[[Slot, int], None]
 
 
 class Level:
-    """Handles completed rounds on a server, the top level of the reduction hierarchy."""
+    """Finalizes a server's sums. A relay overrides it to forward partial sums to the servers."""
 
     def __init__(self, state: ShardState) -> None:
         self.state = state
@@ -40,18 +40,18 @@ class Level:
         raise ProtocolError(f"{type(event).__name__} was sent to a server that is not a relay")
 
     def reset(self) -> None:
-        """Discard per-round state when the plan changes at a fence (protocol rule E1)."""
+        """Hook for a relay to clear its state at a scheduled plan change (protocol rule E1)."""
 
     def on_exhausted(self) -> None:
-        """Handle ranks that have run out of data and called ``join()`` (protocol rule E7)."""
+        """Hook for a relay to tell the servers which ranks called ``join()`` (protocol rule E7)."""
 
     def complete(self, slot: Slot, policy: Policy) -> CompletedRound | None:
-        """Close a round that has all contributions. Return its sum, or None if that is pending."""
+        """Return a slice's sum once all pushes are in, or None if a relay awaits the global sum."""
         contributed = {} if slot.open is None else slot.open.contributed
         return slot.complete(self.state.members(policy, contributed), slot.roster.readers)
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None:
-        """Return the ranks that the open round is waiting for, or None if they are unknown."""
+        """Return the ranks that a slice's pending sum is waiting for, or None if unknown."""
         return slot.missing(self.state.writers(policy))
 
     def is_root_lost(self, policy: Policy, slice_id: tuple[int, int]) -> bool:
@@ -82,7 +82,7 @@ class Level:
         return False
 
     def mark_stable(self, slot: Slot, version: int) -> None:
-        """Record a rank's report that all readers have consumed ``version``."""
+        """Hook for a relay to record that all recipients have used this version of a sum."""
 
     def on_reopened(self, slot: Slot, version: int, done: CompletedRound | None) -> None:
         """Handle a slice that has been recovered from a lost process and accepts pushes again.

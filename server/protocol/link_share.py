@@ -54,7 +54,7 @@ class LinkShare:
         )
 
     def open(self, rank: int, *, here: bool) -> None:
-        """Register a worker. If ``here``, it uses shared memory and its traffic is not counted."""
+        """Record whether a worker uses shared memory (``here``), and so uses no link bandwidth."""
         (self._local_ranks.add if here else self._local_ranks.discard)(rank)
 
     def charge(self, rank: int, nbytes: int, now: float) -> None:

@@ -162,14 +162,14 @@ class Rounds:
                 self.finish(slot, done)
 
     def apply_global_sum(self, slot: Slot, done: CompletedRound) -> None:
-        """Complete a relay's round with the global sum, discarding any buffered local pushes."""
+        """Queue a slice's global sum for a relay's workers, discarding their buffered pushes."""
         for _, nbytes in () if slot.open is None else slot.open.parked.values():
             self.parking.release(nbytes)
         slot.apply_global_sum(done)
         self.finish(slot, done)
 
     def finish(self, slot: Slot, done: CompletedRound) -> None:
-        """Queue a completed sum for its readers, or release it if it has none."""
+        """Queue a slice's completed sum for its recipients, or release it if it has none."""
         self._counters["sums"] += 1
         self._egress.enqueue(slot, done)
         if not done.owed:

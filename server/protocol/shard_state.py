@@ -167,7 +167,7 @@ class ShardState:
         return members
 
     def domain(self, policy: Policy, peer: int) -> list[int]:
-        """Return the ranks that a peer represents among those that take part in a tensor."""
+        """Return the ranks of a worker or relay that take part in a tensor's sum or broadcast."""
         plan = self.plan
         if plan is None or peer not in plan.peers or not plan.carries(peer, policy):
             return []
@@ -208,7 +208,7 @@ class ShardState:
         }
 
     def writers(self, policy: Policy) -> tuple[int, ...]:
-        """Return the peers that must contribute to each round."""
+        """Return the workers and relays that must push a tensor, except those out of data."""
         if policy not in self._writers and self.plan is not None:
             self._writers[policy] = tuple(
                 peer

@@ -163,7 +163,7 @@ class Roster(NamedTuple):
 
 
 class ByteBudget:
-    """The memory limit shared by all frames that a shard buffers for later (protocol rule S6)."""
+    """The memory limit for frames that a server process buffers for later (protocol rule S6)."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -199,7 +199,7 @@ class TakeoverState:
 
 
 class LevelHooks(Protocol):
-    """The methods of ``Level`` by which a slot behaves differently on a server and on a relay."""
+    """The methods of ``Level`` by which summing a slice differs between a server and a relay."""
 
     def missing(self, slot: Slot, policy: Policy) -> tuple[int, ...] | None: ...
 
@@ -381,14 +381,14 @@ class Slot:
         return due
 
     def missing(self, required: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the required ranks that have not yet pushed the next version."""
+        """Return the ranks in ``required`` that have not pushed to this slice's next sum yet."""
         if self.open is None:
             return required
         here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
         return tuple(rank for rank in required if rank not in here)
 
     def complete(self, members: int, readers: tuple[int, ...]) -> CompletedRound:
-        """Finalize the open round and return its sum, which is retained for ``readers``."""
+        """Finalize and return this slice's sum, which is kept until ``readers`` acknowledge it."""
         round_ = self.open
         if round_ is None:
             raise ValueError(f"slot {self.key}.{self.index} has no open round")
@@ -413,7 +413,7 @@ class Slot:
         return part
 
     def apply_global_sum(self, done: CompletedRound) -> None:
-        """Replace a relay's open round with the sum over all machines."""
+        """Replace a relay's partial sum of this slice with the sum over all machines."""
         self.base, self.open, self.done, self.wants_sum = done.version, None, done, False
 
     def acknowledge(self, rank: int, version: int) -> CompletedRound | None:

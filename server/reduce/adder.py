@@ -43,7 +43,7 @@ BLOCK: Final = 1 << 16  # floats added at once when the sum replaces one of its 
 
 
 class Accumulator(Protocol):
-    """Sums the payloads of one version of one slice."""
+    """Adds up the payloads that the ranks push for one sum of one tensor slice."""
 
     def add(self, payload: Any, wide: bool = False) -> None:
         """Add a payload to the sum.

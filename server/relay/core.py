@@ -96,7 +96,7 @@ class RelayCore(Core, Delivery):
         super()._adopt(event, now)
 
     def _ready(self, event: PlanSynced, now: float) -> None:
-        """Process the reports and sums that were waiting for the engine's plan and tensor table."""
+        """Send failover reports and start transfers, once both sides of the relay have the plan."""
         self._failover.report_all()
         self._open_all(now)
 

@@ -50,7 +50,7 @@ class RelayLevel(Level):
         self.reset()
 
     def reset(self) -> None:
-        """Discard per-round state when the plan changes at a fence."""
+        """Clear what is known about each slice's global sum, at a scheduled plan change."""
         self._stable: dict[SliceId, int] = {}  # the last version that is stable upstream
         self._used: dict[SliceId, CompletedRound] = {}  # used by all ranks here, not stable yet
         self._missing: dict[SliceId, tuple[int, tuple[int, ...]]] = {}  # version and ranks

@@ -43,7 +43,7 @@ class Relay:
         return self._dispatch(self.core.step(event, now), now)
 
     def _dispatch(self, actions: list[Any], now: float) -> list[Any]:
-        """Route actions between engine and core until only I/O actions remain, and return those."""
+        """Route actions between a relay's worker and server sides; return those that need I/O."""
         waiting, found = deque(actions), []
         layout = self.core.operations.layout
         striped = layout if isinstance(layout, OuterLayout) else None

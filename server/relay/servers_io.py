@@ -67,7 +67,7 @@ class ServersIO:
     # -- events --------------------------------------------------------------------------------
 
     def step(self, event: Event, now: float) -> list[Action]:
-        """Pass an event to the relay and return the actions that the shard must execute."""
+        """Process a worker or coordinator event; return the actions not directed at the servers."""
         if isinstance(event, Reset):
             self._end_job()
             return self._engine.step(event, now)
@@ -126,7 +126,7 @@ class ServersIO:
     # -- for the shard's loop ------------------------------------------------------------------
 
     def turn(self, events: Collection[Any], now: float) -> None:
-        """Process the servers' messages."""
+        """Process messages from the servers on the sockets that ``events`` lists as readable."""
         if self._servers is not None:
             self._servers.turn(events, now)
 

@@ -106,7 +106,7 @@ class RateLimited:
         return True
 
     def bug(self, what: str, error: Exception) -> bool:
-        """Log an unexpected error because of which ``what`` was skipped; return True if logged."""
+        """Log ``error`` as a bug that made gradsum skip ``what``. Return False if rate-limited."""
         trace = "".join(traceback.format_exception(error))
         text = "%s was skipped; this is a bug in gradsum, please report it:\n%s"
         return self.log(logging.ERROR, "bug", text, what, trace)

@@ -75,7 +75,7 @@ class Backends:
     def _connect(
         self, ranks: tuple[int, ...], gpus: tuple[str, ...], device: torch.device, what: str
     ) -> Any:
-        """Create a backend on another thread, because that cannot be interrupted."""
+        """Create a Gloo or NCCL backend on another thread, so that the wait can be aborted."""
         created: Future[Any] = Future()
 
         def create() -> None:
@@ -117,7 +117,7 @@ class Backends:
         return backend
 
     def abort(self, lost: set[int] | None = None) -> None:
-        """Interrupt all backends, or those that include a ``lost`` rank."""
+        """Abort this process's Gloo and NCCL backends: all, or those with a ``lost`` rank."""
         for (ranks, gpus), (backend, device) in list(self._open.items()):
             if lost is not None and lost.isdisjoint(ranks):
                 continue
@@ -134,7 +134,7 @@ class Backends:
             self._open.pop((ranks, gpus), None)
 
     def close(self) -> None:
-        """Shut down all backends and stop listening."""
+        """Shut down this process's Gloo and NCCL backends, and close the listening socket."""
         for (_, gpus), (backend, device) in list(self._open.items()):
             if gpus:
                 nccl.shut_down(backend, device)

@@ -44,7 +44,7 @@ class Sent:
 
 
 class _Call(NamedTuple):
-    """What each member has contributed to a collective."""
+    """The metadata, GPU IDs and inline payloads that the ranks exchanged to start a collective."""
 
     what: str
     values: tuple[Any, ...]
@@ -82,7 +82,7 @@ class Group:
 
     @untraced
     def check_in(self, what: str) -> None:
-        """Block until all members have reached this call."""
+        """Run a barrier on the group's ranks. ``what`` names the call and must match on all."""
         self._meet(what, "barrier")
 
     @untraced
@@ -202,7 +202,10 @@ class Group:
         return tensor
 
     def _meet_with(self, tensor: Tensor, what: str, kind: str, sends: bool) -> _Call:
-        """Start a collective on tensors of one shape, and send this one along if it is small."""
+        """Check that all ranks make this call with the same shape and dtype.
+
+        If ``sends``, a small CPU tensor is sent inline with the check.
+        """
         small = sends and tensor.is_cpu and tensor.nbytes * (self.size - 1) <= INLINE_BYTES
         payloads = [_as_bytes(tensor).numpy().data] * self.size if small else None
         signature = f"{kind} of {tensor.dtype} {list(tensor.shape)}"
@@ -216,7 +219,7 @@ class Group:
         payloads: Sequence[Any] | None = None,
         device: torch.device | None = None,
     ) -> _Call:
-        """Send each member ``value`` and its payload, and verify that all make the same call."""
+        """Exchange ``value`` and payloads within the group; fail the job if the calls differ."""
         gpu = "" if device is None else nccl.identify_gpu(device)
         frames = [()] * self.size if payloads is None else [(each,) for each in payloads]
         found: list[tuple[Any, str, Sequence[Any]]] = [(value, gpu, frames[self.index])] * self.size
@@ -238,7 +241,7 @@ class Group:
         return _Call(what, *zip(*found, strict=True))
 
     def _run(self, call: _Call, target: Tensor, launch: Callable[[Any, Tensor], Any]) -> None:
-        """Fill ``target`` through NCCL if each member has its own GPU, and otherwise Gloo."""
+        """Run a collective into ``target``, on NCCL if each rank has its own GPU, else on Gloo."""
         gpus = call.gpus if len(set(call.gpus) - {""}) == self.size else ()
         out = target if gpus else target.cpu()
         self._backends.run(self.ranks, gpus, out.device, call.what, lambda each: launch(each, out))

@@ -77,7 +77,10 @@ class Mailbox:
                 self.disconnected.setdefault(rank, time.monotonic())
 
     def read(self, ready: Callable[[], object], timeout: float) -> bool:
-        """Deliver the next message unless ``ready()``. Return False after ``timeout`` seconds."""
+        """Pass one incoming message to the delivery callback, unless ``ready()`` is already true.
+
+        Return False if the mailbox is closed or ``timeout`` seconds pass.
+        """
         if not self._read_lock.acquire(timeout=timeout):
             return False
         try:

@@ -37,7 +37,7 @@ _RESTART: Final = "restart the job from its last checkpoint"
 
 
 class Message(NamedTuple):
-    """A received value and its binary frames."""
+    """A message received directly from another rank: a decoded value and its binary payloads."""
 
     value: Any
     frames: list[Any]
@@ -79,13 +79,13 @@ class Peers:
     # -- messages -----------------------------------------------------------------------------
 
     def send(self, rank: int, channel: str, value: Any, frames: Sequence[Any] = ()) -> None:
-        """Queue a copy of a message without blocking."""
+        """Queue a copy of ``value`` and ``frames`` for sending to ``rank``, without blocking."""
         self._sent[rank, channel] += 1
         self.mailbox.send(rank, (self.rank, "data", channel, value), frames)
 
     @property
     def deferring(self) -> bool:
-        """Whether ``send`` could overtake a message that was passed to ``send_after``."""
+        """Whether a ``send_after`` message is still unsent, so that ``send`` could overtake it."""
         return self._deferred is not None and not self._deferred.done()
 
     def send_after(
@@ -215,7 +215,7 @@ class Peers:
             self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
 
     def poll(self) -> None:
-        """Answer pending messages and look for failures, while the training thread is elsewhere."""
+        """Process other ranks' pending messages without blocking. Raise if the job has failed."""
         while self.mailbox.read(bool, 0.0):
             pass
         self.lost = self.lost | set(self.others).difference(self.session.ranks, self._exited)
@@ -228,7 +228,10 @@ class Peers:
                 self.fail(PeerLost(text, peer=f"rank {rank}", hint=_RESTART))
 
     def flush(self) -> None:
-        """Announce this rank's exit, and wait until the others have received all its messages."""
+        """Announce this rank's exit, and wait until the others have received all its messages.
+
+        Returns without an error after ``shutdown_timeout``, or if the job fails.
+        """
         timeout = self.session.settings.shutdown_timeout
         deadline = time.monotonic() + timeout
 

@@ -84,7 +84,7 @@ class Connection:
     # -- generations ---------------------------------------------------------------------------
 
     def expire(self, now: float) -> None:
-        """Start a connection attempt, or close the current connection because it timed out."""
+        """Handle an expired timer: reset an open or opening connection, else start a new one."""
         if self._control is not None:
             self._timeouts += not self.open
             self.reset(now)

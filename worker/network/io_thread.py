@@ -138,11 +138,11 @@ class IOThread(threading.Thread):
         return {} if servers is None else servers.transports()
 
     def watch(self, condition: Condition, future: Future) -> None:
-        """Resolve the future once ``condition`` is true of the transfer state machine."""
+        """Have the I/O thread resolve ``future`` once its transfer state meets ``condition``."""
         self.post(lambda now: self._watches.append((condition, future)))
 
     def stop(self) -> None:
-        """Stop the thread after it has run all work posted so far."""
+        """Ask the I/O thread to exit after the work posted so far, without waiting for it."""
         self.post(self._halt)
 
     def _halt(self, now: float) -> None:

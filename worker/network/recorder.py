@@ -73,7 +73,7 @@ class Recorder(FlightRecorder):
                 self.note("failed", op.key, None, op.version, None, action.error.message)
 
     def record_frames(self, frames: Sequence[Frame]) -> None:
-        """Log frames that were sent."""
+        """Add an event to the in-memory flight record for each data frame sent to a server."""
         for frame in frames:
             self._events.append(
                 (monotonic(), PUSHES[frame.header.kind], *frame.header[2:5], frame.peer, "")

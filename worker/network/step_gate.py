@@ -128,7 +128,7 @@ class StepGate:
                 self._release.set()
 
     def release(self) -> None:
-        """Wake waiting threads, since the job has ended."""
+        """Wake this process's threads that are paused for a plan change, as the job has ended."""
         self._release.set()
 
     def describe(self) -> dict[str, Any]:

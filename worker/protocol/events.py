@@ -13,7 +13,7 @@ from gradsum.worker.protocol.rounds import Op, Sink
 
 @dataclass(slots=True)
 class Submit:
-    """Event: a training thread submits a tensor."""
+    """Event: a training thread has requested a sum or broadcast."""
 
     op: Op
 

@@ -36,7 +36,7 @@ class LongestWait(NamedTuple):
 
 
 class Operations:
-    """Pending operations by tensor key and version, and the transfer state of each buffer."""
+    """Tracks a worker's or relay's pending sums and broadcasts, and the progress of each."""
 
     def __init__(self, rank: int, actions: list[Action]) -> None:
         """Create an empty set of operations that appends completions and failures to

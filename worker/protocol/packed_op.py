@@ -96,7 +96,7 @@ class PartOp(Op):
 
 
 class _OffsetSink:
-    """Writes the sum of one tensor at its offset in the sink of a packed buffer."""
+    """Writes one tensor's sum at its byte offset in the output of a multi-tensor operation."""
 
     def __init__(self, sink: Sink, offset: int) -> None:
         self.average = sink.average

@@ -139,7 +139,7 @@ class Receiver:
         self.parked.setdefault(header.key, {})[header.epoch, header.version, header.slice] = frame
 
     def replay(self, key: int, now: float) -> None:
-        """Process the buffered sums of a tensor that arrived too early."""
+        """Process the sums of a tensor that were buffered because they arrived too early."""
         for _, frame in sorted(self.parked.pop(key, {}).items()):
             try:
                 self.receive_sum(frame, now)
@@ -186,7 +186,7 @@ class Receiver:
 
     @staticmethod
     def drop_sum(flight: Flight) -> bool:
-        """Drop a sum that no process can need again. Returns False if none was kept."""
+        """Free the copy of a slice's sum kept for failover. Return False if there is none."""
         if not flight.advance(Trigger.STABLE):
             return False
         round_, flight.sum = flight.round, None

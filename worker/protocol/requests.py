@@ -84,7 +84,7 @@ class Requests:
         return [self._asked.pop(number).future for number in late]
 
     def resolve(self, message: Any) -> None:
-        """Complete the future of the request that a reply belongs to. Ignore duplicate replies."""
+        """Resolve or fail the future of the request that this reply answers. Ignore duplicates."""
         request = self._asked.pop(message.req, None)
         if request is None:
             return

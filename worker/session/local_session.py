@@ -133,7 +133,10 @@ class LocalSession:
         priority: int = 0,
         ready: Ready | None = None,
     ) -> Handle:
-        """Return ``source`` as the sum through ``sink``, since this is the only rank."""
+        """Return a handle for a single-rank sum, which writes ``source`` to the output ``sink``.
+
+        For a tensor that accumulates across calls, the new total is written instead.
+        """
         self.check()
         spec = self._table[key]
         if version != self._versions[key] + 1:

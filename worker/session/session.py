@@ -179,7 +179,7 @@ class Session:
             )
 
     def abort(self, message: str) -> None:
-        """Report to the job that this process has failed, and close the session."""
+        """Report this process's failure to the coordinator, and close the session."""
         if self.closed or os.getpid() != self._pid:
             return
         self.job.closed = True
@@ -188,7 +188,7 @@ class Session:
         self._stop()
 
     def fail(self, error: GradsumError) -> None:
-        """Fail the job with ``error``, which is also raised in waiting threads."""
+        """Have the I/O thread fail the job. ``error`` is raised in waiting threads, not here."""
 
         def end(now: float) -> None:
             raise error
@@ -380,7 +380,7 @@ class Session:
         return self._start(op, spec)
 
     def _start(self, op: Op, spec: TensorSpec) -> Handle:
-        """Pass an operation to the I/O thread, if this rank may push."""
+        """Pass an operation to the I/O thread and return its handle. Raise if it is not allowed."""
         self.check()
         if self.job.outside:
             self._require_admitted(f"tensor {spec.name!r}")

@@ -30,7 +30,7 @@ class Waits:
 
     @contextlib.contextmanager
     def record(self, wait: Wait) -> Iterator[None]:
-        """Mark the calling thread as blocked in ``wait``."""
+        """Record what the calling thread is waiting for, for the duration of the ``with`` block."""
         thread = threading.get_ident()
         self.requests[thread] = wait
         try:
@@ -39,7 +39,7 @@ class Waits:
             self.requests.pop(thread, None)
 
     def has_pushed(self, keys: Sequence[int], version: int) -> bool:
-        """Return whether this version of all these tensors has been submitted."""
+        """Return whether this rank has submitted at least ``version`` of all these tensors."""
         missing = {key for key in keys if self.pushed.get(key, 0) < version}
         for last, tensors in list(self.packed.values()):
             if last >= version:

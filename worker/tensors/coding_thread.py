@@ -54,14 +54,14 @@ class Task:
         self._launched.set()
 
     def done(self) -> bool:
-        """Return whether the results are complete, without blocking."""
+        """Return whether the task and its device kernels have finished, without blocking."""
         if not self._launched.is_set():
             return False
         end = self._join()
         return end is None or end.done()
 
     def wait(self) -> None:
-        """Block until the results are complete."""
+        """Block until the task and its device kernels have finished."""
         if (end := self._join()) is not None:
             end.wait()
 

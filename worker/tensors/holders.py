@@ -40,7 +40,7 @@ class Holders(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The name and the rows, such as ``experts.weight[4:8]``."""
+        """The tensor's name in the unsplit model and any row range: ``experts.weight[4:8]``."""
         return f"{self.name}[{self.rows[0]}:{self.rows[1]}]" if self.rows else self.name
 
 
@@ -73,7 +73,7 @@ _cache: Final[weakref.WeakValueDictionary[Hashable, _Record]] = weakref.WeakValu
 
 
 def set_holders(module: torch.nn.Module, attribute: str, holders: Holders | None) -> None:
-    """Record the holders of a parameter or buffer of ``module``. None means all ranks."""
+    """Record which ranks hold a parameter or buffer of ``module``. None means all ranks."""
     global _changes
     _changes += 1
     tensors = module._parameters if attribute in module._parameters else module._buffers
@@ -88,7 +88,7 @@ def set_holders(module: torch.nn.Module, attribute: str, holders: Holders | None
 
 
 def get_holders(tensor: torch.Tensor) -> Holders | None:
-    """Return the record of a parameter, a buffer or a detached alias of one, if it has any."""
+    """Return which ranks hold a parameter, buffer or detached alias, or None if it is not split."""
     return find_holders([tensor])[0]
 
 
@@ -112,7 +112,7 @@ def find_holders(tensors: Iterable[torch.Tensor]) -> list[Holders | None]:
 
 
 def any_split() -> bool:
-    """Return whether any tensor of this process has a record."""
+    """Return whether any tensor in this process is marked as split across ranks."""
     return bool(_records)
 
 
@@ -148,7 +148,7 @@ def make_unique(label: str, taken: Container[str]) -> str:
 
 
 def refuse_split(tensors: Iterable[torch.Tensor], feature: str, hint: str) -> None:
-    """Raise ``UsageError`` if any of ``tensors`` has a record."""
+    """Raise UsageError, naming ``feature``, if any of ``tensors`` is split across ranks."""
     if holders := next(filter(None, find_holders(tensors)), None):
         raise UsageError(
             f"{feature} does not support a model that is split over the ranks: "
@@ -159,7 +159,7 @@ def refuse_split(tensors: Iterable[torch.Tensor], feature: str, hint: str) -> No
 
 
 def _look_up(tensor: torch.Tensor) -> Holders | None:
-    """Return the cached record of ``tensor``, unless it is out of date."""
+    """Return the cached ``Holders`` of ``tensor``, or None if the entry is missing or stale."""
     identify = id if isinstance(tensor, torch.nn.Parameter) else _identify_memory
     key = identify(tensor)
     record = _cache.get(key)

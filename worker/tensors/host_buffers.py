@@ -96,7 +96,7 @@ class Pinned:
 
 
 class Staging:
-    """The pinned memory of one gradient or bucket: one buffer for each round in flight."""
+    """A pool of pinned host buffers for one gradient or bucket, one for each pending sum."""
 
     def __init__(self) -> None:
         self._free: list[Pinned] = []
@@ -119,7 +119,7 @@ class Staging:
         return found
 
     def release(self, pinned: Pinned) -> None:
-        """Make a buffer available for another round. The caller must not access it again."""
+        """Return a pinned buffer to the pool. The caller must not access it again."""
         self._free.append(pinned)
 
 

@@ -220,7 +220,7 @@ class HostTransfer:
             )
 
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
-        """Copy the sums to the pushed tensors and to ``others``. Call it once, after the round."""
+        """Copy the received sums to the pushed tensors and to ``others``. Call it only once."""
         sums = self._sums
         if not isinstance(sums, FlatBuffer):
             sums = FlatBuffer(self._buffer.layout, sums.finish())
@@ -301,7 +301,7 @@ class DeviceTransfer:
         )
 
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
-        """Start to copy sums to ``others``, and free the memory. Call it once, after the round."""
+        """Start copying the received sums to ``others``, and release the buffer. Call it once."""
         if others:
             targets = {index: tensor.data for index, tensor in others.items()}
             self._copy_to_device(targets, [self._lanes.record_event()])

@@ -128,7 +128,10 @@ def _checked(named: Iterable[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, t
 
 
 def _positions(groups: list[dict[str, Any]]) -> Iterator[tuple[str, torch.Tensor]]:
-    """Name parameters by position. Split ones count separately, since ranks differ in them."""
+    """Yield (name, parameter) with positional names such as ``group0.3``.
+
+    Parameters that are split across ranks are numbered separately, since each rank has its own.
+    """
     for g, group in enumerate(groups):
         common, split = itertools.count(), itertools.count()
         for parameter, holders in zip(group["params"], find_holders(group["params"]), strict=True):

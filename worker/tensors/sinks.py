@@ -29,7 +29,7 @@ from gradsum.worker.tensors.wire_bytes import WIRE, reals, wire_bytes
 
 
 class Discard:
-    """Ignores a sum that is not needed."""
+    """An output for a sum whose result is not needed. It discards all bytes written to it."""
 
     average = True
 

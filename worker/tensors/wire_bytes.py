@@ -56,8 +56,8 @@ def require_dense(tensor: object, name: str) -> torch.Tensor:
     """Return the tensor. Raise TypeError for non-tensors and sparse, quantized or meta tensors."""
     if not isinstance(tensor, torch.Tensor):
         raise TypeError(
-            f"{name!r} is a {type(tensor).__name__}, not a tensor: wrap it in torch.tensor(), "
-            "or send Python values with broadcast_object()"
+            f"{name!r} is a {type(tensor).__name__}, not a tensor: convert a number or array with "
+            "torch.tensor(); to copy a Python value from one rank to all, use broadcast_object()"
         )
     if tensor.layout != torch.strided:
         raise TypeError(f"{name!r} is a {tensor.layout} tensor: call .to_dense() first")
@@ -169,7 +169,7 @@ class VersionGuard:
         self._version = -1 if tensor.is_inference() else tensor._version
 
     def require_same(self, tensor: torch.Tensor | None, name: str) -> None:
-        """Raise UsageError if the tensor was replaced or written to."""
+        """Raise UsageError if ``tensor`` is not the recorded tensor, or was modified in place."""
         if tensor is self._tensor and (self._version < 0 or tensor._version == self._version):
             return
         raise changed_error(name)

@@ -64,7 +64,7 @@ class HostedJob:
     run: str = ""  # the job's run ID
 
     def take(self, event: Event, now: float) -> list[Action]:
-        """Pass an event to the job's core. If it raises, log the error and skip the event."""
+        """Pass an event to the job's state machine and return its actions. Log any exception."""
         try:
             return self.step(event, now)
         except Exception:

@@ -84,7 +84,7 @@ class FlightRecorder:
         peer: int | None = None,
         text: str = "",
     ) -> None:
-        """Record an event of a tensor or slice, with the server or rank at the other end."""
+        """Add a timestamped event to the ring buffer. ``peer`` is the server or rank involved."""
         self._events.append((time.monotonic(), kind, key, slice_, version, peer, text))
 
     def ask(self, reason: str) -> None:

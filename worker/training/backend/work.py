@@ -90,7 +90,7 @@ class PendingSums:
         self._lock = threading.Lock()
 
     def create_work(self, sums: list[Sum], timeout: timedelta) -> SumWork:
-        """Return the Work of a new call, and release the oldest ones that have completed."""
+        """Create and track an all-reduce's Work, and stop tracking the oldest completed ones."""
         while (oldest := self._get_oldest()) and oldest[1].is_completed():
             self._remove(oldest[0])
         key = object()
@@ -117,7 +117,7 @@ class PendingSums:
 
 
 class _Outputs:
-    """Writes the outputs of a call once, however many threads and streams wait for them."""
+    """Writes an all-reduce's output tensors once, however many threads and streams wait."""
 
     def __init__(self, sums: list[Sum], on_finish: Callable[[], object]) -> None:
         self._on_finish = on_finish

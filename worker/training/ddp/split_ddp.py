@@ -22,7 +22,7 @@ from gradsum.worker.training.ddp.byteps_ddp import Parallel
 
 
 class _SplitParallel(Parallel):
-    """Synchronizes only the split tensors of a module, whose forward pass DDP runs."""
+    """Synchronizes the tensors of a DDP model that are split across ranks, which DDP ignores."""
 
     _by_machine = False
 
@@ -57,7 +57,7 @@ def init_ddp(
     *args: Any,
     **kwargs: Any,
 ) -> None:
-    """Run DDP's constructor, and take over the split tensors of ``module``."""
+    """Run DDP's constructor, leaving tensors that are split across ranks for gradsum to reduce."""
     named = dict(module.named_parameters(remove_duplicate=False))
     named.update(module.named_buffers(remove_duplicate=False))
     records = zip(named, find_holders(named.values()), strict=True)
@@ -80,7 +80,7 @@ def init_ddp(
 
 @untraced
 def before_forward(original: Callable[..., Any], ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap ``DistributedDataParallel._pre_forward``."""
+    """Run DDP's ``_pre_forward``, first applying its ``no_sync`` state to any split tensors."""
     if "_gradsum_split" in vars(ddp) and torch.is_grad_enabled():
         if ddp not in _companions:
             raise UsageError(
@@ -93,6 +93,6 @@ def before_forward(original: Callable[..., Any], ddp: Any, /, *args: Any, **kwar
 
 @untraced
 def after_forward(original: Callable[..., Any], ddp: Any, output: Any) -> Any:
-    """Wrap ``DistributedDataParallel._post_forward``."""
+    """Run DDP's ``_post_forward``, and watch a split model's outputs for the backward pass."""
     output = original(ddp, output)
     return _companions[ddp]._watch_outputs(output) if ddp in _companions else output

@@ -87,12 +87,15 @@ class Collectives:
             self._aborting.join(_ABORT_TIMEOUT)
 
     def shard(self, flat: torch.Tensor) -> torch.Tensor:
-        """Return a view of this rank's shard of a flat tensor."""
+        """Return this rank's view of ``flat``, which is split equally among a machine's ranks."""
         length = flat.numel() // self.size
         return flat.narrow(0, self.local_rank * length, length)
 
     def reduce(self, flat: torch.Tensor) -> dist.Work:
-        """Start an in-place reduction. Unless ``replicated``, only this rank's shard is valid."""
+        """Start summing ``flat`` in place over this machine's ranks.
+
+        Unless ``replicated``, only the part ``shard(flat)`` of the result is valid.
+        """
         if self.device.type == "cuda":
             work = self._sums._reduce_scatter_base(self.shard(flat), flat)
         else:  # Gloo's reduce-scatter is only an all-reduce plus copies

@@ -248,7 +248,7 @@ class TwoLevelSums:
     # -- steps, on any thread ------------------------------------------------------------------
 
     def _push(self, each: SumInFlight) -> None:
-        """Push this rank's shard of the machine's sum to the service."""
+        """Start summing this rank's part of the machine's sum across machines, on the servers."""
         if each.entry is None or each.reduced is None:
             self._mark_shard_summed(each)
             return
@@ -420,11 +420,14 @@ class SumInFlight:
         self._run_callbacks()
 
     def mark_shard_summed(self) -> None:
-        """Signal that this rank's shard has been summed across machines."""
+        """Wake this process's threads that are blocked in ``wait_for_shard``. Nothing is sent."""
         self._shard_summed.set()
 
     def wait_for_shard(self) -> None:
-        """Block until this rank's shard has been summed across machines; raises like ``wait``."""
+        """Block until this rank's part of the tensor is summed across machines, or the sum fails.
+
+        Raises the same errors as ``wait``.
+        """
         self._wait_for(self._shard_summed, None)
 
     def done(self) -> bool:
@@ -488,7 +491,7 @@ class SumInFlight:
 
 
 class ShardSink:
-    """A sink wrapper that converts a shard's sum over machines to the mean over all ranks."""
+    """Corrects the divisor and scale of a sum over machines, so that its mean is over all ranks."""
 
     average = False  # the service must not divide, since it counts machines
 
@@ -512,7 +515,7 @@ class ShardSink:
 
 
 class OrderedStage:
-    """Calls a function on each sum in the order of ``add``, once it and all earlier are ready."""
+    """Runs a callback on each pending reduction once it is ready, strictly in the order added."""
 
     def __init__(self, step: Callable[[SumInFlight], None]) -> None:
         self._step = step
@@ -527,7 +530,7 @@ class OrderedStage:
             self._advance()
 
     def mark_ready(self, each: SumInFlight) -> None:
-        """Mark a sum as ready to be processed. This may precede ``add``."""
+        """Mark a sum as ready, and run the callback on all that are due. May precede ``add``."""
         with self._lock:
             self._ready.add(each)
             self._advance()

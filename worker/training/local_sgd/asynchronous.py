@@ -70,7 +70,7 @@ class RunningParameters:
         return self._open is None or self._open.handle.done()
 
     def is_finite(self) -> bool:
-        """Return whether the parameters are free of inf and NaN, which no delta could repair."""
+        """Return whether the baselines from which deltas are computed are free of inf and NaN."""
         return all(bool(each.isfinite().all()) for each in self._baselines)
 
     def take_reply(self) -> torch.Tensor | None:
@@ -92,7 +92,10 @@ class RunningParameters:
 
 
 class RunningSynchronizer(Synchronizer):
-    """Fully asynchronous training (``slack=None``), pushing at most every ``window`` steps."""
+    """Trains asynchronously (``slack=None``) by adding deltas to parameters kept on the servers.
+
+    Each rank pushes at most once every ``window`` steps.
+    """
 
     def __init__(
         self,

@@ -64,7 +64,7 @@ class DeltaRound:
 
 
 class Fragment:
-    """A subset of the parameters, with their global values and the deltas in flight."""
+    """Parameters that local SGD synchronizes together, with their global values and deltas."""
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class Fragment:
         out.copy_(to_local(self.parameters[index])).sub_(baseline)
 
     def is_ready(self) -> bool:
-        """Return whether the averaged deltas of the oldest round have arrived."""
+        """Return whether the oldest pending all-reduce of deltas is done; False if none exists."""
         return bool(self.rounds) and all(each.handle.done() for each, *_ in self.rounds[0].sums)
 
     def perform_sync(self, *, plain: bool = False) -> None:
@@ -213,14 +213,14 @@ class Fragment:
             self._outer.step(parameters, [self.common[i] for i in means], list(means.values()))
 
     def clear(self) -> None:
-        """Wait for the rounds in flight, discard their results, and remove all parameters."""
+        """Wait for pending all-reduces of deltas, discard them, and remove all parameters."""
         while self.rounds:
             self.rounds.popleft().wait()
         self.parameters, self.common, self._velocities = {}, {}, {}
         self.trained, self._sent = set(), 0
 
     def save_state(self) -> tuple[dict[str, Any], list[list[Views]]]:
-        """Return the global and per-rank state. Waits for pending rounds without applying them."""
+        """Return the global and per-rank state. Waits for pending deltas without applying them."""
         for round_ in self.rounds:
             round_.wait()
         common = {

@@ -126,7 +126,7 @@ class OuterOptimizer:
             group.update(each)
 
     def broadcast_state(self, group: ReplicaGroup) -> None:
-        """Give all replicas the root's state and hyperparameters, one parameter at a time."""
+        """Broadcast the optimizer's state and hyperparameters from the group's lowest rank."""
         parameters = list(parameters_of(self._optimizer))
         state = self._optimizer.state
         indices = [i for i, p in enumerate(parameters) if state.get(p) and not self._probed]

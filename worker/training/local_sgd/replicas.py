@@ -20,7 +20,10 @@ from gradsum.worker.training.steps.weights import to_local
 
 
 class ReplicaGroup:
-    """Communicates between the replicas of one optimizer. All ranks construct it together."""
+    """Runs collectives among the ranks that hold the same parameters or the same FSDP shard.
+
+    All ranks must construct it together.
+    """
 
     def __init__(self, client: Client, parameters: Sequence[Any]) -> None:
         self.client = client

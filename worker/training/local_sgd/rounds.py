@@ -84,7 +84,7 @@ class RoundSynchronizer(Synchronizer):
         self._fragments = []  # frees their memory without waiting for the garbage collector
 
     def _restart(self) -> None:
-        """Reset the global weights to the current ones, split into fragments of similar size."""
+        """Make the current weights the global ones, and regroup them in subsets of similar size."""
         self._votes.verify()
         self._votes.clear()
         self._step = self._total = 0

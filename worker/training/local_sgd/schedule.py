@@ -27,7 +27,10 @@ class SyncSchedule(NamedTuple):
 
     @classmethod
     def stale(cls, window: int, slack: int) -> SyncSchedule:
-        """Return a schedule with up to ``slack + 1`` rounds of ``window`` steps in flight."""
+        """Return a schedule that sends deltas every ``window`` steps.
+
+        Up to ``slack + 1`` of these all-reduces may be in flight.
+        """
         return cls(window, (slack + 1) * window - 1)
 
     def sent(self, step: int) -> int:
@@ -49,7 +52,7 @@ class SyncSchedule(NamedTuple):
         return self.delay // self.every + 1
 
     def sends_at(self, step: int) -> bool:
-        """Return whether a round is sent after ``step``."""
+        """Return whether parameter deltas are sent after optimizer step ``step``."""
         return self.sent(step) > self.sent(step - 1)
 
 

@@ -63,7 +63,7 @@ class Votes:
         self._added.append(index)
 
     def register(self, size: int) -> list[Entry]:
-        """Register the tensors used to vote on ``size`` parameters, and return their entries."""
+        """Register and return the tensors by which ranks agree on loads of ``size`` parameters."""
         if size not in self._entries:
             names = [f"vote on {size} parameters.{slot}" for slot in range(self._slots)]
             like = torch.empty(_HEADER + 2 * size, dtype=torch.int64, device="cpu")
