@@ -72,3 +72,7 @@ def test_a_checkpoint_restores_cuda_weights_optimizer_state_and_generator(tmp_pa
 
 def test_the_exchange_uses_nccl_if_each_rank_has_a_gpu() -> None:
     assert played(90, "exchange_rank.py") == {"nccl": torch.cuda.device_count() >= 2}
+
+
+def test_sharded_experts_match_one_process() -> None:
+    assert played(90, "experts_rank.py", "cuda") == {"experts": 3}
