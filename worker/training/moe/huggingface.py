@@ -55,7 +55,7 @@ def run_grouped_mm(experts: Any, rows: Tensor, index: Tensor) -> Tensor:
 
 
 class _RouterLogits(tuple[Tensor, ...]):
-    """The router logits of a sharded model."""
+    """Router logits that carry their sharding, so that the balance loss is summed over ranks."""
 
     sharding: Sharding | None = None
 

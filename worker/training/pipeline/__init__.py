@@ -1,0 +1,1 @@
+"""Pipeline parallelism: cuts a model into stages, and runs micro-batches through them."""
