@@ -29,7 +29,7 @@ FORMAT: Final = 1  # version of the file's format
 FIRST: Final = 20_000  # spans kept from the start of a process
 NEWEST: Final = 180_000  # latest spans that are kept; all spans take about 60 MB
 
-KINDS: Final = ("step", "wait", "add", "gather", "queue", "push", "sum", "reply")
+KINDS: Final = ("step", "stage", "wait", "add", "gather", "queue", "push", "sum", "reply")
 """Kinds of spans, from the top row down."""
 
 GAP: Final = 1e-8  # seconds between two spans of a row, so that they do not overlap after rounding
@@ -67,6 +67,14 @@ class StepArgs(NamedTuple):
     missing: int
 
 
+class StageArgs(NamedTuple):
+    """Trace span arguments for a task of a pipeline stage."""
+
+    pipeline: int
+    stage: int
+    microbatch: int | None
+
+
 class Flow(NamedTuple):
     """One end of a Chrome trace flow arrow: "s" at the sender, "f" at the receiver, paired by
     ``ident``."""
@@ -84,7 +92,7 @@ class Span(NamedTuple):
     name: str
     start: float
     end: float
-    args: SliceArgs | WaitArgs | StepArgs
+    args: SliceArgs | WaitArgs | StepArgs | StageArgs
     flow: Flow | None = None
 
 

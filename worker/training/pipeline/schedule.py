@@ -1,0 +1,158 @@
+"""Runs the forward and backward passes of one stage in 1F1B order.
+
+Sends never block, and shapes travel with the tensors. So a stage waits only for the activations or
+gradients that it needs next. When and how the weights change is up to an update policy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from gradsum.errors import MismatchError, UsageError
+from gradsum.tracing.trace import Span, StageArgs, Trace
+from gradsum.worker.exchange import Group
+
+if TYPE_CHECKING:
+    from gradsum.worker.training.pipeline.stage import Batch, Stage, StageOutput
+
+
+class UpdatePolicy(Protocol):
+    """The callbacks of the stage loop. ``index`` counts the micro-batches of all steps."""
+
+    def weights_for(self, index: int) -> dict[str, Tensor] | None:
+        """Return the weights for a forward pass, or None for the stage's parameters."""
+
+    def scale_loss(self, index: int, loss: Tensor) -> Tensor:
+        """Return the value to differentiate. Only the last stage calls this."""
+
+    def after_backward(self, index: int) -> None:
+        """Handle the gradients of a backward pass. Frozen stages call this too."""
+
+
+class _Pending(NamedTuple):
+    """A micro-batch that awaits its backward pass, with the tensors that require gradients."""
+
+    number: int
+    inputs: list[Tensor]
+    outputs: list[Tensor]
+
+
+class StageLoop:
+    """Connects a stage to its neighbors.
+
+    Args:
+        stage: This rank's part of the model.
+        group: The ranks of the pipeline, in stage order.
+        replica: The index of the pipeline.
+        device: The device of the stage.
+        trace: Receives a span for each pass.
+
+    Attributes:
+        started: The number of training forward passes so far, which is the next one's index.
+        pending: The micro-batches that await their backward pass, oldest first.
+        warmup: The number of pending micro-batches that keeps all later stages busy.
+    """
+
+    def __init__(
+        self, stage: Stage, group: Group, replica: int, device: torch.device, trace: Trace | None
+    ) -> None:
+        self.stage, self.group, self.replica, self.device = stage, group, replica, device
+        self.started = 0
+        self.pending: deque[_Pending] = deque()
+        self.warmup = group.size - 1 - group.index
+        self.is_last = self.warmup == 0
+        self._previous = group.ranks[group.index - 1] if group.index else None
+        self._next = None if self.is_last else group.ranks[group.index + 1]
+        self._trace = trace
+
+    def check_call(self, call: str) -> None:
+        """Raise MismatchError unless the previous stage has described its call in the same way."""
+        what = "the start of a batch"
+        if self._next is not None:
+            self.group.send((), self._next, what, call)
+        if self._previous is not None:
+            _, other = self.group.recv(self._previous, "cpu", what)
+            if other != call:
+                stage = self.group.index
+                raise MismatchError(
+                    f"stage {stage} of pipeline {self.replica} called {call}, "
+                    f"but stage {stage - 1} called {other}",
+                    hint="give all stages of a pipeline the same batch: shard the data and seed "
+                    "its shuffling and augmentation by pipe.replica, not by rank",
+                )
+
+    def forward(self, batch: Batch, policy: UpdatePolicy) -> None:
+        """Run the forward pass of the next micro-batch, and queue its backward pass."""
+        index = self.started
+        self.started += 1
+        inputs, result = self._run_forward("forward", index, batch, policy.weights_for(index))
+        if self.is_last:
+            if result.loss is None:
+                raise UsageError("the model returned no loss", hint="pass labels, or a loss_fn")
+            result = [policy.scale_loss(index, result.loss)]
+        wanted = ([each for each in side if each.requires_grad] for side in (inputs, result))
+        self.pending.append(_Pending(index, *wanted))
+
+    def backward(self, policy: UpdatePolicy) -> None:
+        """Run the backward pass of the oldest pending micro-batch."""
+        index, inputs, outputs = self.pending.popleft()
+        what, grads = f"the backward pass of micro-batch {index}", None
+        if outputs and self._next is not None:
+            grads, used = self.group.recv(self._next, self.device, what)
+            outputs = [outputs[position] for position in used]
+        with self.disable_autocast():
+            if outputs:
+                with self.record("backward", index):
+                    torch.autograd.backward(outputs, grads)
+            if inputs and self._previous is not None:
+                found = {i: each.grad for i, each in enumerate(inputs) if each.grad is not None}
+                self.group.send(list(found.values()), self._previous, what, list(found))
+            policy.after_backward(index)
+
+    def drain(self, policy: UpdatePolicy, keep: int = 0) -> None:
+        """Run backward passes until at most ``keep`` micro-batches are pending."""
+        while len(self.pending) > keep:
+            self.backward(policy)
+
+    @torch.no_grad()
+    def infer(self, batches: list[Batch]) -> Iterator[StageOutput]:
+        """Run forward passes without gradients. Only the last stage yields their results."""
+        for index, batch in enumerate(batches):
+            _, result = self._run_forward("evaluation", index, batch, None)
+            if self.is_last:
+                yield result
+
+    def _run_forward(
+        self, name: str, index: int, batch: Batch, weights: dict[str, Tensor] | None
+    ) -> tuple[tuple[Tensor, ...], Any]:
+        what, inputs = f"the {name} pass of micro-batch {index}", None
+        if self._previous is not None:
+            tensors, flags = self.group.recv(self._previous, self.device, what)
+            inputs = tuple(map(Tensor.requires_grad_, tensors, flags))
+        with self.record(name, index):
+            result: Any = self.stage.forward(batch, inputs, weights)
+        if self._next is not None:
+            self.group.send(result, self._next, what, [each.requires_grad for each in result])
+        return inputs or (), result
+
+    def disable_autocast(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context without the caller's autocast, which is meant for forward passes."""
+        if torch.is_autocast_enabled(self.device.type):
+            return torch.autocast(self.device.type, enabled=False)
+        return contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def record(self, name: str, index: int | None = None) -> Iterator[None]:
+        """Add a span to the timeline. On a GPU, it covers the launch of the kernels."""
+        start = time.monotonic()
+        yield
+        if self._trace is not None:
+            args = StageArgs(self.replica, self.group.index, index)
+            self._trace.add(Span("stage", name, start, time.monotonic(), args))
