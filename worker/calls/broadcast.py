@@ -236,7 +236,7 @@ def _broadcast_split_state(
         mine = [states.pop(index, None) for index in indices]
         theirs = _broadcast_state(client, mine, _choose_root(root, ranks), ranks)
         states |= {index: state for index, state in zip(indices, theirs, strict=True) if state}
-    shared = {key: own[key] for key in ("param_groups", KEY) if key in own}
+    shared: dict[str, Any] = {key: own[key] for key in ("param_groups", KEY) if key in own}
     received = _broadcast_state(client, without_local(shared), root)
     for options, local in zip(received["param_groups"], own["param_groups"], strict=True):
         options.update({key: local[key] for key in ("params", "param_names") if key in local})

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from gradsum.errors import PeerLost
 from gradsum.proto.address import Address
@@ -96,7 +97,7 @@ class Backends:
         rank, settings = self._peers.rank, self._peers.session.settings
         timeout, first = timedelta(seconds=settings.stall_timeout), ranks[0]
         if first not in self._stores:
-            self._stores[first] = dist.TCPStore(
+            self._stores[first] = TCPStore(
                 *self.addresses[first],
                 is_master=rank == first,
                 timeout=timedelta(seconds=settings.connect_timeout),
@@ -104,7 +105,7 @@ class Backends:
                 master_listen_fd=self._listener.detach() if rank == first else None,
                 use_libuv=False,  # in torch 2.4, libuv cannot adopt a socket
             )
-        store = dist.PrefixStore(f"{ranks} {gpus}", self._stores[first])
+        store = PrefixStore(f"{ranks} {gpus}", self._stores[first])
         if gpus:
             torch.cuda.set_device(device)
             return nccl.connect(store, ranks.index(rank), len(ranks), device, timeout)

@@ -10,7 +10,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import zmq
 
@@ -97,7 +97,7 @@ class Mailbox:
             first = frames[0].bytes
             if secrets.compare_digest(first[:_TOKEN_BYTES], self.token):
                 header = unpack(first[_TOKEN_BYTES:], limit=len(first))
-                self._deliver(header, [memoryview(frame) for frame in frames[1:]])
+                self._deliver(header, [memoryview(cast(Any, frame)) for frame in frames[1:]])
         except zmq.Again:
             return False
         finally:

@@ -117,7 +117,7 @@ def any_split() -> bool:
 
 
 def count_changes() -> int:
-    """Return the number of ``set_holders`` calls so far, to detect outdated copies of records."""
+    """Return the number of ``set_holders`` calls so far, to detect stale cached ``Holders``."""
     return _changes
 
 

@@ -50,7 +50,7 @@ def run_experts(
         return forward(experts, hidden, index, weights)
 
     anchor = hidden.new_empty(0, requires_grad=route.inputs_need_grad)
-    rows, local_index, row_weights = _Dispatch.apply(route, hidden, index, weights, anchor)
+    rows, local_index, row_weights = _dispatch(route, hidden, index, weights, anchor)
     if not route.assignments:
         output = rows
     elif forward_sorted := getattr(experts, "forward_sorted", None):
@@ -61,7 +61,7 @@ def run_experts(
         output = forward(experts, rows, local_index, row_weights)
     output, idle = output.to(hidden.dtype), [] if route.assignments else trainable
     anchor = hidden.new_empty(0, requires_grad=route.needs_grad)
-    result: Tensor = _Combine.apply(route, _Attach.apply(output, anchor, row_weights, *idle))
+    result: Tensor = _combine(route, _attach(output, anchor, row_weights, *idle))
     return result
 
 
@@ -243,6 +243,11 @@ class _Combine(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> Any:
         (pool,) = ctx.route.scatter([grad], "backward")
         return None, pool.index_select(0, ctx.route.assigned.index)
+
+
+_dispatch: Callable[..., Any] = _Dispatch.apply
+_attach: Callable[..., Any] = _Attach.apply
+_combine: Callable[..., Any] = _Combine.apply
 
 
 def _count(index: Tensor, size: int) -> Tensor:

@@ -97,7 +97,7 @@ class MoELayer(nn.Module):
         require_int(width, "intermediate_size", 1)
         if capacity_factor is not None:
             require_positive(capacity_factor, "capacity_factor")
-        if not callable(activation) or isinstance(activation, type) or has_state(activation):
+        if isinstance(activation, type) or has_state(activation) or not callable(activation):
             raise UsageError(
                 f"activation={activation!r} is not a function without parameters",
                 hint="pass a function such as F.silu, or your own module as expert=",
@@ -233,7 +233,8 @@ def _build_experts(source: ExpertSource, count: int) -> ExpertList:
         experts = list(source)
     elif callable(source):
         experts = [source() for _ in range(count)]
-    if len(experts) != count or len({id(e) for e in experts if isinstance(e, nn.Module)}) != count:
+    are_modules = all(isinstance(each, nn.Module) for each in experts)
+    if not (are_modules and len(experts) == len(set(map(id, experts))) == count):
         raise UsageError(
             f"expert= does not provide num_experts={count} distinct modules",
             hint="pass a module to copy, a function that creates one, or a list of modules",

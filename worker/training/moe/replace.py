@@ -81,7 +81,7 @@ def _upcycle(
         ) from None
     defaults, weights = _read_block(block)
     like = next((p for p in block.parameters() if p.is_floating_point()), torch.empty(0))
-    options = {"normalize": True, "device": like.device, "dtype": like.dtype} | defaults | options
+    options = {"normalize": True, "device": like.device, "dtype": like.dtype, **defaults, **options}
     if options["hidden_size"] is None:
         raise UsageError(f"cannot infer the input size of {name!r}", hint="pass hidden_size=")
     layer = layer_type(num_experts=count, **options)

@@ -197,7 +197,7 @@ def check_unwrapped(client: Client | None, layers: dict[str, Any], call: str) ->
             )
 
 
-def _subclasses(cls: type) -> Iterator[type]:
+def _subclasses(cls: type[object]) -> Iterator[type]:
     yield cls
     for subclass in cls.__subclasses__():
         yield from _subclasses(subclass)

@@ -240,7 +240,7 @@ class _Checkpointer:
     def load(self, exact: bool) -> None:
         """Load all parts, the modules one tensor at a time."""
         reader, source = self._reader, rank_key(self._source)
-        loaded = {}
+        loaded: dict[Key, Any] = {}
         with torch.no_grad():
             for entry, key, rows in self._loads:
                 value = reader.read(key, rows)

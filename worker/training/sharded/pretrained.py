@@ -60,7 +60,7 @@ class _Files:
         directory = Path(self.source)
         if directory.is_dir() or directory.is_absolute():
             return directory / name if (directory / name).exists() else None
-        from transformers.utils import cached_file
+        from transformers.utils.hub import cached_file
 
         found = cached_file(self.source, name, _raise_exceptions_for_missing_entries=False)
         return Path(found) if found else None

@@ -127,7 +127,8 @@ def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
 def _build_metadata(files: Mapping[Path, int]) -> dcp.Metadata:
     """Merge the indexes of the data files, and verify that they cover the whole model."""
     entries: dict[str, Any] = {}
-    keys, locations, required = {}, {}, set()
+    locations: dict[Any, Any] = {}
+    keys, required = {}, set()
     for path, index_offset in files.items():
         if not path.exists():
             raise UsageError(
