@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
@@ -34,6 +35,9 @@ def run_rank(
         _enter_namespace(namespace)
     sys.path.insert(0, str(spec.tree / "src"))
     import gradsum
+
+    if not (spec.tree / "deploy" / "commands").is_dir():
+        _alias_former_modules()
     from benchmarks.turns.workloads import create_workload
 
     if not Path(gradsum.__file__).is_relative_to(spec.tree):
@@ -42,6 +46,15 @@ def run_rank(
     driver.send(workload.nbytes)
     while driver.poll(_IDLE):
         driver.send(getattr(workload, driver.recv())())
+
+
+def _alias_former_modules() -> None:
+    """Let the workloads import two modules of an older checkout by their current names."""
+    status = import_module("gradsum.deploy.status")
+    vars(status)["fetch_status"] = status.ask_now
+    sys.modules["gradsum.deploy.commands.status"] = status
+    profiles = import_module("gradsum.scheduler.simulator.profiles")
+    sys.modules["gradsum.scheduler.estimator.profiles"] = profiles
 
 
 def _enter_namespace(name: str) -> None:

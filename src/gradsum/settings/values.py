@@ -151,7 +151,7 @@ def _listening(raw: Any) -> str | None:
 def _secret(raw: Any) -> str:
     text = _text(raw)
     if len(text) < 8 or not text.isascii() or " " in text:
-        raise ValueError("not a token")
+        raise ValueError("an access token needs at least 8 ASCII characters, without spaces")
     return text
 
 
