@@ -73,6 +73,15 @@ def test_expert_parallelism_of_transformers_runs_on_the_backend(tmp_path: Path) 
     summed(tmp_path, 10)
 
 
+@pytest.mark.long
+def test_trainer_with_sharded_experts_equals_a_single_process(tmp_path: Path) -> None:
+    worker = str(ROOT / "tests/e2e/trainer_experts_worker.py")
+    for ranks in (1, 2):
+        done = launch(ranks, worker, str(tmp_path), servers=1, HF_HUB_OFFLINE="1")
+        assert done.returncode == 0, done.stdout + done.stderr
+    print(done.stdout)
+
+
 PLAIN_TRAINER = """
 import torch, torch.distributed as dist, transformers
 import gradsum.torch

@@ -6,7 +6,7 @@ import math
 import pytest
 import torch
 from torch import nn
-from torch.nn.utils import clip_grad_norm_ as torch_clip
+from torch.nn.utils.clip_grad import clip_grad_norm_ as torch_clip
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls import broadcast, join_call
@@ -14,6 +14,7 @@ from gradsum.worker.tensors.holders import Holders, find_holders, get_holders, s
 from gradsum.worker.training.elastic.state import State
 from gradsum.worker.training.optimizer.distributed import wrap
 from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
+from gradsum.worker.training.sharded.guards import guard_state_dicts
 from gradsum.worker.training.sharded.patches import mark_split
 from tests.worker.lanes import everywhere
 from tests.worker.naive import NaiveCluster
@@ -184,14 +185,16 @@ def test_a_later_optimizer_may_have_other_holders():
 
 
 @pytest.mark.parametrize("layout", [OVERLAPPING, DISJOINT, IDLE_RANK, {"z": None}])
-def test_clipping_uses_the_norm_of_the_whole_model(layout):
+@pytest.mark.parametrize("own", [True, False], ids=["gradsum", "torch"])
+def test_clipping_uses_the_norm_of_the_whole_model(layout, own):
     def train(client, model):
         optimizer, norms = wrap(client, make_sgd(model)) if client else make_sgd(model), []
         for order in (2, 1, 3.5, "inf", -math.inf):
             optimizer.zero_grad()
             model().backward()
             args = model.parameters(), 0.1, order
-            norms.append(float(clip_grad_norm_(client, *args) if client else torch_clip(*args)))
+            clip = nn.utils.clip_grad_norm_ if client else torch_clip
+            norms.append(float(clip_grad_norm_(client, *args) if client and own else clip(*args)))
             optimizer.step()
         return norms
 
@@ -255,6 +258,10 @@ def test_refusals():
         model().backward()
         optimizer.synchronize()
         torch_clip(model.z, 1.0)
+        if client.session.rank == 0:
+            nn.utils.clip_grad_norm_(model.z, 1.0)
+        with pytest.raises(UsageError, match="only some of the parameters"):
+            nn.utils.clip_grad_norm_(model.d, 1.0)
         nn.utils.clip_grad_value_(model.parameters(), 1.0)
         with pytest.raises(UsageError, match="call gradsum.clip_grad_norm_"):
             torch_clip(model.parameters(), 1.0)
@@ -271,3 +278,47 @@ def test_refusals():
             wrap(client, make_sgd(model))
 
     NaiveCluster(SIZE).run(work)
+
+
+def make_sliced(client):
+    rank, model = client.session.rank, nn.Sequential(nn.Linear(3, 2))
+    set_holders(model[0], "weight", Holders("0.weight", (rank,), 0.5, (2 * rank, 2 * rank + 2, 4)))
+    mark_split(client)
+    return model
+
+
+def test_a_copy_of_a_slice_is_not_broadcast():
+    def work(client):
+        model = make_sliced(client)
+        for module in (model, model[0], nn.ModuleDict({"module": model})):
+            with pytest.raises(UsageError, match="a copy of '0.weight'"):
+                broadcast.parameters(client, copy.deepcopy(module.state_dict()))
+        guard_state_dicts(model, client.session.rank)
+        with pytest.raises(UsageError, match="State would overwrite"):
+            State(client, {"model": model, "average": copy.deepcopy(model.state_dict())}).sync()
+        full = torch.full((4, 3), client.session.rank)
+        broadcast.parameters(client, {"0.weight": full})
+        assert not full.any()
+        broadcast.parameters(client, nn.Linear(3, 2).named_parameters())
+
+    NaiveCluster(2).run(work)
+
+
+def test_optimizers_must_be_elementwise(caplog):
+    def create(name, parameters):
+        return type(name, (torch.optim.Optimizer,), {})(parameters, {})
+
+    def work(client):
+        model = make_sliced(client)
+        for name in ("Adafactor", "Lamb", "LARS8bit", "FusedNovoGrad", "LBFGS"):
+            optimizer = create(name, [model[0].bias])
+            with pytest.raises(UsageError, match=rf"{name} computes .* '0.weight\["):
+                optimizer.add_param_group({"params": model[0].weight})
+        optimizer = wrap(client, torch.optim.AdamW([model[0].bias]), model=model)
+        optimizer.add_param_group({"params": model[0].weight})
+        if client.session.rank == 0:
+            for name in ("PagedAdamW8bit", "Novel", "Novel"):
+                create(name, model.parameters())
+
+    NaiveCluster(2).run(work)
+    assert [text.split()[0] for text in caplog.messages if "elementwise" in text] == ["Novel"]

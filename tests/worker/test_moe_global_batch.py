@@ -8,7 +8,9 @@ from torch.utils.checkpoint import checkpoint
 
 from gradsum.errors import UsageError
 from gradsum.moe import MoE, balance_loss, stats
+from gradsum.worker.calls.join_call import join
 from gradsum.worker.tensors.holders import get_holders
+from gradsum.worker.training.local_sgd.frontends import LocalSteps, wrap_stale
 from gradsum.worker.training.moe.balance import BiasBalancer
 from gradsum.worker.training.moe.shard import shard_model
 from gradsum.worker.training.optimizer.distributed import wrap
@@ -94,3 +96,45 @@ def test_an_elastic_job_needs_a_local_capacity():
     cluster = NaiveCluster(2)
     assert cluster.run(work) == [([2, 2], 4)] * 2
     assert not cluster.pushes
+
+
+def test_after_a_join_the_global_batch_is_that_of_the_remaining_ranks():
+    data = torch.randn(4, 2, 6, 8, generator=torch.Generator().manual_seed(1))
+
+    def work(client):
+        rank, size = client.session.rank, client.session.size
+        layer = seeded(lambda: MoE(8, 4, capacity_factor=0.9))
+        layer.get_client = lambda: client
+        optimizer = wrap(client, torch.optim.SGD(layer.parameters(), lr=0.1), model=layer)
+        BiasBalancer(client, layer, optimizer, 0.01)
+        for x in [data[0], *data[1:, 1]] if size == 1 else data[: 1 + 3 * rank, rank]:
+            optimizer.zero_grad()
+            (layer(x).square().sum() * size / 12 + balance_loss(layer)).backward()
+            optimizer.step()
+        join(client, ())
+        return layer.state_dict()
+
+    assert_close(NaiveCluster(2).run(work), NaiveCluster(1).run(work) * 2)
+
+
+@pytest.mark.parametrize("slack", [None, 1], ids=["LocalSGD", "slack"])
+def test_independent_ranks_have_no_global_batch(slack):
+    def work(client):
+        layer, x = MoE(8, 2), torch.ones(4, 8)
+        layer.get_client = lambda: client
+        optimizer = torch.optim.SGD(layer.parameters(), lr=0.1)
+        if slack:
+            _steps = wrap_stale(client, optimizer, None, layer, None, slack=slack, window=1)
+        else:
+            _steps = LocalSteps(client, layer, optimizer, 2).__enter__()
+        layer(x)
+        with pytest.raises(UsageError, match="balance loss .* ranks step independently"):
+            balance_loss(layer)
+        layer.capacity_factor = 1.0
+        with pytest.raises(UsageError, match="capacity .* ranks step independently"):
+            layer(x)
+        layer.global_batch = False
+        (layer(x).sum() + balance_loss(layer)).backward()
+        optimizer.step()
+
+    NaiveCluster(2).run(work)

@@ -3,6 +3,7 @@
 import copy
 import math
 import pickle
+import weakref
 
 import pytest
 import torch
@@ -180,6 +181,38 @@ def test_checkpointing_changes_neither_gradients_nor_counts(gate):
     checkpoint(model, torch.randn(20, 8, requires_grad=True), use_reentrant=True)
     with pytest.raises(UsageError, match="use_reentrant=False"):
         balance_loss(model)
+
+
+@gates
+@pytest.mark.parametrize("recompute", [False, True])
+def test_the_balance_loss_covers_all_calls_of_a_layer(gate, recompute):
+    layer, x = MoE(8, 4, gate=gate, noise=False), torch.randn(12, 8)
+
+    def call(x):
+        return checkpoint(layer, x, use_reentrant=False) if recompute else layer(x)
+
+    def compute(parts):
+        loss = sum(call(part).mul_(2).sum() for part in parts) + balance_loss(layer)
+        return loss, torch.autograd.grad(loss, layer.gate.weight) if loss.requires_grad else None
+
+    expected, earlier = compute([x]), call(-x).sum()
+    earlier.backward()  # a step without a balance loss
+    with torch.no_grad():
+        layer(x + 1)
+    assert_close(compute(x.split(5)), expected)
+    with torch.no_grad():
+        assert_close(compute(x.split(5))[0], expected[0])
+        layer(layer(x))
+        with pytest.raises(UsageError, match="pass mask= to the layer"):
+            balance_loss(layer, torch.ones(12))
+
+
+def test_a_layer_does_not_accumulate_discarded_passes():
+    layer = MoE(8, 4)
+    layer(torch.randn(5, 8))
+    first = weakref.ref(layer.history.last)
+    layer(torch.randn(5, 8))
+    assert first() is None
 
 
 def test_a_skipped_layer_adds_no_balance_loss():

@@ -31,7 +31,7 @@ from gradsum.worker.calls.same_names import Signature, entries, require_same, re
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
-from gradsum.worker.tensors.holders import group_by_holders
+from gradsum.worker.tensors.holders import find_copied_slice, group_by_holders
 from gradsum.worker.tensors.parameter_names import is_pair, plain_name
 from gradsum.worker.tensors.saved_state import KEY, with_residuals, without_local
 from gradsum.worker.tensors.serialization import decode, encode
@@ -58,7 +58,15 @@ def parameters(client: Client, params: Named, root: int = 0, prefix: str = "Para
     if client.session.outside:
         return  # a rank that joins a running job receives them with its State
     root = require_rank(client, root)
-    pairs = [(f"{prefix}{name}", tensor) for name, tensor in _pairs(params)]
+    named = list(_pairs(params))
+    if client.split and (copied := find_copied_slice(named)):
+        raise UsageError(
+            f"cannot broadcast a copy of {copied.name!r}, which is split over the ranks: the "
+            "root's rows would overwrite those of the others",
+            tensor=copied.name,
+            hint="pass model.state_dict() or model.named_parameters(), without clone() or cpu()",
+        )
+    pairs = [(f"{prefix}{name}", tensor) for name, tensor in named]
     common = group_by_holders(pairs, client.session.rank)[()]
     require_same(client, f"broadcast of {prefix}*", entries(common, f"{_name_prefix(root)}/"), root)
     among_holders(client, pairs, root)

@@ -40,6 +40,8 @@ class Client:
         """The models whose gradients the service sums unless they are inside ``no_sync()``."""
         self.compression_states: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         """The CompressionState of each module, which outlives the module's wrappers."""
+        self.buffer_owners: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """The objects that update buffers after each optimizer step, in creation order."""
         self.split = False
         """Whether a model of this job is split over several ranks. Equal on all ranks."""
         self.memory = OpenMemory()

@@ -50,6 +50,7 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     for steps in synchronizers:
         steps.leave()
     chosen = states or (*optimizers, *(steps.optimizer for steps in synchronizers))
+    chosen += tuple(owner.get_buffers() for owner in client.buffer_owners.values())
     named = [pair for i, state in enumerate(chosen) for pair in _tensors(f"join.{i}.", state)]
     last = _furthest(
         client, client.session.join(), sum(o.windows for o in [*optimizers, *synchronizers])

@@ -158,6 +158,27 @@ def refuse_split(tensors: Iterable[torch.Tensor], feature: str, hint: str) -> No
         )
 
 
+def find_copied_slice(named: Named) -> Holders | None:
+    """Return the record of a slice whose name and shape a tensor without a record has.
+
+    Names may differ by a prefix, as in the state dict of a wrapper or a submodule.
+    """
+    slices: dict[torch.Size, list[Holders]] = {}
+    with _lock:
+        for record in _records:
+            held, rows = record.get_tensor(), record.holders.rows
+            if held is not None and rows and rows[1] - rows[0] < rows[2]:
+                slices.setdefault(held.shape, []).append(record.holders)
+    for (name, tensor), own in zip(named, find_holders(t for _, t in named), strict=True):
+        if own is None and not isinstance(tensor, torch.nn.Parameter):
+            for holders in slices.get(tensor.shape, ()):
+                names = (each.replace("_orig_mod.", "") for each in (name, holders.name))
+                short, long = sorted(names, key=len)
+                if f".{long}".endswith(f".{short}"):
+                    return holders
+    return None
+
+
 def _look_up(tensor: torch.Tensor) -> Holders | None:
     """Return the cached ``Holders`` of ``tensor``, or None if the entry is missing or stale."""
     identify = id if isinstance(tensor, torch.nn.Parameter) else _identify_memory

@@ -32,6 +32,7 @@ from gradsum.worker.training.elastic.checkpoint import (
     set_rng_state,
 )
 from gradsum.worker.training.elastic.sampler import ElasticSampler, sampler_of
+from gradsum.worker.training.steps.split_state import find_split_state
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker, parameters_of
 
 _COUNTERS = {"step": 0, "epoch": 0}
@@ -280,6 +281,12 @@ class State:
             )
         if len(loaded) < len(resumed):
             self._split = [name for name, part in self._parts() if self._is_split(part)]
+            if self._client.split and (label := find_split_state(self._snapshot())):
+                raise UsageError(
+                    f"State would overwrite each rank's copy of the split tensor {label!r} with "
+                    "that of one rank",
+                    hint="keep copies, such as a moving average, in copy.deepcopy(model)",
+                )
             if loaded and not self._client.outer:  # local SGD broadcasts shards between replicas
                 self._require_shards(fence)
             ranks = sorted(resumed, key=lambda rank: (rank not in loaded, rank))

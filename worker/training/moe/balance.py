@@ -14,7 +14,8 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.moe.experts import count_assignments
 from gradsum.worker.training.moe.global_batch import GlobalBatch
-from gradsum.worker.training.moe.layer import MoELayer, flatten_mask, require_positive
+from gradsum.worker.training.moe.history import ForwardHistory
+from gradsum.worker.training.moe.layer import MoELayer, require_positive
 from gradsum.worker.training.moe.statistics import is_recomputing
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
 
@@ -26,12 +27,16 @@ def balance_loss(model: nn.Module, mask: Tensor | None = None) -> Tensor:
     """Return the sum of the balance losses of a model's MoE layers, in at least float32.
 
     Call it on all ranks after a forward pass, and add it to the loss with a coefficient such as
-    0.01. It covers the last call of each layer. Its value and its gradient, once averaged over the
-    ranks, are those of a single process on the global batch.
+    0.01. Its value and its gradient, once averaged over the ranks, are those of a single process on
+    the global batch.
+
+    All calls of a layer since the last balance loss or backward pass count as one batch. With
+    gradients enabled, that excludes earlier calls whose output was discarded or has no gradient.
 
     Args:
         model: A module that contains MoE layers.
-        mask: Zero for padding tokens, like Hugging Face's ``attention_mask``.
+        mask: Zero for padding tokens, like Hugging Face's ``attention_mask``. It applies to every
+            call; if their masks differ, pass them to the layer instead.
 
     Raises:
         UsageError: If no layer has run since the last call, or if a layer ran under reentrant
@@ -43,11 +48,11 @@ def balance_loss(model: nn.Module, mask: Tensor | None = None) -> Tensor:
             f"balance_loss() found no gradsum.moe.MoE layer in {type(model).__name__}",
             hint="a Hugging Face MoE model adds its own loss if output_router_logits=True",
         )
-    if not any(layer.last_forward for layer in layers):
+    if not any(layer.history.last for layer in layers):
         raise UsageError(
             "balance_loss() found no new forward pass", hint="call it once after each forward pass"
         )
-    sums = {layer: _consume_record(layer, name, mask) for layer, name in layers.items()}
+    sums = {layer: _consume_history(layer, name, mask) for layer, name in layers.items()}
     device = next(iter(sums.values())).device
     if synced := [layer for layer in layers if layer.global_batch]:
         batch = synced[0].get_batch()
@@ -59,25 +64,19 @@ def balance_loss(model: nn.Module, mask: Tensor | None = None) -> Tensor:
     return torch.stack([each.gate.compute_loss(*sums[each].to(device)) for each in layers]).sum()
 
 
-def _consume_record(layer: MoELayer, name: str, mask: Tensor | None) -> Tensor:
+def _consume_history(layer: MoELayer, name: str, mask: Tensor | None) -> Tensor:
     """Return this rank's importance and load as ``[2, experts]``; zeros for a skipped layer."""
-    record, layer.last_forward = layer.last_forward, None
-    if record is None:
+    history, layer.history = layer.history, ForwardHistory()
+    if (sums := history.sum_tokens(mask)) is None:
         return layer.gate.e_score_correction_bias.new_zeros(2, layer.num_experts)
     trains = layer.training and layer.gate.weight.requires_grad and torch.is_grad_enabled()
-    if trains and not record.grad_enabled:
+    if trains and history.last and not history.last.grad_enabled:
         raise UsageError(
             f"the balance loss of MoE layer {name!r} would have no gradient: its last forward pass "
             "ran under no_grad() or reentrant activation checkpointing",
             hint="checkpoint with use_reentrant=False",
         )
-    importance, load = record.routing.importance, record.routing.load
-    terms = torch.stack([importance, load.to(importance.dtype)])
-    if record.mask is not None:
-        terms = terms.where(record.mask, 0)
-    if mask is not None:
-        terms = terms.where(flatten_mask(mask, record.shape).to(terms.device), 0)
-    return terms.sum(dim=1)
+    return sums
 
 
 class _LoadCounter:
@@ -107,8 +106,8 @@ class _LoadCounter:
         """Add the assignments of a forward pass in training mode."""
         if not module.training or is_recomputing():
             return
-        if isinstance(module, MoELayer) and module.last_forward:
-            index, mask = module.last_forward.routing.experts, module.last_forward.mask
+        if isinstance(module, MoELayer) and (last := module.history.last):
+            index, mask = last.routing.experts, last.mask
         else:
             index, mask = args[1] if len(args) > 1 else kwargs["top_k_index"], None
         mask = self.mask if mask is None else mask
@@ -157,12 +156,19 @@ class BiasBalancer(StepListener):
                 counter.bias.data = counter.bias.float()
         self._tracker = StepTracker(self, client.session, optimizer=optimizer)
         _active.setdefault(optimizer, []).append(self)
+        self._key = client.turn("buffer owner")
+        client.buffer_owners[self._key] = self
+
+    def get_buffers(self) -> dict[str, Tensor]:
+        """Return the biases, which ``join()`` copies along with the parameters."""
+        return {f"{_BIAS}.{index}": counter.bias for index, counter in enumerate(self._counters)}
 
     def close(self) -> None:
         """Stop updating the biases. They keep their values."""
         self._tracker.close()
         for hook in self._hooks:
             hook.remove()
+        self._client.buffer_owners.pop(self._key, None)
 
     def end_step(self, step: Step) -> None:
         """Raise the bias of each expert with less than the mean load, and lower the others."""

@@ -35,6 +35,13 @@ class GlobalBatch:
         if self._group is not None:
             self._group.all_reduce(total, f"the MoE {what}")
         elif self._client is not None:
+            if self._client.outer:
+                raise UsageError(
+                    f"the MoE {what} covers the global batch, but ranks step independently with "
+                    "LocalSGD, DiLoCo, slack or window",
+                    hint="pass global_batch=False to the layers, and use balance_loss() rather "
+                    "than LossFreeBalancer",
+                )
             pushpull.start(
                 self._client,
                 total,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, Self, TypeAlias
+from typing import Any, Self, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -24,18 +24,10 @@ from gradsum.worker.training.moe.experts import (
 )
 from gradsum.worker.training.moe.gates import GATES, Routing
 from gradsum.worker.training.moe.global_batch import GlobalBatch
+from gradsum.worker.training.moe.history import ForwardHistory, ForwardRecord, flatten_mask
 from gradsum.worker.training.moe.statistics import exclude_padding, is_recomputing, record_routing
 
 ExpertSource: TypeAlias = nn.Module | Callable[[], nn.Module] | Iterable[nn.Module]
-
-
-class ForwardRecord(NamedTuple):
-    """What load balancing needs to know about a forward pass."""
-
-    routing: Routing
-    shape: torch.Size  # of the input, without the last dimension
-    mask: Tensor | None
-    grad_enabled: bool
 
 
 class MoELayer(nn.Module):
@@ -63,7 +55,7 @@ class MoELayer(nn.Module):
             second choices at random only if a capacity is set.
         dropout: The dropout probability of the output.
         global_batch: Whether the capacity and ``balance_loss`` count the tokens of all ranks, which
-            makes them collective calls. Disable it if ranks step independently, as in local SGD.
+            makes them collective calls. Local SGD, DiLoCo and ``slack`` require False.
         device: The device of the gate and the feed-forward experts.
         dtype: Their dtype.
     """
@@ -103,7 +95,7 @@ class MoELayer(nn.Module):
                 hint="pass a function such as F.silu, or your own module as expert=",
             )
         self.capacity_factor, self.global_batch = capacity_factor, global_batch
-        self.last_forward: ForwardRecord | None = None
+        self.history = ForwardHistory()
 
         factory: dict[str, Any] = {"device": device, "dtype": dtype}
         normalize = top_k > 1 if normalize is None else normalize
@@ -123,12 +115,12 @@ class MoELayer(nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the autograd graph of the last forward pass out of copies and pickles."""
-        return {**super().__getstate__(), "last_forward": None}  # type: ignore[no-untyped-call]
+        return {**super().__getstate__(), "history": ForwardHistory()}  # type: ignore[no-untyped-call]
 
     def train(self, mode: bool = True) -> Self:
-        """Set the mode. An evaluation pass does not enter the next training step's balance loss."""
-        if mode and not self.training:
-            self.last_forward = None
+        """Set the mode. Passes in the other mode do not enter the next balance loss."""
+        if mode != self.training:
+            self.history = ForwardHistory()
         return super().train(mode)
 
     def get_client(self) -> Client | None:
@@ -161,13 +153,14 @@ class MoELayer(nn.Module):
         if self.training and self.capacity_factor is not None:
             index = self._limit(wanted, self.gate.sample_drops(routing), self.capacity_factor)
         if not is_recomputing():
-            self.last_forward = ForwardRecord(routing, shape, mask, torch.is_grad_enabled())
             if not hasattr(self.experts, "sharding"):
                 counts = count_assignments(index, self.num_experts)
                 record_routing(self.experts, counts, (index != wanted).sum())
             elif mask is not None:
                 exclude_padding(self.experts, (wanted == self.num_experts).sum())
         output: Tensor = self.experts(tokens, index, routing.weights)
+        if not is_recomputing():
+            self.history.add(ForwardRecord(routing, shape, mask, torch.is_grad_enabled()), output)
         if self.shared_experts is not None:
             output = output + self.shared_experts(tokens)
         output = self.dropout(output)
@@ -185,16 +178,6 @@ class MoELayer(nn.Module):
         positions = torch.arange(len(order), device=order.device) + (before - starts)[experts]
         experts = experts.masked_fill(positions >= capacity, dropped)
         return experts.scatter(0, order, experts).view_as(index)
-
-
-def flatten_mask(mask: Tensor, shape: torch.Size) -> Tensor:
-    """Convert a padding mask for tokens of this shape to a boolean ``[tokens, 1]`` tensor."""
-    if shape not in (mask.shape, (mask.numel(),)):
-        raise UsageError(
-            f"the mask has shape {list(mask.shape)}, but the tokens have shape {list(shape)}",
-            hint="pass one element per token: 0 for padding, 1 otherwise",
-        )
-    return mask.reshape(-1, 1) != 0
 
 
 def has_state(activation: object) -> bool:

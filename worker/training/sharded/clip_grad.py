@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,7 +13,9 @@ from torch.linalg import vector_norm
 
 from gradsum.worker.calls.allgather import gather_floats
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import find_holders
+from gradsum.worker.training.steps.tracker import parameters_of
 from gradsum.worker.training.steps.weights import to_local
 
 
@@ -31,7 +34,7 @@ def clip_grad_norm_(
     _synchronize(client, parameters)
     total = _compute_split_norm(client, parameters, order) if client.split else None
     if total is None:
-        clip = torch.nn.utils.clip_grad_norm_
+        clip = torch.nn.utils.clip_grad.clip_grad_norm_  # this name is not patched
         return clip(parameters, max_norm, order, error_if_nonfinite, foreach)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(f"the total norm of order {order} of the gradients is non-finite")
@@ -41,6 +44,30 @@ def clip_grad_norm_(
         for group in _group_tensors(grads):
             torch._foreach_mul_(group, factor)
     return total.to(grads[0].device) if grads else total
+
+
+@untraced
+def redirect_clipping(
+    list_clients: Callable[[], Iterable[Client]],
+    original: Callable[..., Tensor],
+    parameters: Tensor | Iterable[Tensor],
+    *args: Any,
+    **kwargs: Any,
+) -> Tensor:
+    """Make torch's ``clip_grad_norm_`` collective if it clips a whole wrapped model or optimizer.
+
+    All ranks make such a call, even those without a split parameter. Calls for fewer parameters,
+    such as one for each local expert, need not correspond across ranks.
+    """
+    if clients := list(list_clients()):
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        given = set(parameters)
+        for client in clients:
+            wholes = [set(model.parameters()) for model in client.parallel_models]
+            wholes += [set(parameters_of(optimizer)) for optimizer in client.optimizers()]
+            if any(held & given and all(p.grad is None for p in held - given) for held in wholes):
+                return clip_grad_norm_(client, parameters, *args, **kwargs)
+    return original(parameters, *args, **kwargs)
 
 
 def _synchronize(client: Client, parameters: list[Tensor]) -> None:

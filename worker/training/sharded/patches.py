@@ -25,7 +25,9 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import refuse_split
 from gradsum.worker.training.ddp import split_ddp
+from gradsum.worker.training.sharded.clip_grad import redirect_clipping
 from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
+from gradsum.worker.training.sharded.optimizers import check_optimizer
 from gradsum.worker.training.steps.patching import wrap_once
 
 _clients: weakref.WeakKeyDictionary[Client, threading.Thread] = weakref.WeakKeyDictionary()
@@ -59,6 +61,8 @@ def _find_client() -> Client | None:
 
 def _patch_torch() -> None:
     wrap_once(GradScaler, "_unscale_grads_", partial(unscale_and_agree, _list_clients))
+    wrap_once(torch.optim.Optimizer, "add_param_group", _check_param_group)
+    wrap_once(torch.nn.utils, "clip_grad_norm_", partial(redirect_clipping, _list_clients))
     # Scripts may have imported clip_grad_norm_ by name, so patch a function that it calls.
     wrap_once(clip_grad, "_group_tensors_by_device_and_dtype", _refuse_local_norm)
     if not torch.distributed.is_available():
@@ -66,7 +70,6 @@ def _patch_torch() -> None:
     wrap_once(DistributedDataParallel, "__init__", partial(split_ddp.init_ddp, _find_client))
     wrap_once(DistributedDataParallel, "_pre_forward", split_ddp.before_forward)
     wrap_once(DistributedDataParallel, "_post_forward", split_ddp.after_forward)
-    wrap_once(torch.optim.Optimizer, "add_param_group", _refuse_zero)
     fsdp = import_module("torch.distributed.fsdp")
     package = "fsdp._fully_shard" if hasattr(fsdp, "fully_shard") else "_composable.fsdp"
     groups = import_module(f"torch.distributed.{package}._fsdp_param_group")
@@ -83,7 +86,8 @@ def _refuse_local_norm(original: Callable[..., Any], lists: Any, *args: Any, **k
         owners = [owner for client in _list_clients() for owner in list(client.gradient_owners)]
         refuse_split(
             [p for owner in owners for p in owner.list_split() if id(p.grad) in grads],
-            "torch.nn.utils.clip_grad_norm_ (or get_total_norm)",
+            "torch's get_total_norm, or clip_grad_norm_ if it is imported by name or given only "
+            "some of the parameters,",
             "call gradsum.clip_grad_norm_ on all ranks: it computes the norm of the whole model",
         )
     return original(lists, *args, **kwargs)
@@ -94,8 +98,10 @@ def _refuse_fsdp(init: Callable[..., None], group: Any, params: Any, *args: Any,
     init(group, params, *args, **kw)
 
 
-def _refuse_zero(add: Callable[..., None], optimizer: Any, param_group: Any) -> None:
+def _check_param_group(add: Callable[..., None], optimizer: Any, param_group: Any) -> None:
     add(optimizer, param_group)
     name = "ZeroRedundancyOptimizer"
     if any(kind.__name__ == name for kind in type(optimizer).__mro__):
         refuse_split(param_group["params"], name, "use a plain optimizer for split parameters")
+    size = max((client.session.size for client in _list_clients()), default=1)
+    check_optimizer(type(optimizer), param_group["params"], size)
