@@ -1,6 +1,9 @@
 """Sharded Hugging Face models against a single process. Ranks are threads."""
 
 import copy
+import inspect
+import sys
+import types
 
 import pytest
 import torch
@@ -10,6 +13,7 @@ from gradsum.worker.training.moe.huggingface import uses_grouped_mm
 from gradsum.worker.training.moe.shard import shard_model
 from gradsum.worker.training.optimizer.distributed import wrap
 from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
+from tests.worker.naive import NaiveCluster
 from tests.worker.sharded_experts import local_rows, run_ranks
 
 COMMON = {
@@ -156,3 +160,27 @@ def test_balance_loss_with_padding():
     gradients = torch.stack([layer.mlp.gate.weight.grad for layer in whole.model.layers])
     assert_close(sum(run_ranks(3, work)) / 3, gradients, atol=1e-6, rtol=0)
     assert torch.equal(whole(x, mask).aux_loss, expected)
+
+
+def test_a_loss_function_that_was_imported_by_name_covers_the_global_batch(monkeypatch):
+    from transformers.models.mixtral import modeling_mixtral as mixtral
+
+    library = types.ModuleType("kernel_library")
+    library.loss = inspect.unwrap(mixtral.load_balancing_loss_func)
+    monkeypatch.setitem(sys.modules, library.__name__, library)
+    sizes = {"vocab_size": 32, "hidden_size": 64, "intermediate_size": 8, "num_hidden_layers": 1}
+    whole, ids = mixtral.MixtralModel(mixtral.MixtralConfig(**sizes)), torch.arange(8).view(2, 1, 4)
+
+    def compute(model, ids):
+        logits = model(ids, output_router_logits=True).router_logits
+        return library.loss(logits, 8, 2).item()
+
+    def work(client):
+        model = copy.deepcopy(whole)
+        shard_model(client, model)
+        loss = compute(model, ids[client.session.rank])
+        client.session.barrier()
+        client.close()
+        return loss
+
+    assert NaiveCluster(2).run(work) == pytest.approx([compute(whole, ids[:, 0])] * 2, abs=1e-6)

@@ -12,6 +12,7 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable
+from types import FunctionType, ModuleType
 from typing import Any
 
 import torch
@@ -89,6 +90,26 @@ def _mark_logits(sharding: Sharding, module: nn.Module, args: Any, output: Any) 
     if isinstance(getattr(output, "router_logits", None), tuple):
         output.router_logits = _RouterLogits(output.router_logits)
         output.router_logits.sharding = sharding
+        _wrap_imported_losses(len(sys.modules))
+
+
+@functools.lru_cache(maxsize=1)
+def _wrap_imported_losses(module_count: int) -> None:
+    """Wrap the loss functions that libraries such as Liger have imported by name.
+
+    They may be those of another model. ``module_count`` repeats the search after new imports.
+    """
+    for module in list(sys.modules.values()):
+        names = vars(module) if type(module) is ModuleType else {}  # lazy modules would load
+        for name, value in names.copy().items():
+            if (
+                type(value) is FunctionType
+                and value.__name__ == _FUNCTION
+                and value.__module__.startswith("transformers.")
+                and not hasattr(value, "supports_sharding")
+                and list(inspect.signature(value).parameters) == _ARGUMENTS
+            ):
+                names[name] = _wrap_loss(value)
 
 
 def _wrap_loss(original: Callable[..., Any]) -> Callable[..., Any]:
