@@ -1,4 +1,4 @@
-"""``make test-finetune``: a pretrained language model, trained over TCP with keys."""
+"""``make test-finetune``: pretrained language models, trained over TCP with keys."""
 
 from pathlib import Path
 
@@ -8,6 +8,7 @@ from gradsum.proto.transport.keys import generate
 from tests.e2e.test_examples import launch, result_of
 
 WORKER = str(Path(__file__).with_name("finetune_worker.py"))
+GRANITE_WORKER = str(Path(__file__).with_name("granite_worker.py"))
 
 
 @pytest.mark.long
@@ -25,3 +26,21 @@ def test_distilgpt2_gets_the_weights_of_ddp_over_gloo(precision, tmp_path):
         assert distances == {"attach": 0.0, "optimizer": 0.0}
         assert list(member["info"]["links"].values()) == ["tcp", "tcp"]
         assert member["info"]["pushed"] > result["bytes_per_style"], "both styles used the servers"
+
+
+@pytest.mark.long
+@pytest.mark.download
+def test_sharded_granite_has_the_losses_of_one_process_in_less_memory(tmp_path):
+    generate(tmp_path / "keys")
+    settings = {"GRADSUM_KEYS": str(tmp_path / "keys"), "GRADSUM_TRANSPORT": "tcp"}
+    results = {}
+    for ranks in (2, 1):
+        done = launch(ranks, GRANITE_WORKER, GRADSUM_LOCAL="off", **settings)
+        assert done.returncode == 0, done.stdout + done.stderr
+        results[ranks] = result_of(done)
+    print(results)
+    whole, sharded = results[1], results[2]
+    assert sharded["losses"][0] == pytest.approx(whole["losses"][0], abs=1e-5)
+    assert sharded["losses"] == pytest.approx(whole["losses"], abs=1e-4)
+    assert sharded["losses"][-1] < sharded["losses"][0]
+    assert sharded["peak_bytes"] <= 0.65 * whole["peak_bytes"]
