@@ -66,6 +66,7 @@ def title(page: Path) -> str:
 
 
 PROGRAMS = [p for p in PAGES if any(b.info.startswith(("bash", "python")) for b in blocks(p))]
+LONG = {"moe.md"}  # every rank imports transformers
 
 
 class Reader:
@@ -148,7 +149,11 @@ class Reader:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PROGRAMS, ids=title)
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(p, marks=[pytest.mark.long] if p.name in LONG else []) for p in PROGRAMS],
+    ids=title,
+)
 def test_every_block_of_the_page_runs(page: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, page)
     try:

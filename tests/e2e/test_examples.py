@@ -163,6 +163,19 @@ def test_char_transformer_learns() -> None:
     assert len(result["sample"]) == len("def ") + 200
 
 
+@pytest.mark.long
+def test_moe_resumes_on_more_ranks_with_the_losses_of_one_process(tmp_path: Path) -> None:
+    def train(ranks: int, *options: str) -> list[float]:
+        done = launch(ranks, str(ROOT / "examples/moe.py"), *options, servers=1)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return [float(loss) for loss in re.findall(r"loss (\S+)", done.stdout)]
+
+    checkpoint = f"--checkpoint={tmp_path / 'checkpoint'}"
+    losses = train(2, "--steps=10", checkpoint) + train(3, "--steps=20", checkpoint)
+    assert losses == pytest.approx(train(1, "--steps=20"), abs=1e-3)
+    assert losses[1] < 3.5, "ln 96 = 4.56 before training"
+
+
 def test_smallest_finds_the_weights_on_every_rank() -> None:
     done = launch(2, str(ROOT / "examples/smallest.py"), servers=1)
     assert done.returncode == 0, done.stdout + done.stderr
