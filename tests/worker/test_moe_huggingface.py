@@ -163,6 +163,7 @@ def test_balance_loss_with_padding():
 
 
 def test_a_loss_function_that_was_imported_by_name_covers_the_global_batch(monkeypatch):
+    pytest.importorskip("transformers", minversion="5")
     from transformers.models.mixtral import modeling_mixtral as mixtral
 
     library = types.ModuleType("kernel_library")

@@ -12,7 +12,6 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from itertools import islice
 from typing import Any
 
 import torch
@@ -79,9 +78,9 @@ def _patch_torch() -> None:
 
 @untraced
 def _refuse_local_norm(original: Callable[..., Any], lists: Any, *args: Any, **kwargs: Any) -> Any:
-    callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
-    is_norm = any("clip_grad_norm_" in n or "get_total_norm" in n for n in islice(callers, 6))
-    if is_norm:
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    caller = next((each.f_code.co_name for each in frames if each.f_globals is vars(clip_grad)), "")
+    if "clip_grad_norm_" in caller or "get_total_norm" in caller:
         grads = set(map(id, lists[0]))
         owners = [owner for client in _list_clients() for owner in list(client.gradient_owners)]
         refuse_split(
