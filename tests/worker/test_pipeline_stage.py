@@ -13,6 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from gradsum.errors import UsageError
 from gradsum.worker.training.blocks import find_blocks
 from gradsum.worker.training.pipeline.analysis import analyze
+from gradsum.worker.training.pipeline.placeholders import AbsentTensor
 from gradsum.worker.training.pipeline.stage import Batch, Stage
 
 
@@ -39,7 +40,7 @@ def forward(stages, batch):
 def compare(model, stages, batch, loss_fn=None, autocast=False):
     for each in (model, *(stage.model for stage in stages)):
         each.zero_grad()
-    with torch.autocast("cpu", enabled=autocast):
+    with torch.autocast(stages[0].device.type, enabled=autocast):
         torch.manual_seed(1)  # skipped code draws no random numbers, so dropout masks are equal
         if loss_fn:
             loss = loss_fn(model(batch.args[0], **batch.kwargs), batch.args[1])
@@ -258,6 +259,14 @@ def test_foreign_weights_take_no_memory_and_cannot_be_used():
     for target in (torch.float64, "meta"):
         for name, p in stage.model.to(target).named_parameters():
             assert p.untyped_storage().nbytes() == 8 * (p.numel() if "layers.1" in name else 1)
+
+
+def test_a_later_stage_does_no_arithmetic_before_its_blocks():
+    model, seen = ResNet(), []
+    stages = cut(model, images(12), F.mse_loss)
+    stages[-1].model.conv1.register_forward_hook(lambda _, x, y: seen.append(y))
+    compare(model, stages, images(16), F.mse_loss)
+    assert [(type(y), y.shape) for y in seen] == [(AbsentTensor, (3, 4, 14, 14))]
 
 
 def test_a_cut_model_can_be_cut_again():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -32,6 +33,8 @@ from gradsum.worker.training.pipeline.segment import list_positions
 
 __all__ = ["Batch", "ModelInfo", "analyze", "resolve_device"]
 
+_rng_lock = threading.Lock()  # an analysis rewinds generators that all threads share
+
 
 def analyze(
     model: Module,
@@ -57,9 +60,10 @@ def analyze(
     if isinstance(loss_fn, Module) and any(p.requires_grad for p in loss_fn.parameters()):
         raise UsageError("loss_fn has trainable parameters", hint="compute the loss in the model")
     device = resolve_device(model, device)
-    info = ModelInfo(chain, example, device)
-    if info.num_blocks > 1:
-        _compare_last_stage(chain, info, example, device)
+    with _rng_lock:
+        info = ModelInfo(chain, example, device)
+        if info.num_blocks > 1:
+            _compare_last_stage(chain, info, example, device)
     return info
 
 
@@ -195,6 +199,8 @@ def _compare_last_stage(
         segment = flow.make_segment(chain, count - 1, count, device, info.tensors)
         with torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0)):
             result = cast(StageOutput, segment.run(copy_tensors(example, device), receive))
+        if not torch.equal(torch.get_rng_state(), flow.final_rng):
+            return  # another thread has drawn random numbers, so dropout masks may differ
     if flow.loss is not None and result.loss is not None:
         whole, cut = flow.loss.float(), result.loss.detach().float()
         tolerance = 1e-5 if device.type == "cpu" else 1e-2  # GPU kernels may be nondeterministic

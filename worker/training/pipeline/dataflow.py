@@ -75,10 +75,16 @@ def isolate_model(chain: Chain, device: torch.device) -> Iterator[None]:
     substitutes = {id(slot.tensor): substitute(slot) for slot in chain.slots.values()}
     replacements = [(s.tensors, s.key, substitutes[id(s.tensor)]) for s in chain.slots.values()]
     attributes = [(vars(module), dict(vars(module))) for module in chain.model.modules()]
+    containers = [
+        (values, key, value.copy())
+        for values, _ in attributes
+        for key, value in values.items()
+        if type(value) in (list, dict) and key not in ("_parameters", "_buffers", "_modules")
+    ]
     restore_rng, caches_casts = save_rng(device), torch.is_autocast_cache_enabled()
     torch.set_autocast_cache_enabled(False)  # it would keep a copy of every weight
     try:
-        with replace_items(replacements):
+        with replace_items([*replacements, *containers]):
             yield
     finally:
         torch.set_autocast_cache_enabled(caches_casts)
@@ -113,6 +119,7 @@ class Dataflow:
         calls: with ``record``, the arguments of each block, on the CPU.
         last_outputs: the tensors returned by the last two blocks, by index, on the CPU.
         restore_rng: resets the random generators to their state before the last block.
+        final_rng: the state of the CPU generator after the pass.
     """
 
     def __init__(
@@ -142,6 +149,7 @@ class Dataflow:
                 if isinstance(value, Tensor) and (origin := tracker.origins.get(_identify(value)))
             ]
             _check_collections(chain, tracker)
+            self.final_rng = torch.get_rng_state()
             self.positions = tracker.list_uses()
         self.loss = result.loss.detach() if isinstance(result.loss, Tensor) else None
         self.output_bytes[count] = _count_bytes(result.output)

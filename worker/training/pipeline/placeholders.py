@@ -43,7 +43,10 @@ def iter_tensors(value: Any) -> Iterator[Tensor]:
         yield value
     elif isinstance(value, (tuple, list, Mapping)):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from iter_tensors(item)
+            if isinstance(item, Tensor):
+                yield item
+            elif item is not None:
+                yield from iter_tensors(item)
 
 
 def iter_written(operator: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[Tensor]:

@@ -42,6 +42,8 @@ class OutputLayout(NamedTuple):
 
     def pack(self, tensors: Sequence[Tensor]) -> Any:
         """Return ``tensors`` in the structure that the block returns."""
+        if self.tree.is_leaf():
+            return tensors[0]
         rest = iter(tensors)
         return tree_unflatten([next(rest) if spec else None for spec in self.specs], self.tree)
 
@@ -77,7 +79,8 @@ class Segment:
     ) -> None:
         self._chain, self._start, self._stop, self._device = chain, start, stop, device
         self._layouts = layouts
-        self._shapes: dict[Any, list[TensorSpec]] = {}
+        self._skipped: dict[Any, list[Tensor]] = {}
+        self._is_sequential = type(chain.model) is torch.nn.Sequential and not chain.path
         own = list_positions(start, stop, len(chain.blocks))
         self._foreign: list[Replacement] = [
             (mapping, key, AbsentTensor(spec, device, f"{key!r} of {chain.describe(position)}"))
@@ -102,7 +105,7 @@ class Segment:
         def on_block(index: int, call: Any, args: Any, kwargs: Any) -> Any:
             layout = self._layouts[index]
             if index < self._start - 1:
-                return self._pack_absent(index, self._infer_output(index, args, kwargs))
+                return self._skip_block(index, args, kwargs)
             if index == self._start - 1:
                 _check_differentiable(needs_grad)
                 prefix.close()
@@ -117,7 +120,7 @@ class Segment:
                 _check_differentiable(needs_grad)
                 outputs.extend(layout.unpack(output, chain.describe(index)))
                 # Return instead of stopping, so that an enclosing checkpoint() completes.
-                return self._pack_absent(index, outputs)
+                return layout.pack(self._make_absent(index, outputs))
             return output
 
         with replace_items(self._foreign), contextlib.ExitStack() as prefix:
@@ -129,27 +132,33 @@ class Segment:
         _check_present(result.output, "the model's output")
         return result
 
-    def _pack_absent(self, index: int, specs: Sequence[Tensor | TensorSpec]) -> Any:
+    def _make_absent(self, index: int, specs: Sequence[Tensor | TensorSpec]) -> list[Tensor]:
         origin = self._chain.describe(index)
-        return self._layouts[index].pack([AbsentTensor(s, self._device, origin) for s in specs])
+        return [AbsentTensor(spec, self._device, origin) for spec in specs]
 
-    def _infer_output(self, index: int, args: Any, kwargs: Any) -> list[TensorSpec]:
-        """Return the shapes that a skipped block would return, since the model may read them."""
-        layout, inputs = self._layouts[index], iter_tensors((args, kwargs))
+    def _skip_block(self, index: int, args: Any, kwargs: Any) -> Any:
+        """Return absent outputs with the right shapes, since the model may read those."""
+        layout, inputs = self._layouts[index], iter_tensors((*args, kwargs))
         specs = [spec for spec in layout.specs if spec]
-        if type(self._chain.model).forward is torch.nn.Sequential.forward and not self._chain.path:
-            return specs  # no code runs between the blocks
-        if layout.keeps_shape:
-            return [TensorSpec(next(inputs).shape, spec.dtype) for spec in specs]
-        leaves = tree_flatten((args, kwargs))[0]
-        key = index, *(t.shape for t in inputs), *(x for x in leaves if isinstance(x, int))
-        if key not in self._shapes:
-            if len(self._shapes) > 4096:
-                self._shapes.clear()
-            with torch.no_grad():
-                output = self._chain.blocks[index].forward(*args, **kwargs)
-            self._shapes[key] = [TensorSpec(t.shape, t.dtype) for t in iter_tensors(output)]
-        return self._shapes[key]
+        key: tuple[Any, ...]
+        if self._is_sequential:  # no code runs between the blocks
+            key = (index,)
+        elif layout.keeps_shape:
+            specs = [TensorSpec(next(inputs).shape, spec.dtype) for spec in specs]
+            key = index, *specs
+        else:
+            leaves = tree_flatten((args, kwargs))[0]
+            key = index, *(t.shape for t in inputs), *(x for x in leaves if isinstance(x, int))
+        if key not in self._skipped:
+            if len(self._skipped) > 16384:
+                self._skipped.clear()
+            if not self._is_sequential and not layout.keeps_shape:
+                with torch.no_grad():
+                    output = self._chain.blocks[index].forward(*args, **kwargs)
+                specs = [TensorSpec(t.shape, t.dtype) for t in iter_tensors(output)]
+            with torch.inference_mode(False):
+                self._skipped[key] = self._make_absent(index, specs)
+        return layout.pack(self._skipped[key])
 
 
 def list_positions(start: int, stop: int, num_blocks: int) -> range:

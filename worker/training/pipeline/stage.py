@@ -127,9 +127,10 @@ class Stage:
                     )
             if options not in flows:
                 flows[options] = Dataflow(chain, batch, self.device)
-            self._segments[options] = flows[options].make_segment(
-                chain, self.start, self.stop, self.device, self.info.tensors
-            )
+            with torch.inference_mode(False):
+                self._segments[options] = flows[options].make_segment(
+                    chain, self.start, self.stop, self.device, self.info.tensors
+                )
         return self._segments[options]
 
     def _place_tensors(self, values: Mapping[str, Tensor]) -> None:
