@@ -131,7 +131,8 @@ class AbsentTensor(Tensor):
         except RuntimeError as error:
             refuse_bypass(f"{func} ({str(error).splitlines()[0]})", first.origin)
         device = kwargs.get("device") or first.device
-        return _build(result, lambda spec: cls(spec, device, first.origin))
+        with torch.inference_mode(first.is_inference()):  # a view must match its base
+            return _build(result, lambda spec: cls(spec, device, first.origin))
 
 
 class _Constant(NamedTuple):
