@@ -82,6 +82,14 @@ def test_trainer_with_sharded_experts_equals_a_single_process(tmp_path: Path) ->
     print(done.stdout)
 
 
+@pytest.mark.long
+def test_trainer_saves_and_resumes_sharded_experts(tmp_path: Path) -> None:
+    worker = str(ROOT / "tests/e2e/trainer_checkpoint_worker.py")
+    for ranks in (2, 1):
+        done = launch(ranks, worker, str(tmp_path), servers=1, HF_HUB_OFFLINE="1")
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
 PLAIN_TRAINER = """
 import torch, torch.distributed as dist, transformers
 import gradsum.torch

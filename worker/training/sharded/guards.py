@@ -1,10 +1,9 @@
-"""Makes ``load_state_dict`` and ``save_pretrained`` of a split model either correct or an error."""
+"""Makes loading and saving the state dict of a split model either correct or an error."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from torch.nn import Module
 from gradsum.errors import UsageError
 from gradsum.worker.tensors.holders import get_holders
 from gradsum.worker.training.steps import distributed_checkpoint
+from gradsum.worker.training.steps.import_hooks import patch_on_import
 from gradsum.worker.training.steps.patching import wrap_once
 from gradsum.worker.training.steps.split_state import (
     SPLIT_HINT,
@@ -39,8 +39,32 @@ def guard_state_dicts(model: Module, rank: int) -> None:
                 module._register_load_state_dict_pre_hook(hook, with_module=True)
     observe_state_dicts()
     distributed_checkpoint.install()
-    if modeling := sys.modules.get("transformers.modeling_utils"):
-        wrap_once(modeling.PreTrainedModel, "save_pretrained", _save_pretrained)
+    patch_on_import("transformers.modeling_utils", _patch_transformers)
+    patch_on_import("safetensors.torch", _patch_safetensors)
+
+
+def is_split(model: Module) -> bool:
+    """Return whether this rank has only a part of ``model``, without communicating."""
+    return any(_MARK in vars(each) or each in split_modules for each in model.modules())
+
+
+def _patch_transformers(module: Any) -> None:
+    wrap_once(module.PreTrainedModel, "save_pretrained", _save_pretrained)
+
+
+def _patch_safetensors(module: Any) -> None:
+    # Libraries import save_file by name, so patch a function that every kind of save calls.
+    name = "_find_shared_tensors" if hasattr(module, "_find_shared_tensors") else "save_file"
+    wrap_once(module, name, _refuse_safetensors)
+
+
+def _refuse_safetensors(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    if label := find_split_state([args, kwargs]):
+        raise UsageError(
+            f"safetensors would save only this rank's part of a split model, such as {label}",
+            hint=f"call gradsum.full_state_dict(model) on all ranks and save that, or {SPLIT_HINT}",
+        )
+    return original(*args, **kwargs)
 
 
 def _record_rows(module: Module, state_dict: Any, prefix: str, metadata: dict[str, Any]) -> None:
@@ -89,8 +113,7 @@ def _format_rows(rows: tuple[int, int, int]) -> str:
 
 
 def _save_pretrained(original: Callable[..., Any], model: Module, *args: Any, **kwargs: Any) -> Any:
-    is_split = any(_MARK in vars(each) or each in split_modules for each in model.modules())
-    if is_split and not getattr(model, "_hf_peft_config_loaded", False):
+    if is_split(model) and not getattr(model, "_hf_peft_config_loaded", False):
         given = inspect.signature(original).bind(model, *args, **kwargs).arguments.get("state_dict")
         if not given or find_split_state(given):
             raise UsageError(

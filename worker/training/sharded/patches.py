@@ -27,6 +27,8 @@ from gradsum.worker.training.ddp import split_ddp
 from gradsum.worker.training.sharded.clip_grad import redirect_clipping
 from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
 from gradsum.worker.training.sharded.optimizers import check_optimizer
+from gradsum.worker.training.sharded.trainer import patch_trainer
+from gradsum.worker.training.steps.import_hooks import patch_on_import
 from gradsum.worker.training.steps.patching import wrap_once
 
 _clients: weakref.WeakKeyDictionary[Client, threading.Thread] = weakref.WeakKeyDictionary()
@@ -40,6 +42,8 @@ def mark_split(client: Client) -> None:
             "a model that is split over the ranks needs fixed members, but this job is elastic",
             hint="start the job without --min-workers, and restart it from a checkpoint",
         )
+    # A single rank needs this too, to resume from a checkpoint of several.
+    patch_on_import("transformers.trainer", partial(patch_trainer, _find_client))
     if client.session.size > 1 and not client.split:
         client.split = True
         with _lock:
