@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from gradsum.worker.wrappers import DistributedDataParallel as DistributedDataParallel
     from gradsum.worker.wrappers import DistributedOptimizer as DistributedOptimizer
     from gradsum.worker.wrappers import LocalSGD as LocalSGD
+    from gradsum.worker.wrappers import Pipeline as Pipeline
     from gradsum.worker.wrappers import State as State
 
 _API: Final = """assert_in_sync barrier broadcast_object broadcast_optimizer_state
@@ -68,6 +69,7 @@ _WRAPPERS: Final = (
     "DistributedDataParallel",
     "DistributedOptimizer",
     "LocalSGD",
+    "Pipeline",
     "State",
 )
 _CHECKPOINTS: Final = ("full_state_dict", "load_checkpoint", "load_pretrained", "save_checkpoint")

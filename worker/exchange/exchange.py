@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import socket
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from gradsum.errors import GradsumError, StallTimeout, Unreachable, UsageError
 from gradsum.proto.address import Address, parse_addresses
@@ -141,6 +142,16 @@ class Exchange:
                 )
             self._groups[members, name] = Group(members, rank, name, self._links)
         return self._groups[members, name]
+
+    @contextlib.contextmanager
+    def report_errors(self) -> Iterator[None]:
+        """Fail the job if the body raises an exception, even if the caller catches it."""
+        try:
+            yield
+        except Exception as error:
+            if self._links is not None:
+                self._links[0].report(error)
+            raise
 
     def close(self) -> None:
         """Deliver pending messages and close all connections."""

@@ -199,6 +199,22 @@ class Peers:
             self.session.fail(error.renew())
         raise error
 
+    def report(self, error: Exception) -> None:
+        """Fail the job on the other ranks because of an exception that this rank is raising."""
+        if isinstance(error, PeerLost):
+            self._add_label(error)
+            return
+        text = f"{self.describe(self.rank)} failed: {type(error).__name__}: {str(error)[:2000]}"
+        with contextlib.suppress(GradsumError):
+            self.check("", ())
+            error.add_note(f"raised in {self.describe(self.rank)}")
+            self.fail(PeerLost(text, peer=f"rank {self.rank}"))
+
+    def _add_label(self, error: PeerLost) -> None:
+        for rank, label in self._labels.items():
+            if error.peer in (f"rank {rank}", f"worker {rank}") and label not in error.message:
+                error.message = f"{label} failed: {error.message}"
+
     def check(self, what: str, ranks: Sequence[int]) -> None:
         """Raise an error if the job has failed or has lost one of ``ranks``."""
         try:
@@ -206,9 +222,7 @@ class Peers:
                 raise self.failure.renew()
             self.session.check()
         except PeerLost as error:
-            for rank, label in self._labels.items():
-                if error.peer in (f"rank {rank}", f"worker {rank}") and label not in error.message:
-                    error.message = f"{label} failed: {error.message}"
+            self._add_label(error)
             raise
         for rank in self.lost.intersection(ranks) if self.lost else ():
             text = f"{what} needs {self.describe(rank)}, which is no longer in the job"

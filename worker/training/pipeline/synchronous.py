@@ -1,0 +1,127 @@
+"""The default update policy: 1F1B with a flush, which equals one process on the global batch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+
+from gradsum.worker.calls.client import Client
+from gradsum.worker.exchange import Exchange
+from gradsum.worker.training.optimizer.distributed import Distributed
+from gradsum.worker.training.pipeline.microbatches import Microbatch
+from gradsum.worker.training.pipeline.schedule import StageLoop
+from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
+from gradsum.worker.training.steps.tracker import parameters_of
+
+
+class GlobalLoss:
+    """Combines the losses of all pipelines, which their last stages compute."""
+
+    def __init__(self, exchange: Exchange, last_ranks: Sequence[int], is_sum: bool) -> None:
+        self._world = exchange.group(name="pipeline loss")
+        self._rank = self._world.ranks[self._world.index]
+        self._last_ranks, self._is_sum = last_ranks, is_sum
+        self._last_stages = None
+        if self._rank in last_ranks:
+            self._last_stages = exchange.group(last_ranks, "last stages")
+
+    def compute_weights(self, counts: list[float], what: str) -> list[float]:
+        """Return each micro-batch's share of the global loss, on a last stage.
+
+        The last stages are idle at the start of a batch, so this delays no computation.
+        """
+        if self._last_stages is None:
+            return []
+        total = sum(self._last_stages.all_gather_object(sum(counts), what))
+        return counts if self._is_sum or not total else [count / total for count in counts]
+
+    def gather(self, terms: list[Tensor], what: str) -> Tensor | None:
+        """Return the sum of all last stages' terms on the CPU, or None if they have none."""
+        mine = [torch.stack(terms).sum().cpu()] if terms else []
+        if self._last_stages is not None:
+            for rank in self._world.ranks:
+                if rank != self._rank:
+                    self._world.send(mine, rank, what)
+        parts = []
+        for rank in self._last_ranks:
+            parts += mine if rank == self._rank else self._world.recv(rank, "cpu", what)[0]
+        return torch.stack(parts).sum() if parts else None
+
+
+def promote(loss: Tensor) -> Tensor:
+    """Return a loss in at least single precision."""
+    return loss.to(torch.promote_types(loss.dtype, torch.float32))
+
+
+class SynchronousPolicy:
+    """Accumulates the gradients of all micro-batches, and then steps the optimizer once.
+
+    Attributes:
+        grad_norm: The norm of the last step's gradients before clipping, with ``max_grad_norm``.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        loop: StageLoop,
+        optimizer: Distributed,
+        global_loss: GlobalLoss,
+        replicas: int,
+        max_grad_norm: float | None,
+        scaler: GradScaler | None,
+    ) -> None:
+        self.optimizer = optimizer
+        self.grad_norm: Tensor | None = None
+        self._client, self._loop, self._global_loss = client, loop, global_loss
+        self._replicas, self._max_grad_norm = replicas, max_grad_norm
+        self._scaler = scaler or GradScaler("cpu", enabled=False)
+        self._scaler.scale(torch.zeros((), device=loop.device))  # creates the scale on all stages
+        self._weights: list[float] = []
+        self._terms: list[Tensor] = []
+
+    def step(self, microbatches: list[Microbatch]) -> Tensor:
+        """Train on this pipeline's micro-batches, and return the loss of the global batch."""
+        loop, what = self._loop, "Pipeline.step()"
+        self._weights = self._global_loss.compute_weights([m.count for m in microbatches], what)
+        self._terms = []
+        loop.pending.clear()  # a single process may continue after an exception
+        self.optimizer.zero_grad()
+        with self.optimizer.no_sync():
+            for microbatch in microbatches:
+                loop.drain(self, keep=loop.warmup)
+                loop.forward(microbatch.batch, self)
+            loop.drain(self, keep=1)
+        loop.drain(self)  # the last backward pass pushes each gradient as soon as it is complete
+        loss = self._global_loss.gather(self._terms, what)
+        if loss is None:
+            return torch.tensor(torch.nan, device="cpu")
+        with loop.disable_autocast(), loop.record("update"):
+            self._update()
+        return loss
+
+    def _update(self) -> None:
+        if self._max_grad_norm is not None:
+            self._scaler.unscale_(self.optimizer)
+            parameters = parameters_of(self.optimizer)
+            self.optimizer._synchronize_once()  # also on a stage without parameters
+            self.grad_norm = clip_grad_norm_(self._client, parameters, self._max_grad_norm)
+        self._scaler.step(self.optimizer)
+        self._scaler.update()
+
+    def flush(self) -> None:
+        """Do nothing, since a step leaves no work pending."""
+
+    def weights_for(self, index: int) -> None:
+        """Use the stage's parameters for all micro-batches."""
+
+    def scale_loss(self, index: int, loss: Tensor) -> Tensor:
+        """Weight a micro-batch's loss, given that gradients are averaged over the pipelines."""
+        term = promote(loss) * self._weights[len(self._terms)]
+        self._terms.append(term.detach())
+        return self._scaler.scale(term * self._replicas)
+
+    def after_backward(self, index: int) -> None:
+        """Leave the gradients to accumulate."""
