@@ -76,3 +76,7 @@ def test_the_exchange_uses_nccl_if_each_rank_has_a_gpu() -> None:
 
 def test_sharded_experts_match_one_process() -> None:
     assert played(90, "experts_rank.py", "cuda") == {"experts": 3}
+
+
+def test_pipelines_match_one_process() -> None:
+    assert played(90, "pipeline_rank.py", "cuda") == {"steps": 5}

@@ -24,12 +24,14 @@ def make_points(sizes=(11, 12, 3, 1, 9)):
 class LanguageModel(nn.Module):
     """Has tied weights, and shifts its labels."""
 
-    def __init__(self):
+    def __init__(self, width=8):
         super().__init__()
         torch.manual_seed(0)
-        self.embedding = nn.Embedding(16, 8)
-        self.layers = nn.ModuleList(nn.Sequential(nn.Linear(8, 8), nn.Tanh()) for _ in range(4))
-        self.head = nn.Linear(8, 16)
+        self.embedding = nn.Embedding(16, width)
+        self.layers = nn.ModuleList(
+            nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(4)
+        )
+        self.head = nn.Linear(width, 16)
         self.head.weight = self.embedding.weight
 
     def forward(self, input_ids, attention_mask, labels=None):

@@ -24,6 +24,7 @@ KINDS: Final = (
     "holders",
     "lifecycle",
     "numerics",
+    "pipelines",
     "ported",
     "relayed",
     "residuals",
