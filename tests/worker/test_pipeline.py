@@ -111,12 +111,13 @@ def test_replicas_and_tied_weights_start_equal():
 
 def test_evaluation_and_empty_batches():
     model, (example, batch) = LanguageModel(), make_texts([4, 11])
-    model.layers[3].append(nn.Dropout())
+    model.layers[3].append(nn.Dropout(0.0))
     expected = model.eval()(**batch)
     model.train().head.eval()
 
     def script(client):
         pipe = make_pipe(client, model, example, **UNEQUAL)
+        pipe.model.layers[3][-1].p = 0.5  # after the analysis, since threads share the generator
         assert pipe.step().isnan()
         assert pipe.evaluate() == (None, None)
         own = shard(pipe, batch)
@@ -204,7 +205,7 @@ def test_unsupported_uses_are_refused_by_name():
         with pytest.raises(UsageError, match="Pipeline does not support a model that is split"):
             create(create(model).model)
         with pytest.raises(UsageError, match="join"):
-            join_call.join(client)
+            join_call.join(client, ())
         client.session.elastic = True
         with pytest.raises(UsageError, match="elastic"):
             create(model)

@@ -73,6 +73,7 @@ class Gradients:
         self._compressor = compressor
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
+        self._registered = False
         self._index: dict[str, int] = {}
         self._records: dict[str, tuple[torch.Tensor, Holders | None]] = {}  # with placeholders
         self._checked_changes = count_changes()
@@ -122,8 +123,9 @@ class Gradients:
     def track_parameters(self, groups: list[dict[str, Any]]) -> None:
         """Register parameters that are new in ``groups``; hook those that require a gradient."""
         fresh = [(n, p) for n, p in self._naming.fresh(groups) if p.dtype in SUMMABLE]
-        if fresh:
+        if fresh or (self._client.split and not self._registered):  # a stage may have no parameters
             self._register(fresh)
+            self._registered = True
         reference = weakref.ref(self)
         for index, tracked in enumerate(self._tracked):
             if not tracked.hooks and tracked.parameter.requires_grad:
