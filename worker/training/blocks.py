@@ -56,4 +56,5 @@ def _choose_path(containers: dict[str, Container]) -> str:
     def count_parameters(names: list[str]) -> int:
         return sum(p.numel() for name in names for p in containers[name].parameters())
 
-    return ",".join(max(groups.values(), key=count_parameters))  # the outermost wins a tie
+    largest = max(groups.values(), key=count_parameters)  # the outermost wins a tie
+    return ",".join(largest)

@@ -84,12 +84,13 @@ class FeedForward(nn.Module):
         gated: bool,
         bias: bool,
         stack: tuple[int, ...] = (),
-        **factory: Any,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
 
         def create(*shape: int) -> nn.Parameter:
-            return nn.Parameter(torch.empty(*stack, *shape, **factory))
+            return nn.Parameter(torch.empty(*stack, *shape, device=device, dtype=dtype))
 
         self.activation, self.gated = activation, gated
         width = intermediate_size * (2 if gated else 1)

@@ -45,11 +45,14 @@ class TopKGate(nn.Module):
         top_k: int,
         normalize: bool,
         noise: bool,
-        **factory: Any,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
         self.top_k, self.normalize, self.noise = top_k, normalize, noise
-        self.weight = nn.Parameter(torch.empty(num_experts, hidden_size, **factory))
+        self.weight = nn.Parameter(
+            torch.empty(num_experts, hidden_size, device=device, dtype=dtype)
+        )
         bias = self.weight.new_empty(num_experts, dtype=torch.float32)
         self.register_buffer("e_score_correction_bias", bias)
         self.reset_parameters()

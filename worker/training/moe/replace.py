@@ -80,7 +80,8 @@ def _upcycle(
             hint="select modules that map one tensor to a tensor of the same shape",
         ) from None
     defaults, weights = _read_block(block)
-    like = next((p for p in block.parameters() if p.is_floating_point()), torch.empty(0))
+    default = torch.empty(0, device=torch.get_default_device())
+    like = next((p for p in block.parameters() if p.is_floating_point()), default)
     options = {"normalize": True, "device": like.device, "dtype": like.dtype, **defaults, **options}
     if options["hidden_size"] is None:
         raise UsageError(f"cannot infer the input size of {name!r}", hint="pass hidden_size=")

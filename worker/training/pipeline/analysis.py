@@ -197,7 +197,8 @@ def _compare_last_stage(
     with torch.enable_grad(), isolate_model(chain, device), materialize(chain.list_slots(-1)):
         flow.restore_rng()  # as on another rank, the prefix draws different random numbers
         segment = flow.make_segment(chain, count - 1, count, device, info.tensors)
-        with torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0)):
+        unused = torch.empty(0, device="cpu")
+        with torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: unused):
             result = cast(StageOutput, segment.run(copy_tensors(example, device), receive))
         if not torch.equal(torch.get_rng_state(), flow.final_rng):
             return  # another thread has drawn random numbers, so dropout masks may differ

@@ -10,7 +10,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 
 import torch
 from torch import Tensor
@@ -233,6 +233,6 @@ def _find_loss(output: Any) -> Tensor | None:
     loss: Tensor | None
     loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     if loss is not None:
-        return loss
+        return cast("Tensor | None", loss)
     items = output if isinstance(output, (tuple, list)) else [output]
     return next((item for item in items if isinstance(item, Tensor) and not item.dim()), None)

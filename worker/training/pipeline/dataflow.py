@@ -227,7 +227,7 @@ class _Tracker(TorchDispatchMode):
     """
 
     def __init__(self, chain: Chain) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.position, self.is_in_block = -1, False
         self.origins = WeakIdKeyDictionary()
         self.saved_bytes = dict.fromkeys(range(-1, len(chain.blocks) + 1), 0)

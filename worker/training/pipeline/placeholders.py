@@ -108,7 +108,7 @@ class AbsentTensor(Tensor):
         self.origin = origin
         return self
 
-    def __repr__(self, **_: Any) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
         return f"AbsentTensor({list(self.shape)}, from {self.origin})"
 
     def _refuse_read(self, *args: Any, **kwargs: Any) -> NoReturn:
@@ -117,7 +117,9 @@ class AbsentTensor(Tensor):
     tolist = numpy = data_ptr = _refuse_read
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
         kwargs = kwargs or {}
         first = next(t for t in iter_tensors((args, kwargs)) if isinstance(t, AbsentTensor))
         if func in FACTORIES:

@@ -115,7 +115,7 @@ def probe_weighting(loop: StageLoop, batch: Batch) -> Weighting | None:
         counts = [rule.count_terms(sample) for sample in samples]
         terms = [count * loss for count, loss in zip(counts, parts, strict=True) if count]
         error = sum(terms) - whole * (1 if rule.is_sum else sum(counts))
-        return abs(error) <= observer.tolerance * sum(map(abs, terms)) + 1e-6
+        return bool(abs(error) <= observer.tolerance * sum(map(abs, terms)) + 1e-6)
 
     by_sample, by_label = Weighting(), None
     matches = [next(_match_labels(batch, *call), None) for call in observer.calls]
