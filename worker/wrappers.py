@@ -254,7 +254,9 @@ class Pipeline(_Pipeline):
         max_grad_norm: Clip the gradients to this norm over the whole model.
         scaler: A GradScaler for training in float16.
         compression: Compresses gradients; see ``DistributedOptimizer``.
-        in_flight: If given, run this many minibatches at a time without flushing the pipeline.
+        in_flight: If given, a batch is a wave of this many minibatches, each with its own optimizer
+            step, and the pipeline is not flushed between batches. Gradients are then stale, unlike
+            in a single process. Overrides ``microbatches``.
         slack: With ``in_flight``, the number of waves by which a pipeline may run ahead.
 
     Attributes:

@@ -58,6 +58,8 @@ class Client:
         """Objects to ``close`` before this process leaves the job, or to ``abort`` if it failed."""
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         """The synchronizers of local SGD and asynchronous optimizers, by name in creation order."""
+        self.wave_policies: dict[str, Any] = {}
+        """The update policies of the pipelines that have minibatches in flight, by name."""
         self._entries: dict[str, Entry] = {}
         self._policies: dict[str, Policy] = {}
         self._turns: dict[str, int] = {}
@@ -111,16 +113,22 @@ class Client:
         self.session.close()
 
     def apply_delayed_steps(self) -> None:
-        """Apply all optimizer steps that ``cross_barrier`` has delayed."""
+        """Apply all optimizer steps that ``cross_barrier`` or a pipeline has delayed."""
+        self._flush_pipelines()
         for optimizer in self.optimizers():
             optimizer.settle()
 
     def flush(self) -> None:
         """Complete the pending work of all wrapped optimizers; see ``api.flush``."""
+        self._flush_pipelines()
         for optimizer in self.optimizers():
             optimizer.flush()
         for steps in list(self.outer.values()):
             steps.finish()
+
+    def _flush_pipelines(self) -> None:
+        for policy in list(self.wave_policies.values()):
+            policy.flush()
 
     def suspend_sums(self, parameters: Iterable[torch.Tensor]) -> None:
         """Stop these parameters' optimizers from sending gradients until their next step."""

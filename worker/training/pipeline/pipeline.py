@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from gradsum.errors import MismatchError, NotBuilt, UsageError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.integers import require_int
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
@@ -38,6 +38,8 @@ from gradsum.worker.training.pipeline.planner import PipelinePlan, plan_pipeline
 from gradsum.worker.training.pipeline.schedule import StageLoop
 from gradsum.worker.training.pipeline.stage import Batch, Stage
 from gradsum.worker.training.pipeline.synchronous import GlobalLoss, SynchronousPolicy, promote
+from gradsum.worker.training.pipeline.wave_averaging import require_cast
+from gradsum.worker.training.pipeline.waves import WavePolicy
 from gradsum.worker.training.pipeline.weighting import PROBE_SAMPLES, Weighting, probe_weighting
 from gradsum.worker.training.sharded.guards import guard_state_dicts
 from gradsum.worker.training.sharded.patches import mark_split
@@ -92,8 +94,14 @@ class Pipeline:
             raise TypeError("make_optimizer must be a function, such as lambda p: AdamW(p)")
         if max_grad_norm is not None and not max_grad_norm > 0:
             raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
-        if in_flight is not None or slack:
-            raise NotBuilt("Pipeline does not support in_flight and slack")
+        self._slack = slack = require_int(slack, "slack", 0)
+        if in_flight is not None:
+            microbatches = in_flight = require_int(in_flight, "in_flight", 1)
+        elif slack:
+            raise UsageError("slack requires in_flight", hint="pass in_flight=<number of stages>")
+        self._has_waves = (in_flight or 1) > 1 or slack > 0
+        if self._has_waves:
+            compression = require_cast(client, compression)
         self.model, self.device = model, _choose_device(client, model, device)
         self._microbatches = require_int(microbatches, "microbatches", 1)
         self._make_optimizer, self._loss_fn = make_optimizer, loss_fn
@@ -143,7 +151,8 @@ class Pipeline:
 
         Returns:
             The loss of the global batch as a CPU scalar, on every rank. If no pipeline has samples
-            or unmasked labels, it is NaN and the weights do not change.
+            or unmasked labels, it is NaN and the weights do not change. With waves, it is the loss
+            of those minibatches of this pipeline whose updates were applied during the call.
         """
         with self._run_batch("step", Batch(args, kwargs)) as parts, torch.enable_grad():
             counted = (Microbatch(part, self._weighting.count_terms(part)) for part in parts)
@@ -174,6 +183,11 @@ class Pipeline:
     def grad_norm(self) -> Tensor | None:
         """The gradient norm of the last step before clipping, if ``max_grad_norm`` is set."""
         return self._policy.grad_norm
+
+    @property
+    def staleness(self) -> int:
+        """The most updates of any one pipeline that this stage's forward passes have missed."""
+        return self._policy.staleness.maximum if isinstance(self._policy, WavePolicy) else 0
 
     @contextlib.contextmanager
     def _run_batch(self, call: str, batch: Batch) -> Iterator[list[Batch]]:
@@ -224,7 +238,24 @@ class Pipeline:
         last_ranks = [ranks[-1] for ranks, _ in plan.pipelines]
         self._global_loss = GlobalLoss(exchange, last_ranks, self._weighting.is_sum)
         self.optimizer = self._create_optimizer(stage)
-        self._policy = SynchronousPolicy(
+        self._policy = self._create_policy()
+
+    def _create_policy(self) -> SynchronousPolicy | WavePolicy:
+        client = self._client
+        if self._has_waves:
+            return WavePolicy(
+                client,
+                self._loop,
+                self.model,
+                self.optimizer,
+                in_flight=self._microbatches,
+                slack=self._slack,
+                is_sum=self._weighting.is_sum,
+                max_grad_norm=self._max_grad_norm,
+                scaler=self._scaler,
+                compressor=require_cast(client, self._compression),
+            )
+        return SynchronousPolicy(
             client,
             self._loop,
             wrap(client, self.optimizer, self.model.named_parameters(), self._compression),
