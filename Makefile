@@ -21,7 +21,7 @@ help:
 	@echo "make demo       install, then train a model by 2 workers and 2 summation servers"
 	@echo "make test       install, check types and imports, run the tests, try the built wheel"
 	@echo "make test-long  the tests that take minutes"
-	@echo "make test-finetune  pretrained distilgpt2 and Granite MoE, with keys: downloads 3 GB"
+	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
 	@echo "make test-asan  the C kernels under AddressSanitizer; needs gcc"

@@ -44,3 +44,17 @@ def test_sharded_granite_has_the_losses_of_one_process_in_less_memory(tmp_path):
     assert sharded["losses"] == pytest.approx(whole["losses"], abs=1e-4)
     assert sharded["losses"][-1] < sharded["losses"][0]
     assert sharded["peak_bytes"] <= 0.65 * whole["peak_bytes"]
+
+
+@pytest.mark.long
+@pytest.mark.download
+def test_smollm2_trains_on_four_stages_with_two_fifths_of_the_memory():
+    done = launch(4, str(Path(__file__).with_name("pipeline_finetune_worker.py")), servers=1)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0
+    result = result_of(done)
+    assert result["losses"] == pytest.approx(result["plain"], abs=1e-4)
+    assert result["losses"][-1] < result["losses"][0] and len(result["stages"]) == 4
+    for stage in result["stages"]:
+        assert stage["held"] <= 0.4
+        assert stage["held"] == pytest.approx(stage["estimate"], rel=0.01)

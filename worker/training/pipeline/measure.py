@@ -39,16 +39,18 @@ def time_blocks(info: ModelInfo, device: torch.device) -> dict[int, float]:
             getattr(torch, device.type).synchronize(*with_device)
         return time.perf_counter()
 
-    seconds = {}
-    for position, run in info.runners(device):
+    def time_best(run: Callable[[], None]) -> float:
         times: list[float] = []
         with contextlib.suppress(torch.cuda.OutOfMemoryError):
             while len(times) < 5 and sum(times[1:]) < _REPEAT_SECONDS:
                 start = now()
                 run()
                 times.append(now() - start)
-        seconds[position] = min(times, default=math.inf)
-    return seconds
+        return min(times, default=math.inf)
+
+    runners: Any = info.runners(device)
+    with contextlib.closing(runners):  # restores the model, also after an error
+        return {position: time_best(run) for position, run in runners}
 
 
 def time_transfer(group: Group, peer: int, device: torch.device, nbytes: int) -> float:

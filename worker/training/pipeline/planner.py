@@ -53,8 +53,8 @@ def plan_pipelines(
     tensors = [(n, p.shape, p.dtype, p.requires_grad) for n, p in model.named_parameters()]
     _require_equal(
         group,
-        model=f"{info.num_blocks} blocks in {info.path}, parameter names, shapes, dtypes and "
-        f"requires_grad with checksum {zlib.crc32(repr(tensors).encode()):08x}",
+        model=f"{info.num_blocks} blocks (checksum of names, shapes, dtypes and "
+        f"requires_grad: {zlib.crc32(repr((info.path, tensors)).encode()):08x})",
         stages=stages,
         cut=cut,
         grouping=grouping,
@@ -106,7 +106,12 @@ def _gather(group: Group, call: Callable[[], Any]) -> list[Any]:
 
 
 def _require_equal(group: Group, **arguments: Any) -> None:
-    found = _gather(group, lambda: {name: repr(value) for name, value in arguments.items()})
+    found = _gather(
+        group,
+        lambda: {
+            name: value if name == "model" else repr(value) for name, value in arguments.items()
+        },
+    )
     for name in arguments:
         by_rank = {rank: each[name] for rank, each in enumerate(found)}
         if len(set(by_rank.values())) > 1:
