@@ -90,7 +90,9 @@ def _run_on_all_ranks(client: Client | None, what: str, call: Callable[[], Any])
         kind = next((i for i, each in enumerate(_ERRORS) if isinstance(error, each)), -1)
         client.session.gather(what, (kind, str(error)[:2000]))
         raise
-    results = client.session.gather(what, (None, result))
+    # The exchange adds a lost rank's pipeline stage to the error.
+    with client.exchange.report_errors() if client.exchange else contextlib.nullcontext():
+        results = client.session.gather(what, (None, result))
     for rank, (kind, message) in sorted(results.items()):
         if kind is not None:
             raise _ERRORS[kind](f"{what} failed on rank {rank}: {message}")
