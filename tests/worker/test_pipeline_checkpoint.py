@@ -4,14 +4,16 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 from torch.testing import assert_close
 
+from gradsum.worker.training.elastic.state import State
 from gradsum.worker.training.pipeline.pipeline import Pipeline
 from gradsum.worker.training.sharded.checkpoint import load_checkpoint, save_checkpoint
 from gradsum.worker.training.sharded.state_dict import gather_state_dict
 from tests.worker.sharded_experts import run_ranks
 
-pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:The epoch param")
 CLOSE = {"atol": 1e-9, "rtol": 0}
 
 
@@ -37,8 +39,8 @@ class Model(nn.Module):
 
 
 def make_optimizer(parameters):
-    groups = [{"params": [p for p in parameters if p.ndim == n], "lr": 0.05 * n} for n in (1, 2)]
-    return torch.optim.AdamW(groups)
+    """Return an optimizer whose groups and learning rates differ between stages."""
+    return torch.optim.AdamW([{"params": [p], "lr": 0.2 / p.numel()} for p in parameters])
 
 
 def make_batch(step, replica=0, replicas=1):
@@ -47,7 +49,8 @@ def make_batch(step, replica=0, replicas=1):
 
 
 def list_parts(model, optimizer):
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
+    phases = [StepLR(optimizer, 1, 0.9), LambdaLR(optimizer, lambda step: 1 / (step + 1))]
+    scheduler = SequentialLR(optimizer, phases, [3])
     return {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 
 
@@ -74,9 +77,9 @@ def make_pipeline(client, model, **options):
     return pipe, list_parts(pipe.model, pipe.optimizer)
 
 
-def train(pipe, parts, steps):
+def train(pipe, parts, steps, shard=True):
     for step in steps:
-        pipe.step(*make_batch(step, pipe.replica, pipe.replicas))
+        pipe.step(*make_batch(step, pipe.replica, pipe.replicas) if shard else make_batch(step))
         parts["scheduler"].step()
 
 
@@ -100,6 +103,7 @@ def test_training_continues_under_other_cuts_and_as_the_plain_model(tmp_path):
             assert_close(plain[name].state_dict(), expected[name].state_dict(), **CLOSE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"in_flight": 2}], ids=["flush", "waves"])
 def test_a_rollback_and_a_resume_repeat_the_run(tmp_path, options):
     def work(client):
@@ -118,3 +122,21 @@ def test_a_rollback_and_a_resume_repeat_the_run(tmp_path, options):
 
     for expected, *others in run_ranks(3, work):
         assert_close(others, [expected] * 2, **CLOSE)
+
+
+@pytest.mark.long
+def test_waves_and_a_scheduler_inside_a_state_load_under_another_cut(tmp_path):
+    """The pipelines get equal data, since only one's optimizer state loads under another cut."""
+
+    def work(client):
+        found = []
+        for seed, cut in enumerate(([[1], []], [[], [3]])):
+            pipe, parts = make_pipeline(client, Model(seed), cut=cut, in_flight=2)
+            saved = {"model": pipe.model, "optimizer": pipe.optimizer, "run": State(client, parts)}
+            train(pipe, parts, range(0 if seed else 2), shard=False)
+            (load_checkpoint if seed else save_checkpoint)(client, tmp_path, saved)
+            train(pipe, parts, range(2, 5), shard=False)
+            found.append(gather_state_dict(client, pipe.model, False))
+        return found
+
+    assert_close(*run_ranks(3, work)[0], atol=1e-6, rtol=0)

@@ -18,16 +18,17 @@ import numpy as np
 import torch
 from torch.nn import Module, Parameter
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.tensors.parameter_names import plain_name
-from gradsum.worker.tensors.saved_state import KEY, SHARED, rank_key
+from gradsum.worker.tensors.saved_state import KEY, SHARED, rank_key, unpack_entry
 from gradsum.worker.training.elastic.checkpoint import Stateful, get_rng_state, set_rng_state
 from gradsum.worker.training.elastic.state import State
 from gradsum.worker.training.sharded import storage
-from gradsum.worker.training.sharded.optimizer_state import NamedOptimizer
+from gradsum.worker.training.sharded.optimizer_state import NamedOptimizer, adapt_scheduler_state
 from gradsum.worker.training.sharded.state_dict import Entry, list_entries, unwrap_model
 from gradsum.worker.training.sharded.storage import Item, Key, Reader, is_dense
 
@@ -255,11 +256,20 @@ class _Checkpointer:
             model.load_state_dict(state)
         for load_optimizer in self._optimizer_loads:
             load_optimizer()
+
+        def adapt(part: Any, saved: Any) -> Any:
+            moved = isinstance(part, LRScheduler) and part.optimizer in self._resharded
+            return adapt_scheduler_state(part, saved) if moved and not exact else saved
+
         for name, extra in self._extras.items():
             if isinstance(extra, State):
-                extra.load_state_dict(reader.read((name, source)), exclude=self._resharded)
+                saved = reader.read((name, source))
+                for side in filter(None, unpack_entry(saved.get(KEY, {}), self.rank)):
+                    values = side["values"].items()
+                    side["values"] = {k: adapt(getattr(extra, k, None), v) for k, v in values}
+                extra.load_state_dict(saved, exclude=self._resharded)
             elif isinstance(extra, Stateful):
-                extra.load_state_dict(reader.read((name, source)))
+                extra.load_state_dict(adapt(extra, reader.read((name, source))))
             else:
                 self.values[name] = extra
         self.values |= {name: reader.read((name, source)) for name in self._header["plain"]}

@@ -6,6 +6,7 @@ State of the parameter's shape is stored like the parameter, by rows.
 
 from __future__ import annotations
 
+import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -160,6 +161,27 @@ class NamedOptimizer:
                     hint=f"use the same number of ranks, or {hint}",
                 )
         return first
+
+
+def adapt_scheduler_state(scheduler: Any, state: dict[str, Any]) -> dict[str, Any]:
+    """Fit another rank's scheduler state to the parameter groups of this rank's loaded optimizer.
+
+    The groups of pipeline stages may differ, for example with layer-wise learning rates.
+    """
+    groups, own, state = scheduler.optimizer.param_groups, scheduler.state_dict(), dict(state)
+    rates = {
+        key: [group[option] for group in groups]
+        for key, option in (("base_lrs", "initial_lr"), ("_last_lr", "lr"))
+        if key in state and all(option in group for group in groups)
+    }
+    if not all(_is_equal(state[key], rates[key]) for key in rates):
+        per_group = {"lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums"}
+        state |= copy.deepcopy(rates) | {key: own[key] for key in per_group & own.keys()}
+    if "_schedulers" in state:
+        state["_schedulers"] = list(
+            map(adapt_scheduler_state, scheduler._schedulers, state["_schedulers"])
+        )
+    return state
 
 
 def _get_options(group: dict[str, Any]) -> dict[str, Any]:
