@@ -108,7 +108,7 @@ class AbsentTensor(Tensor):
         self.origin = origin
         return self
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return f"AbsentTensor({list(self.shape)}, from {self.origin})"
 
     def _refuse_read(self, *args: Any, **kwargs: Any) -> NoReturn:
