@@ -27,6 +27,7 @@ from torch.distributed.fsdp import FSDPModule
 
 import gradsum
 import gradsum.moe
+from benchmarks.peers import import_deepspeed, read_cpu_time
 
 transformers = importlib.import_module("transformers")
 
@@ -95,14 +96,6 @@ class Expert(nn.Module):
     def forward(self, hidden: Tensor) -> Any:
         gate, up = self.gate_up(hidden).chunk(2, dim=-1)
         return self.down(nn.functional.silu(gate) * up)
-
-
-def import_deepspeed() -> Any:
-    """Import DeepSpeed for CPUs, without the parts that need a compiler."""
-    os.environ.update(DS_ACCELERATOR="cpu", TORCHDYNAMO_DISABLE="1")
-    deepspeed = importlib.import_module("deepspeed")
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    return deepspeed
 
 
 def build_deepspeed_moe(directory: str, drop_tokens: bool) -> Step:
@@ -177,11 +170,6 @@ def build_systems(shape: Shape) -> dict[str, Step]:
             )
         dist.barrier()
     return systems
-
-
-def read_cpu_time(pids: list[int]) -> float:
-    """Return the total CPU seconds of these processes, from their Linux CPU-time clocks."""
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def compare(shape: Shape, steps: int, sequences: int) -> None:
