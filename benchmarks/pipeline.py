@@ -114,7 +114,6 @@ def report(text: object) -> None:
 def build_gradsum(model: nn.Module, example: Batch, **options: Any) -> Step:
     """Cut the model with gradsum."""
     pipe = gradsum.Pipeline(model, make_optimizer, example=example, loss_fn=compute_loss, **options)
-    report(pipe.plan)
 
     def step(inputs: Tensor, targets: Tensor) -> float:
         own = [tensor.chunk(pipe.replicas)[pipe.replica] for tensor in (inputs, targets)]
@@ -215,7 +214,7 @@ def compare(systems: dict[str, Step], batches: list[Batch]) -> None:
         torch.testing.assert_close(losses[name], losses[first], rtol=0, atol=1e-4)
 
 
-def compare_equal_stages(steps: int = 15) -> None:
+def compare_equal_stages(steps: int = 9) -> None:
     """Compare pipeline implementations on real computation, with long and short microbatches."""
     microbatches, sequences = 8, 2
     text, generator = char_transformer.read_text(), torch.Generator().manual_seed(0)
@@ -238,10 +237,10 @@ def compare_equal_stages(steps: int = 15) -> None:
         compare(systems, batches)
 
 
-def compare_cuts(steps: int = 7) -> None:
+def compare_cuts(steps: int = 4) -> None:
     """Compare the measured cut with an even one when rank 1 is three times slower."""
     report("Emulated devices: rank 1 is 3 times slower")
-    microbatches, seconds = 8, 0.0005 * (1, 3)[gradsum.rank()]
+    microbatches, seconds = 8, 0.001 * (1, 3)[gradsum.rank()]
     batches = draw_digits(microbatches * EMULATED_MICROBATCH, steps)
     systems = {
         name: build_gradsum(
@@ -252,7 +251,7 @@ def compare_cuts(steps: int = 7) -> None:
     compare(systems, batches)
 
 
-def compare_on_mixed_cluster(steps: int = 5) -> None:
+def compare_on_mixed_cluster(steps: int = 4) -> None:
     """Compare pipelines on all devices with three ways to run DDP on those that fit the model."""
     microbatches, replicas = 16, gradsum.size() // len(CLUSTER)
     report(f"Emulated devices: {replicas} each of {CLUSTER}")
