@@ -199,3 +199,29 @@ def test_elastic_goes_on_without_a_worker_that_is_started_again() -> None:
 def test_smallest_changes_five_places_of_a_plain_script() -> None:
     text = (ROOT / "examples/smallest.py").read_text()
     assert [f"# {n}:" in text for n in range(1, 7)] == [True] * 5 + [False]
+
+
+@pytest.mark.long
+def test_pipeline_resumes_with_another_cut_and_exports_the_model(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    base, output = tmp_path / "base", tmp_path / "output"
+    transformers.set_seed(0)
+    config = transformers.LlamaConfig(
+        vocab_size=384, hidden_size=64, intermediate_size=64, num_hidden_layers=3
+    )
+    transformers.LlamaForCausalLM(config).save_pretrained(base)
+    transformers.ByT5Tokenizer().save_pretrained(base)
+
+    def train(ranks: int, *options: str) -> list[float]:
+        script = str(ROOT / "examples/pipeline.py")
+        done = launch(ranks, script, f"--model={base}", "--bf16", *options, servers=1)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return [float(loss) for loss in re.findall(r"validation +loss (\S+)", done.stdout)]
+
+    checkpoint = f"--checkpoint={tmp_path / 'checkpoint'}"
+    initial, saved = train(2, "--steps=2", checkpoint)
+    resumed, final = train(1, "--steps=4", checkpoint, f"--output={output}")
+    assert resumed == pytest.approx(saved, abs=2e-4)
+    assert final < saved < initial
+    _, info = transformers.LlamaForCausalLM.from_pretrained(output, output_loading_info=True)
+    assert not any(info.values())
