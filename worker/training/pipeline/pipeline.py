@@ -236,7 +236,7 @@ class Pipeline:
         initialize()
 
         last_ranks = [ranks[-1] for ranks, _ in plan.pipelines]
-        self._global_loss = GlobalLoss(exchange, last_ranks, self._weighting.is_sum)
+        self._global_loss = GlobalLoss(exchange, last_ranks, self._weighting)
         self.optimizer = self._create_optimizer(stage)
         self._policy = self._create_policy()
 

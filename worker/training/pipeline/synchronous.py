@@ -12,7 +12,9 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange import Exchange
 from gradsum.worker.training.optimizer.distributed import Distributed
 from gradsum.worker.training.pipeline.microbatches import Microbatch
+from gradsum.worker.training.pipeline.normalization import Term, check_weights, find_terms
 from gradsum.worker.training.pipeline.schedule import StageLoop
+from gradsum.worker.training.pipeline.weighting import Weighting
 from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
 from gradsum.worker.training.steps.tracker import parameters_of
 
@@ -20,10 +22,12 @@ from gradsum.worker.training.steps.tracker import parameters_of
 class GlobalLoss:
     """Combines the losses of all pipelines, which their last stages compute."""
 
-    def __init__(self, exchange: Exchange, last_ranks: Sequence[int], is_sum: bool) -> None:
+    def __init__(self, exchange: Exchange, last_ranks: Sequence[int], weighting: Weighting) -> None:
         self._world = exchange.group(name="pipeline loss")
         self._rank = self._world.ranks[self._world.index]
-        self._last_ranks, self._is_sum = last_ranks, is_sum
+        self._last_ranks, self._is_sum = last_ranks, weighting.is_sum
+        self._is_inferred = weighting.count_fn is None
+        self._observed: list[tuple[float, list[Term]]] = []
         self._last_stages = None
         if self._rank in last_ranks:
             self._last_stages = exchange.group(last_ranks, "last stages")
@@ -33,21 +37,31 @@ class GlobalLoss:
 
         The last stages are idle at the start of a batch, so this delays no computation.
         """
+        self._observed.clear()
         if self._last_stages is None:
             return []
         total = sum(self._last_stages.all_gather_object(sum(counts), what))
         return counts if self._is_sum or not total else [count / total for count in counts]
 
+    def record_loss(self, loss: Tensor, weight: float) -> None:
+        """Record a micro-batch's denominators, against which ``gather`` checks its weight."""
+        if self._is_inferred:
+            self._observed.append((weight, list(find_terms(loss))))
+
     def gather(self, terms: list[Tensor], what: str) -> Tensor | None:
         """Return the sum of all last stages' terms on the CPU, or None if they have none."""
         mine = [torch.stack(terms).sum().cpu()] if terms else []
+        observed = [(w, [each.evaluate() for each in found]) for w, found in self._observed]
         if self._last_stages is not None:
             for rank in self._world.ranks:
                 if rank != self._rank:
-                    self._world.send(mine, rank, what)
-        parts = []
-        for rank in self._last_ranks:
-            parts += mine if rank == self._rank else self._world.recv(rank, "cpu", what)[0]
+                    self._world.send(mine, rank, what, observed)
+        reports = [
+            (mine, observed) if rank == self._rank else self._world.recv(rank, "cpu", what)
+            for rank in self._last_ranks
+        ]
+        check_weights([each for _, each in reports])
+        parts = [loss for losses, _ in reports for loss in losses]
         return torch.stack(parts).sum() if parts else None
 
 
@@ -119,7 +133,9 @@ class SynchronousPolicy:
 
     def scale_loss(self, index: int, loss: Tensor) -> Tensor:
         """Weight a micro-batch's loss, given that gradients are averaged over the pipelines."""
-        term = promote(loss) * self._weights[len(self._terms)]
+        weight = self._weights[len(self._terms)]
+        self._global_loss.record_loss(loss, weight)
+        term = promote(loss) * weight
         self._terms.append(term.detach())
         return self._scaler.scale(term * self._replicas)
 
