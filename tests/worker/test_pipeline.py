@@ -45,6 +45,13 @@ def run_mlp(size, script, cluster=None, **options):
     return cluster.run(lambda client: script(make_pipe(client, model, batch, **options), *batch))
 
 
+@pytest.mark.parametrize("convert", [torch.Tensor.tolist, torch.Tensor.numpy])
+def test_values_per_sample_must_be_tensors(convert):
+    example = {"input": torch.ones(3, 4), "lengths": convert(torch.arange(3))}
+    with pytest.raises(UsageError, match=r"\['lengths'\] has one entry per sample"):
+        NaiveCluster(1).run(lambda client: make_pipe(client, make_mlp(), example))
+
+
 def test_pipelines_with_different_cuts_sum_each_tensor_once_per_step():
     options = {"stages": 2, "cut": [[2], [4]], "loss_fn": F.cross_entropy}
     cluster = compare(4, make_mlp(), make_points([11, 12, 3]), **options)

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from gradsum.errors import GradsumError
 from gradsum.worker.training.pipeline.pipeline import Pipeline
 from gradsum.worker.training.sharded.state_dict import gather_state_dict
 from tests.worker.naive import NaiveCluster
@@ -84,6 +85,9 @@ def test_question_answering():
         start = torch.randint(3, batch.pop("labels").shape[:1])
         batch.update(start_positions=start, end_positions=start + 1)
     compare(build("distilbert", "QuestionAnswering"), batches)
+    batches[1]["start_positions"][-1] = batches[1]["end_positions"][-1] = 99  # a truncated answer
+    with pytest.raises(GradsumError, match="pass count_fn"):
+        compare(build("distilbert", "QuestionAnswering"), batches)
 
 
 def test_class_weights_and_label_smoothing():

@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -61,6 +62,20 @@ def count_samples(batch: Batch) -> int:
             "give a tensor that applies to all samples a leading dimension of 1",
         )
     return distinct.pop() if distinct else min(len(sizes), 1)
+
+
+def check_splittable(value: Any, size: int, path: str) -> None:
+    """Refuse lists and arrays with an entry per sample, which every micro-batch would get whole."""
+    is_plain = isinstance(value, list) and not list_tensors(value)
+    shape = value.shape if isinstance(value, np.ndarray) else (len(value),) if is_plain else ()
+    if size > 1 and shape[:1] == (size,):
+        raise UsageError(
+            f"{path} has one entry per sample, but only tensors are split into micro-batches",
+            hint="pass a tensor, or a tuple if the value applies to all samples",
+        )
+    if isinstance(value, Mapping | list | tuple) and not is_plain:
+        for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
+            check_splittable(each, size, f"{path}[{key!r}]")
 
 
 def select_samples(batch: Batch, rows: slice | list[int], size: int) -> Batch:

@@ -26,6 +26,7 @@ from gradsum.worker.training.optimizer.distributed import wrap
 from gradsum.worker.training.pipeline.analysis import analyze
 from gradsum.worker.training.pipeline.microbatches import (
     Microbatch,
+    check_splittable,
     count_samples,
     describe_batch,
     join_outputs,
@@ -350,6 +351,7 @@ def _parse_example(example: Any) -> Batch:
         batch = Batch(tuple(example) if isinstance(example, list | tuple) else (example,), {})
     if not count_samples(batch):
         raise UsageError("the example is empty", hint="pass the arguments of a typical step()")
+    check_splittable(example, count_samples(batch), "example")
     return batch
 
 
