@@ -102,7 +102,7 @@ def main() -> None:
     """Print throughput and loss with a flush and with waves."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=["throughput", "loss"])
-    parser.add_argument("--batches", type=int, default=100)
+    parser.add_argument("--batches", type=int, default=80)
     parser.add_argument("--lr", type=float, default=3e-3)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()

@@ -352,3 +352,17 @@ def test_ranks_must_agree_on_slack():
     model = make_model()
     with pytest.raises(MismatchError, match="slack: 0 on rank 0"):
         NaiveCluster(2).run(lambda c: make_pipeline(c, model, in_flight=2, slack=c.session.rank))
+
+
+def test_a_flush_on_one_rank_is_an_error():
+    model, ((batch,),) = make_model(), make_data([8])
+
+    def work(client):
+        pipe = make_pipeline(client, model, cut=[2], in_flight=2)
+        for _ in range(2):
+            pipe.step(*batch)
+            if client.session.rank == 0:
+                pipe.flush()
+
+    with pytest.raises(MismatchError, match=r"deadlock.*Pipeline\.flush"):
+        NaiveCluster(2).run(work)
