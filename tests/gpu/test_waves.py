@@ -6,7 +6,10 @@ import torch
 from tests.worker.naive import NaiveCluster
 from tests.worker.test_pipeline_waves import assert_close, make_data, make_model, simulate, train
 
-NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+NEEDS_GPU = [
+    pytest.mark.gpu,
+    pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device"),
+]
 
 
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=NEEDS_GPU)])
