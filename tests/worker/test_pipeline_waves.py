@@ -366,3 +366,16 @@ def test_a_flush_on_one_rank_is_an_error():
 
     with pytest.raises(MismatchError, match=r"deadlock.*Pipeline\.flush"):
         NaiveCluster(2).run(work)
+
+
+def test_a_mask_that_the_example_hides_is_refused():
+    def masked(out, target):
+        return (out.square().sum(1) * (target < 7)).sum() / (target < 7).sum()
+
+    model = make_model()
+    with pytest.raises(UsageError, match="divided by 2, 1"):
+        NaiveCluster(1).run(
+            lambda client: make_pipeline(client, model, loss_fn=masked, in_flight=2).step(
+                torch.arange(4), torch.tensor([0, 1, 2, 7])
+            )
+        )

@@ -251,7 +251,7 @@ class Pipeline:
                 self.optimizer,
                 in_flight=self._microbatches,
                 slack=self._slack,
-                is_sum=self._weighting.is_sum,
+                weighting=self._weighting,
                 max_grad_norm=self._max_grad_norm,
                 scaler=self._scaler,
                 compressor=require_cast(client, self._compression),

@@ -34,10 +34,12 @@ from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.training.local_sgd.replicas import widen
 from gradsum.worker.training.local_sgd.schedule import StalenessHistogram
 from gradsum.worker.training.pipeline.microbatches import Microbatch
+from gradsum.worker.training.pipeline.normalization import Term, check_weights, find_terms
 from gradsum.worker.training.pipeline.schedule import StageLoop
 from gradsum.worker.training.pipeline.synchronous import promote
 from gradsum.worker.training.pipeline.wave_averaging import DeltaBucket, make_buckets
 from gradsum.worker.training.pipeline.wave_state import WaveState
+from gradsum.worker.training.pipeline.weighting import Weighting
 from gradsum.worker.training.steps.tracker import parameters_of
 
 _SCHEDULED: Final = ("lr", "momentum", "betas", "weight_decay")
@@ -81,7 +83,7 @@ class WavePolicy:
         *,
         in_flight: int,
         slack: int,
-        is_sum: bool,
+        weighting: Weighting,
         max_grad_norm: float | None,
         scaler: GradScaler | None,
         compressor: Compressor,
@@ -90,7 +92,7 @@ class WavePolicy:
         self.grad_norm: Tensor | None = None
         self.staleness = StalenessHistogram()
         self._client, self._loop, self._modules = client, loop, list(model.modules())
-        self._in_flight, self._slack, self._is_sum = in_flight, slack, is_sum
+        self._in_flight, self._slack, self._weighting = in_flight, slack, weighting
         self._max_grad_norm, self._compressor = max_grad_norm, compressor
         self._scaler = scaler or GradScaler("cpu", enabled=False)
         self._needs_norm = max_grad_norm is not None or self._scaler.is_enabled()
@@ -118,12 +120,14 @@ class WavePolicy:
         options = copy.deepcopy(_get_options(self.optimizer))
         self._modes = [module.training for module in self._modules]
         self._losses: list[tuple[Tensor, float]] = []
+        self._terms: list[tuple[float, list[Term]]] = []
         vars(self.optimizer)["_opt_called"] = True  # schedulers warn if no update was due yet
         try:
             for position in range(self._in_flight):
                 if position < len(microbatches):  # a short batch leaves ticks unused
                     self._forward(microbatches[position], options)
                 self._advance()
+            check_weights([[(n, [each.evaluate() for each in terms]) for n, terms in self._terms]])
         except BaseException:
             self._reset()
             raise
@@ -131,7 +135,7 @@ class WavePolicy:
         if not self._losses:
             return torch.tensor(torch.nan, device="cpu")
         total = torch.stack([loss * count for loss, count in self._losses]).sum().cpu()
-        return total if self._is_sum else total / sum(count for _, count in self._losses)
+        return total if self._weighting.is_sum else total / sum(count for _, count in self._losses)
 
     def flush(self) -> None:
         """Apply all pending updates and averages, so that all pipelines have equal weights."""
@@ -223,6 +227,8 @@ class WavePolicy:
         """Record a minibatch's loss, and multiply it by the loss scale."""
         minibatch, loss = self._minibatches[index], promote(loss)
         minibatch.report["loss"] = loss.detach()
+        if self._weighting.count_fn is None:
+            self._terms.append((minibatch.count, list(find_terms(loss))))
         return loss * minibatch.scale
 
     def after_backward(self, index: int) -> None:
