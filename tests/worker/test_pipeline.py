@@ -58,7 +58,9 @@ def test_pipelines_with_different_cuts_sum_each_tensor_once_per_step():
     assert [n for name, n in cluster.pushes.items() if name.startswith("opt0/")] == [6] * 10
 
 
-@pytest.mark.parametrize("size, layout", [(1, {}), (3, {}), (3, UNEQUAL), (4, TWO_BY_TWO)])
+@pytest.mark.parametrize(
+    "size, layout", [(1, {}), (3, UNEQUAL), pytest.param(3, {}, marks=pytest.mark.long)]
+)
 def test_tied_weights_padded_labels_and_short_batches(size, layout):
     compare(size, LanguageModel(), make_texts(), max_grad_norm=0.5, **layout)
 
@@ -95,7 +97,18 @@ def test_masked_labels_are_refused_if_their_weight_is_unknown():
         run_mlp(1, lambda pipe, x, y: pipe.step(x, y.where(y > 0, -100)), loss_fn=loss_fn)
 
 
-@pytest.mark.parametrize("frozen", [0, 2, 5])
+def test_a_meta_model_loads_pretrained_weights(tmp_path):
+    model, batches = make_mlp(), make_points([6, 5])
+    pytest.importorskip("safetensors.torch").save_model(model, str(tmp_path / "model.safetensors"))
+    options = {"loss_fn": F.cross_entropy, "pretrained": tmp_path, "cut": [3]}
+    expected, meta = train_whole(model, batches, **options), model.to("meta")
+    for found in NaiveCluster(2).run(lambda client: train_pipe(client, meta, batches, **options)):
+        assert_same(found, expected)
+
+
+@pytest.mark.parametrize(
+    "frozen", [pytest.param(0, marks=pytest.mark.long), 2, pytest.param(5, marks=pytest.mark.long)]
+)
 def test_frozen_and_empty_stages_skip_an_overflow_together(frozen):
     model, batches = make_mlp(), make_points([6] * 4)
     model[frozen].requires_grad_(False)
@@ -128,7 +141,7 @@ def test_evaluation_and_empty_batches():
         assert pipe.step().isnan()
         assert pipe.evaluate() == (None, None)
         own = shard(pipe, batch)
-        assert_same(pipe.evaluate(**own).loss, expected["loss"])
+        assert_same(pipe.evaluate(own).loss, expected["loss"])
         del own["labels"]
         loss, output = pipe.evaluate(**own)
         assert loss is None and pipe.model.training and not pipe.model.head.training

@@ -50,10 +50,14 @@ class GradientScale:
 
     def register_hook(self) -> None:
         """Hook the parameter last, since the hooks of its optimizers may call ``apply``."""
-        if self._hook is not None:
-            self._hook.remove()
+        self.remove_hook()
         parameter: Any = self._parameter
         self._hook = parameter.register_hook(partial(_scale_addend, weakref.ref(self)))
+
+    def remove_hook(self) -> None:
+        """Stop scaling what autograd adds to a scaled gradient."""
+        if self._hook is not None:
+            self._hook.remove()
 
     def apply(self, grad: torch.Tensor, name: str) -> None:
         """Scale ``grad``, the parameter's gradient, in place unless it is scaled already."""

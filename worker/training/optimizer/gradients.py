@@ -74,6 +74,7 @@ class Gradients:
         self._window = Window(passes)
         self._tracked: list[Tracked] = []
         self._registered = False
+        self._unhooked: set[int] = set()
         self._index: dict[str, int] = {}
         self._records: dict[str, tuple[torch.Tensor, Holders | None]] = {}  # with placeholders
         self._checked_changes = count_changes()
@@ -128,11 +129,27 @@ class Gradients:
             self._registered = True
         reference = weakref.ref(self)
         for index, tracked in enumerate(self._tracked):
-            if not tracked.hooks and tracked.parameter.requires_grad:
+            if (
+                not tracked.hooks
+                and tracked.parameter.requires_grad
+                and index not in self._unhooked
+            ):
                 tracked.hook(
                     partial(_pre_accumulate_hook, reference, index),
                     partial(_post_accumulate_hook, reference, index),
                 )
+
+    def unhook_local(self) -> None:
+        """Save the time of the autograd hooks of parameters that no other rank holds.
+
+        Their gradients then count as assigned manually. The caller must run all backward passes of
+        a step between ``zero_grad()`` and the first synchronization.
+        """
+        for index, tracked in enumerate(self._tracked):
+            if tracked.key == UNREGISTERED and tracked.scale is not None:
+                self._unhooked.add(index)
+                tracked.unhook()
+                tracked.scale.remove_hook()
 
     def _register(self, fresh: list[tuple[str, torch.Tensor]]) -> None:
         """Register new parameters. Ranks may differ only in those that have a Holders record."""

@@ -111,6 +111,7 @@ class Pipeline:
         first_names: dict[int, str] = {}  # tied tensors go by the first of their names
         self._names = {n: first_names.setdefault(id(t), n) for n, t in _named_tensors(model)}
         batch = _parse_example(example)
+        self._takes_keywords = not batch.args
 
         mark_split(client)
         self._exchange = open_exchange(client)
@@ -193,6 +194,8 @@ class Pipeline:
     @contextlib.contextmanager
     def _run_batch(self, call: str, batch: Batch) -> Iterator[list[Batch]]:
         """Yield the micro-batches of a call, and report its errors to all ranks."""
+        if self._takes_keywords and len(batch.args) == 1 and isinstance(batch.args[0], Mapping):
+            batch = Batch((), {**batch.args[0], **batch.kwargs})  # passed like the example
         self._exchange.labels.update(self._labels)  # a job may have several models
         with self._exchange.report_errors():
             if self.stages > 1:

@@ -88,6 +88,7 @@ class SynchronousPolicy:
         scaler: GradScaler | None,
     ) -> None:
         self.optimizer = optimizer
+        optimizer._gradients.unhook_local()
         self.grad_norm: Tensor | None = None
         self._client, self._loop, self._global_loss = client, loop, global_loss
         self._replicas, self._max_grad_norm = replicas, max_grad_norm
@@ -124,6 +125,7 @@ class SynchronousPolicy:
             self.grad_norm = clip_grad_norm_(self._client, parameters, self._max_grad_norm)
         self._scaler.step(self.optimizer)
         self._scaler.update()
+        self.optimizer.zero_grad()
 
     def flush(self) -> None:
         """Do nothing, since a step leaves no work pending."""
