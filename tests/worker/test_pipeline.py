@@ -152,6 +152,14 @@ def test_evaluation_and_empty_batches():
     assert_same(torch.cat([first["logits"], second["logits"]]), expected["logits"])
 
 
+def test_evaluation_without_targets():
+    def script(pipe, x, y):
+        assert_same(tuple(pipe.evaluate(x)), (None, make_mlp()(x)))
+        assert pipe.evaluate(x, None).loss is None
+
+    run_mlp(1, script)
+
+
 def test_gradients_are_pushed_during_the_last_backward_pass():
     cluster = NaiveCluster(2)
 

@@ -39,8 +39,15 @@ class Batch(NamedTuple):
 
     def to(self, device: torch.device) -> Batch:
         """Return the batch with its tensors on ``device``."""
-        values = tuple(self.args), dict(self.kwargs)
-        return Batch(*tree_map_only(Tensor, lambda tensor: tensor.to(device), values))
+
+        def move(value: Any) -> Any:  # pytrees are slow, and most arguments are tensors
+            return (
+                value.to(device)
+                if isinstance(value, Tensor)
+                else tree_map_only(Tensor, move, value)
+            )
+
+        return Batch(tuple(map(move, self.args)), {k: move(v) for k, v in self.kwargs.items()})
 
 
 class StageOutput(NamedTuple):
@@ -153,7 +160,7 @@ class Chain:
         arguments = [
             (key, bool(leaf) if isinstance(leaf, (int, float)) else type(leaf))
             for key, value in (*enumerate(batch.args), *batch.kwargs.items())
-            for leaf in tree_flatten(value)[0]
+            for leaf in ((value,) if isinstance(value, Tensor) else tree_flatten(value)[0])
         ]
         flags = [
             (index, key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
 import os
@@ -111,6 +112,8 @@ class Pipeline:
         first_names: dict[int, str] = {}  # tied tensors go by the first of their names
         self._names = {n: first_names.setdefault(id(t), n) for n, t in _named_tensors(model)}
         batch = _parse_example(example)
+        if loss_fn is not None and len(batch.args) > 1:
+            self._loss_fn = functools.partial(_compute_loss, loss_fn)
         self._takes_keywords = not batch.args
 
         mark_split(client)
@@ -356,6 +359,10 @@ def _parse_example(example: Any) -> Batch:
         raise UsageError("the example is empty", hint="pass the arguments of a typical step()")
     check_splittable(example, count_samples(batch), "example")
     return batch
+
+
+def _compute_loss(loss_fn: Callable[..., Tensor], output: Any, targets: Any = None) -> Any:
+    return None if targets is None else loss_fn(output, targets)
 
 
 def _named_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:

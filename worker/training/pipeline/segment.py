@@ -49,6 +49,8 @@ class OutputLayout(NamedTuple):
 
     def unpack(self, output: Any, block: str) -> tuple[Tensor, ...]:
         """Return the tensors of a block's return value."""
+        if isinstance(output, Tensor) and self.tree.is_leaf():
+            return (output,)
         leaves, tree = tree_flatten(output)
         if tree != self.tree or [x is None for x in leaves] != [x is None for x in self.specs]:
             raise UsageError(

@@ -67,7 +67,7 @@ class GlobalLoss:
 
 def promote(loss: Tensor) -> Tensor:
     """Return a loss in at least single precision."""
-    return loss.to(torch.promote_types(loss.dtype, torch.float32))
+    return loss.float() if loss.element_size() < 4 else loss
 
 
 class SynchronousPolicy:
@@ -139,7 +139,7 @@ class SynchronousPolicy:
         self._global_loss.record_loss(loss, weight)
         term = promote(loss) * weight
         self._terms.append(term.detach())
-        return self._scaler.scale(term * self._replicas)
+        return self._scaler.scale(term * self._replicas if self._replicas > 1 else term)
 
     def after_backward(self, index: int) -> None:
         """Leave the gradients to accumulate."""
