@@ -1,0 +1,48 @@
+"""Detects and undoes the side effects of a block's trial run."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch.nn import Module, Parameter
+
+from gradsum.worker.training.pipeline.placeholders import iter_tensors
+
+
+@contextlib.contextmanager
+def undo_effects(block: Module, device: torch.device) -> Iterator[list[str]]:
+    """Restore attributes, buffers and random generators on exit, and list what had changed."""
+    states: list[Any] = [vars(module) for module in block.modules()]
+    tensors = [(t, t.clone()) for t in iter_tensors(states) if not isinstance(t, Parameter)]
+    states += [x for state in states for x in state.values() if isinstance(x, (list, dict))]
+    containers = [(state, copy.copy(state)) for state in states]
+    effects: list[str] = []
+    with torch.random.fork_rng([device] if device.type == "cuda" else []):
+        before = _read_generators(device)
+        yield effects
+        if _read_generators(device) != before:
+            effects.append("it is random")
+            random.setstate(before[0])
+    for tensor, saved in tensors:
+        if not torch.equal(tensor, saved):
+            effects.append("it modifies its own state")
+            tensor.data = saved
+    for state, saved in containers:
+        if _identify_items(state) != _identify_items(saved):
+            effects.append("it modifies its own state")
+            state.clear()
+            (state.update if isinstance(state, dict) else state.extend)(saved)
+
+
+def _identify_items(container: Any) -> list[int]:
+    return list(map(id, container.values() if isinstance(container, dict) else container))
+
+
+def _read_generators(device: torch.device) -> list[Any]:
+    states = [torch.cuda.get_rng_state(device)] if device.type == "cuda" else []
+    return [random.getstate(), *(state.tolist() for state in (torch.get_rng_state(), *states))]
