@@ -258,11 +258,13 @@ class Pipeline(_Pipeline):
             step, and the pipeline is not flushed between batches. Gradients are then stale, unlike
             in a single process. Overrides ``microbatches``.
         slack: With ``in_flight``, the number of waves by which a pipeline may run ahead.
+        adapt: What ``rebalance`` may change: any of "cut", "stages" and "microbatches".
 
     Attributes:
         model: The cut model, for ``gradsum.save_checkpoint`` and ``gradsum.full_state_dict``.
         optimizer: This stage's optimizer, for schedulers and checkpoints.
         plan: The ranks and blocks of all stages.
+        frozen: The number of frozen blocks at the last ``rebalance``.
         replica: The index of this rank's pipeline, and so of its data shard.
         replicas: The number of pipelines.
         stage: The index of this rank's stage.

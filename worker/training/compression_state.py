@@ -279,6 +279,12 @@ class CompressionState(StepListener):
         tensors = {name: _save_coder_state(each) for name, each in coded.items()}
         return SavedState({"steps": self._steps}, tensors | self._loaded.get(id(optimizer), {}))
 
+    def pop_state(self, optimizer: torch.optim.Optimizer) -> SavedState:
+        """Return the state and release all coders, before the parameters move to other ranks."""
+        state = self.save_state(optimizer)
+        self._by_name, self._by_parameter, self._loaded = {}, {}, {}
+        return state
+
     def load_state(self, optimizer: torch.optim.Optimizer, state: SavedState | None) -> None:
         self.discard(parameters_of(optimizer))
         for coded in self._coded_of(optimizer).values():

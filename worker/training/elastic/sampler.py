@@ -72,6 +72,11 @@ class ElasticSampler(Sampler[int]):
         order: list[int] = shuffled.tolist()
         return order
 
+    @property
+    def epoch(self) -> int:
+        """The current epoch."""
+        return self._epoch
+
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch. ``state.batches`` calls this automatically.
 

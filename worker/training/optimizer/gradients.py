@@ -99,7 +99,8 @@ class Gradients:
         self._stale = False  # pushes of the open window were for another optimizer's step
 
     def move_to(self, client: Client, groups: list[dict[str, Any]]) -> Gradients:
-        """Remove the hooks, and return a new instance for the same parameters in another job."""
+        """Remove the hooks, and return a new instance for another job or for other holders."""
+        self._all_gradients.discard(self)
         for tracked in self._tracked:
             tracked.unhook()
         self._naming.forget()
@@ -353,6 +354,11 @@ class Gradients:
                 tracked.mark_modified()
 
     # -- the end of a window -----------------------------------------------------------------
+
+    @property
+    def compression(self) -> CompressionState:
+        """The residuals and momentum of compressed gradients."""
+        return self._compression
 
     @property
     def windows(self) -> int:

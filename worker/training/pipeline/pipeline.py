@@ -8,23 +8,28 @@ import itertools
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+from torch.utils.hooks import RemovableHandle
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.integers import require_int
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.exchange import open_exchange
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import Holders, refuse_split, set_holders
-from gradsum.worker.training.optimizer.distributed import wrap
+from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 from gradsum.worker.training.pipeline.analysis import analyze
+from gradsum.worker.training.pipeline.batches import EpochBatches
 from gradsum.worker.training.pipeline.microbatches import (
     Microbatch,
     check_splittable,
@@ -36,10 +41,18 @@ from gradsum.worker.training.pipeline.microbatches import (
     select_samples,
     split_batch,
 )
-from gradsum.worker.training.pipeline.planner import PipelinePlan, plan_pipelines
+from gradsum.worker.training.pipeline.param_groups import track_schedulers
+from gradsum.worker.training.pipeline.plan import parse_request
+from gradsum.worker.training.pipeline.planner import (
+    PipelinePlan,
+    count_stashed_copies,
+    plan_pipelines,
+)
+from gradsum.worker.training.pipeline.replanning import ADAPTABLE, Replanner, discount_frozen
 from gradsum.worker.training.pipeline.schedule import StageLoop
 from gradsum.worker.training.pipeline.stage import Batch, Stage
 from gradsum.worker.training.pipeline.synchronous import GlobalLoss, SynchronousPolicy, promote
+from gradsum.worker.training.pipeline.transition import WHAT, Transition
 from gradsum.worker.training.pipeline.wave_averaging import require_cast
 from gradsum.worker.training.pipeline.waves import WavePolicy
 from gradsum.worker.training.pipeline.weighting import PROBE_SAMPLES, Weighting, probe_weighting
@@ -89,6 +102,7 @@ class Pipeline:
         compression: Compressor | str | None = None,
         in_flight: int | None = None,
         slack: int = 0,
+        adapt: Collection[str] = ADAPTABLE,
     ) -> None:
         self._client = client
         _check_model(model, pretrained)
@@ -96,6 +110,13 @@ class Pipeline:
             raise TypeError("make_optimizer must be a function, such as lambda p: AdamW(p)")
         if max_grad_norm is not None and not max_grad_norm > 0:
             raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
+        if not isinstance(adapt, Collection) or not set(adapt) <= set(ADAPTABLE):
+            raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r}")
+        self._adapt = set(adapt) - ({"microbatches"} if in_flight else set())
+        self.frozen = 0
+        self._grouping, self._has_limit = grouping, memory is not None
+        self._step_hooks: OrderedDict[int, Callable[[], object]] = OrderedDict()
+        self._former_replica: int | None = None  # until the first batch after a transition
         self._slack = slack = require_int(slack, "slack", 0)
         if in_flight is not None:
             microbatches = in_flight = require_int(in_flight, "in_flight", 1)
@@ -122,7 +143,7 @@ class Pipeline:
         with self._exchange.report_errors():
             largest = split_batch(batch, self._microbatches)[-1]
             self._info = analyze(model, largest, loss_fn, blocks, self.device)
-        plan = plan_pipelines(
+        self._initial_plan = plan = plan_pipelines(
             client,
             model,
             self._info,
@@ -136,18 +157,17 @@ class Pipeline:
             grouping=grouping,
             memory=memory,
         )
-        if client.session.rank == 0:
-            sys.stderr.write(f"{plan}\n")
-
-        def initialize() -> None:
+        with self._exchange.report_errors():
+            self._apply_plan(plan)
             if pretrained is not None:
                 load_pretrained(client.session.rank, model, os.fspath(pretrained), self.device)
             broadcast.among_holders(client, list(_named_tensors(model)), 0)
             if count_fn is None:
                 self._weighting = self._find_weighting(batch)
-
-        with self._exchange.report_errors():
-            self._apply_plan(plan, initialize=initialize)
+            self.optimizer = self._create_optimizer(self._loop.stage)
+            if not self._has_waves:
+                wrap(client, self.optimizer, model.named_parameters(), compression)
+            self._policy = self._create_policy()
 
     def step(self, /, *args: Any, **kwargs: Any) -> Tensor:
         """Train on this pipeline's batch, and step the optimizer.
@@ -160,8 +180,14 @@ class Pipeline:
             of those minibatches of this pipeline whose updates were applied during the call.
         """
         with self._run_batch("step", Batch(args, kwargs)) as parts, torch.enable_grad():
+            if self._former_replica is not None:
+                self._refuse_duplicates(Batch(args, kwargs))
             counted = (Microbatch(part, self._weighting.count_terms(part)) for part in parts)
-            return self._policy.step([each for each in counted if each.count])
+            loss = self._policy.step([each for each in counted if each.count])
+        with self._exchange.report_errors():
+            for hook in list(self._step_hooks.values()):
+                hook()
+        return loss
 
     def evaluate(self, /, *args: Any, **kwargs: Any) -> Evaluation:
         """Run this pipeline's batch in eval mode and without gradients. Labels are optional."""
@@ -183,6 +209,85 @@ class Pipeline:
         """Finish all minibatches in flight. Without ``in_flight``, there are none."""
         with self._exchange.report_errors():
             self._policy.flush()
+
+    def register_step_hook(
+        self, hook: Callable[[], object], *, prepend: bool = False
+    ) -> RemovableHandle:
+        """Call ``hook()`` at the end of each ``step``, and return a handle that removes it.
+
+        Args:
+            hook: A function without arguments. It may call ``rebalance``.
+            prepend: Whether to call it before the existing hooks.
+        """
+        handle = RemovableHandle(self._step_hooks)
+        self._step_hooks[handle.id] = hook
+        self._step_hooks.move_to_end(handle.id, last=not prepend)
+        return handle
+
+    def batches(self, loader: DataLoader[Any], *, grow: bool = False) -> Iterator[Any]:
+        """Yield this pipeline's batches for the rest of the epoch, then start the next epoch.
+
+        Each sample goes to exactly one pipeline, even if ``rebalance`` changes their number. The
+        last batch may be empty on some pipelines.
+
+        Args:
+            loader: A data loader with an ``ElasticSampler``, and the batch size of one of the
+                initial pipelines.
+            grow: Whether each added pipeline gets a full batch, which shortens the epoch. By
+                default, the global batch and the number of steps stay the same.
+        """
+        return iter(EpochBatches(self, loader, None if grow else len(self._initial_plan.pipelines)))
+
+    def rebalance(
+        self,
+        frozen: int,
+        *,
+        cached: bool = False,
+        stages: int | Sequence[Any] | None = None,
+        cut: Sequence[Any] | None = None,
+        microbatches: int | None = None,
+    ) -> None:
+        """Cut the model again after freezing blocks. All ranks must call this between steps.
+
+        If the model now fits fewer stages, the freed ranks form further pipelines, and ``replica``
+        and ``replicas`` change. ``model`` and ``optimizer`` remain the same objects.
+
+        Args:
+            frozen: The number of leading blocks that no longer require gradients.
+            cached: Whether a feature cache replaces their forward passes, on any rank.
+            stages: Overrides the choice of stages; see ``Pipeline``.
+            cut: Overrides the choice of the cut.
+            microbatches: Overrides the choice of the number of micro-batches.
+        """
+        world, blocks, request = self._exchange.group(), self._info.num_blocks, None
+        frozen = require_int(frozen, "frozen", 0, blocks)
+        if microbatches is not None:
+            microbatches = require_int(microbatches, "microbatches", 1)
+            if self._has_waves:
+                raise UsageError("microbatches cannot be changed with in_flight", hint="omit it")
+        if stages is not None or cut is not None:
+            request = parse_request(stages, cut, self._grouping, world.size, blocks)
+        self.flush()
+        with self._exchange.report_errors(), torch.inference_mode(False):
+            call = f"Pipeline.rebalance({frozen}, {stages=}, {cut=}, {microbatches=})"
+            flags = world.all_gather_object((bool(cached), self._has_limit), call)
+            caches, has_limit = zip(*flags, strict=True)
+            initial, trainable = self._initial_plan, self._agree_on_trainable(frozen)
+            self.frozen = frozen
+            if not (self._adapt or request or microbatches):
+                return
+            costs = discount_frozen(initial.costs, trainable, frozen, any(caches))
+            copies = count_stashed_copies(self.model, self._microbatches, self._slack, True)
+            planner = Replanner(initial, costs, self._adapt, has_limit, copies * self._has_waves)
+            plan = planner.plan(request, microbatches)
+            if plan.pipelines != self.plan.pipelines:
+                self._move_to(plan)
+            self.plan, self._microbatches = plan, plan.costs.microbatches
+
+    @property
+    def microbatches(self) -> int:
+        """The number of parts into which a batch is currently split."""
+        return self._microbatches
 
     @property
     def grad_norm(self) -> Tensor | None:
@@ -208,22 +313,85 @@ class Pipeline:
             finally:
                 torch.clear_autocast_cache()  # the caller's autocast may span several calls
 
+    # -- transitions --------------------------------------------------------------------------
+
+    def _list_unique_tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers in the order of ``Costs.weights``."""
+        tensors = dict(_named_tensors(self.model))
+        return {name: tensors[name] for name in self._names.values()}
+
+    def _agree_on_trainable(self, frozen: int) -> list[bool]:
+        """Copy each parameter's ``requires_grad`` from its holders, and return all tensors'."""
+        own = {name: p.requires_grad for name, p in self._loop.stage.named_parameters()}
+        found = self._exchange.group().all_gather_object(own, WHAT)
+        for name, parameter in self.model.named_parameters():
+            flags = {rank: each[name] for rank, each in enumerate(found) if name in each}
+            if len(set(flags.values())) > 1:
+                seen = format_by_rank({rank: str(flag) for rank, flag in flags.items()})
+                raise MismatchError(
+                    f"ranks disagree about requires_grad of {name!r}: {seen}",
+                    tensor=name,
+                    hint="freeze the same parameters on all ranks",
+                )
+            parameter.requires_grad_(any(flags.values()))
+            if parameter.requires_grad and self._info.tensors[name] <= set(range(frozen)):
+                raise UsageError(
+                    f"{name!r} is in the first {frozen} blocks, but requires a gradient",
+                    tensor=name,
+                    hint="call requires_grad_(False) on these blocks before rebalance()",
+                )
+        tensors = self._list_unique_tensors().values()
+        return [isinstance(each, nn.Parameter) and each.requires_grad for each in tensors]
+
+    def _move_to(self, plan: PipelinePlan) -> None:
+        """Transfer weights and training state, and continue under another plan."""
+        world, optimizer = self._exchange.group(name="transition"), self.optimizer
+        if plan.stages != self.plan.stages and self._former_replica is None:
+            self._former_replica = self.replica
+        tensors = self._list_unique_tensors()
+        transition = Transition(world, self.model, self._info, tensors, optimizer, self.plan, plan)
+        gradients = optimizer._gradients if isinstance(optimizer, Distributed) else None
+        if gradients is not None:
+            residuals = gradients.compression.pop_state(optimizer)
+            if gradients.compression.stateful:
+                residuals = residuals._replace(local=transition.exchange_residuals(residuals.local))
+        self._apply_plan(plan, transition.exchange(self._scaler))
+        transition.update_optimizer()
+        if gradients is not None:
+            vars(optimizer)["_gradients"] = gradients.move_to(self._client, optimizer.param_groups)
+            gradients.compression.load_state(optimizer, residuals)
+        norm, self._policy = self.grad_norm, self._create_policy()
+        self._policy.grad_norm = norm
+        world.check_in(WHAT)
+
+    def _refuse_duplicates(self, batch: Batch) -> None:
+        """Raise UsageError if the former stages of one pipeline still pass the same batch."""
+        reports = self.stage == 0 and count_samples(batch)
+        mine = (self._former_replica, describe_batch(batch)) if reports else None
+        found = self._exchange.group().all_gather_object(mine, "Pipeline.step()")
+        for rank, each in enumerate(found):
+            if each and found.index(each) != rank:
+                raise UsageError(
+                    f"ranks {found.index(each)} and {rank} passed the same batch, but are in "
+                    "different pipelines since the last rebalance()",
+                    hint="iterate over pipe.batches(loader), shard the data by the current "
+                    'pipe.replica, or keep the pipelines with Pipeline(adapt=["cut"])',
+                )
+        if any(found):
+            self._former_replica = None
+
     # -- set-up -------------------------------------------------------------------------------
 
-    def _apply_plan(
-        self,
-        plan: PipelinePlan,
-        tensors: Mapping[str, Tensor] | None = None,
-        initialize: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Create this rank's stage, holders, groups and optimizer. All ranks must call this.
+    def _apply_plan(self, plan: PipelinePlan, tensors: Mapping[str, Tensor] | None = None) -> None:
+        """Create this rank's stage, holders and groups. All ranks must call this.
 
         Args:
             plan: The ranks and blocks of all stages.
             tensors: When the model is cut again, the values that this rank has not held so far.
-            initialize: Called after the cut, before the optimizer is created.
         """
         client, session, exchange = self._client, self._client.session, self._exchange
+        if session.rank == 0:
+            sys.stderr.write(f"{plan}\n")
         places = {
             rank: (stage, replica)
             for replica, (ranks, _) in enumerate(plan.pipelines)
@@ -240,15 +408,10 @@ class Pipeline:
         group = exchange.group(ranks, f"pipeline {client.turn('pipeline')}")
         self._loop = StageLoop(stage, group, self.replica, self.device, session.trace)
         self._assign_holders(stage)
-        initialize()
-
-        last_ranks = [ranks[-1] for ranks, _ in plan.pipelines]
-        self._global_loss = GlobalLoss(exchange, last_ranks, self._weighting)
-        self.optimizer = self._create_optimizer(stage)
-        self._policy = self._create_policy()
 
     def _create_policy(self) -> SynchronousPolicy | WavePolicy:
-        client = self._client
+        client, last_ranks = self._client, [ranks[-1] for ranks, _ in self.plan.pipelines]
+        self._global_loss = GlobalLoss(self._exchange, last_ranks, self._weighting)
         if self._has_waves:
             return WavePolicy(
                 client,
@@ -265,7 +428,7 @@ class Pipeline:
         return SynchronousPolicy(
             client,
             self._loop,
-            wrap(client, self.optimizer, self.model.named_parameters(), self._compression),
+            cast(Distributed, self.optimizer),
             self._global_loss,
             self.replicas,
             self._max_grad_norm,
@@ -295,6 +458,7 @@ class Pipeline:
         for group in optimizer.param_groups:
             group["params"] = [each for each in group["params"] if each is not filler]
         optimizer.state.pop(filler, None)
+        track_schedulers(optimizer)
         return optimizer
 
     def _check_same_options(self) -> None:
@@ -303,6 +467,7 @@ class Pipeline:
         mine = [
             f"max_grad_norm={self._max_grad_norm}",
             f"scaler={scaler and scaler.state_dict()}",
+            f"adapt={sorted(self._adapt)}",
             "a count_fn" if self._weighting.count_fn else "no count_fn",
         ]
         options = world.all_gather_object(mine, "gradsum.Pipeline()")

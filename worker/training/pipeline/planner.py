@@ -27,7 +27,7 @@ from gradsum.worker.training.pipeline.plan import PipelinePlan, build_plan, pars
 if TYPE_CHECKING:
     from gradsum.worker.training.pipeline.analysis import ModelInfo
 
-__all__ = ["PipelinePlan", "plan_pipelines"]
+__all__ = ["PipelinePlan", "count_stashed_copies", "plan_pipelines"]
 
 
 def plan_pipelines(
@@ -79,16 +79,20 @@ def plan_pipelines(
         measured=timed,
     )
     if (in_flight or 1) > 1 or slack:
-        copies: float = in_flight or 1
-        if len(request.sizes) > 1:  # global weights and unacknowledged waves, in float32
-            width = min(
-                (p.element_size() for p in model.parameters() if p.requires_grad), default=4
-            )
-            copies += (2 * slack + 3 if slack else 2) * max(1, 4 / width)
+        copies = count_stashed_copies(model, in_flight or 1, slack, len(request.sizes) > 1)
         costs = dataclasses.replace(costs, flushes=False, stashed_copies=copies)
     if timed and max(request.sizes) > 1:
         costs = dataclasses.replace(costs, seconds_per_byte=_time_links(group, costs, place))
     return build_plan(costs, request)
+
+
+def count_stashed_copies(model: Module, in_flight: int, slack: int, replicated: bool) -> float:
+    """Return the number of additional copies of the trainable weights that waves keep."""
+    if not replicated:
+        return in_flight
+    # The global weights and the unacknowledged waves are in float32.
+    width = min((p.element_size() for p in model.parameters() if p.requires_grad), default=4)
+    return in_flight + (2 * slack + 3 if slack else 2) * max(1, 4 / width)
 
 
 def _gather(group: Group, call: Callable[[], Any]) -> list[Any]:

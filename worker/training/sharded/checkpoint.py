@@ -259,7 +259,8 @@ class _Checkpointer:
 
         def adapt(part: Any, saved: Any) -> Any:
             moved = isinstance(part, LRScheduler) and part.optimizer in self._resharded
-            return adapt_scheduler_state(part, saved) if moved and not exact else saved
+            may_differ = moved and (not exact or self._describe_split())
+            return adapt_scheduler_state(part, saved, exact) if may_differ else saved
 
         for name, extra in self._extras.items():
             if isinstance(extra, State):

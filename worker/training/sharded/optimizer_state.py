@@ -163,10 +163,13 @@ class NamedOptimizer:
         return first
 
 
-def adapt_scheduler_state(scheduler: Any, state: dict[str, Any]) -> dict[str, Any]:
+def adapt_scheduler_state(
+    scheduler: Any, state: dict[str, Any], is_own: bool = False
+) -> dict[str, Any]:
     """Fit another rank's scheduler state to the parameter groups of this rank's loaded optimizer.
 
-    The groups of pipeline stages may differ, for example with layer-wise learning rates.
+    The groups of pipeline stages may differ, for example with layer-wise learning rates. This
+    rank's own state (``is_own``) fits already, unless the pipeline was rebalanced.
     """
     groups, own, state = scheduler.optimizer.param_groups, scheduler.state_dict(), dict(state)
     rates = {
@@ -177,6 +180,8 @@ def adapt_scheduler_state(scheduler: Any, state: dict[str, Any]) -> dict[str, An
     if not all(_is_equal(state[key], rates[key]) for key in rates):
         per_group = {"lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums"}
         state |= copy.deepcopy(rates) | {key: own[key] for key in per_group & own.keys()}
+    elif is_own:
+        return state
     if "_schedulers" in state:
         state["_schedulers"] = list(
             map(adapt_scheduler_state, scheduler._schedulers, state["_schedulers"])
