@@ -38,3 +38,10 @@ def test_a_job_resumes_after_a_stage_was_killed(tmp_path):
     with start(tmp_path, "resume") as workers:
         for worker in workers:
             assert worker.wait(START) == 0, worker.err
+
+
+def test_a_job_resumes_after_a_kill_during_a_transition(tmp_path):
+    check_failure(tmp_path, "transition", "PeerLost")
+    with start(tmp_path, "resume") as workers:
+        for worker in workers:
+            assert worker.wait(START) == 0, worker.err

@@ -7,6 +7,7 @@ import torch
 
 import gradsum
 from gradsum.worker.session.global_session import default
+from tests.worker import test_pipeline_transition as transitions
 from tests.worker.pipelines import LanguageModel, assert_same, make_texts, train_pipe, train_whole
 
 
@@ -20,6 +21,8 @@ def main(device):
     for stages, dtype in ((2, None), (2, torch.float16), (1, torch.float16)):
         found = train_pipe(default.get(), model, batches, stages=stages, dtype=dtype, **options)
         assert_same(found, expected, 1e-2 if dtype else 1e-5)
+    moved, _ = transitions.train_pipe(default.get(), transitions.Model(), device=device)
+    assert_same(moved, transitions.train_whole(transitions.Model()))
     if gradsum.rank() == 0:
         print(json.dumps({"steps": len(found[1])}), flush=True)
     gradsum.shutdown()
