@@ -14,6 +14,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.training.ddp.byteps_ddp import Parallel
 from gradsum.worker.training.elastic.state import State as _State
+from gradsum.worker.training.freezing.auto_freeze import AutoFreeze as _AutoFreeze
 from gradsum.worker.training.local_sgd.frontends import LocalSteps, wrap_stale
 from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 from gradsum.worker.training.pipeline.pipeline import Pipeline as _Pipeline
@@ -278,6 +279,46 @@ class Pipeline(_Pipeline):
         **options: Any,
     ) -> None:
         super().__init__(default.get(), model, make_optimizer, **options)
+
+
+class AutoFreeze(_AutoFreeze):
+    """Freezes the blocks of a model from the first one on, as they converge.
+
+    Every ``every`` optimizer steps, the blocks before the one with the smallest gradient norm are
+    frozen, and with them the embeddings unless they are tied to the head. Frozen modules stay in
+    eval mode and lose their optimizer state. All ranks must pass the same arguments; a single
+    process needs no ``gradsum.init()``. Example::
+
+        freezer = gradsum.AutoFreeze(model, optimizer, every=len(loader), cache="features")
+
+    Args:
+        model: A model, which may be wrapped before or afterwards, or a ``Pipeline``.
+        optimizer: The optimizer of the blocks. Omit it for a ``Pipeline``, or if it is created
+            later, as by the Hugging Face Trainer. Its state dict includes this object's state.
+        alpha: The largest fraction of the active blocks that one decision freezes, rounded up.
+        every: The number of steps between decisions. Steps that GradScaler skips do not count.
+        schedule: Replaces the gradient norms: "geometric" always freezes the fraction ``alpha``, a
+            list has the number of frozen blocks after each interval, and a dict maps steps to
+            such numbers.
+        cache: A ``FeatureCache`` or a directory for one, to skip the frozen blocks' forward pass.
+        blocks: The path of the module that contains the blocks. By default it is detected.
+
+    Attributes:
+        cache: The ``FeatureCache``, or None.
+
+    Raises:
+        UsageError: If the model has no blocks, or is trained with local steps, FSDP or ZeRO.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module | _Pipeline,
+        optimizer: torch.optim.Optimizer | None = None,
+        alpha: float = 1 / 3,
+        every: int = 100,
+        **options: Any,
+    ) -> None:
+        super().__init__(lambda: default.client, model, optimizer, alpha, every, **options)
 
 
 def State(**parts: Any) -> _State:

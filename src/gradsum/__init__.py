@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from gradsum.worker.lifecycle import suspend as suspend
     from gradsum.worker.tensors.compression import Compression as Compression
     from gradsum.worker.training.elastic.sampler import ElasticSampler as ElasticSampler
+    from gradsum.worker.wrappers import AutoFreeze as AutoFreeze
     from gradsum.worker.wrappers import CrossBarrier as CrossBarrier
     from gradsum.worker.wrappers import DiLoCo as DiLoCo
     from gradsum.worker.wrappers import DistributedDataParallel as DistributedDataParallel
@@ -64,6 +65,7 @@ local_size mark_step clip_grad_norm_
 poll push_pull push_pull_async push_pull_async_inplace push_pull_inplace rank
 shutdown size synchronize""".split()
 _WRAPPERS: Final = (
+    "AutoFreeze",
     "CrossBarrier",
     "DiLoCo",
     "DistributedDataParallel",

@@ -35,14 +35,17 @@ TOPOLOGIES = {
 }
 
 REFUSALS = {  # pattern of a case's id: part of the UsageError at set-up
-    "attach-*-elastic-*": "has fixed members",
-    "backend-*-elastic-*": "has fixed members",
-    "optimizer-*-elastic-group": "needs fixed members",
-    "cross_barrier-*-elastic-group": "needs fixed members",
-    "gradsum_ddp-*-elastic-group": "needs fixed members",
+    "attach-*-elastic*": "has fixed members",
+    "backend-*-elastic*": "has fixed members",
+    "optimizer-*-elastic*-group": "needs fixed members",
+    "cross_barrier-*-elastic*-group": "needs fixed members",
+    "gradsum_ddp-*-elastic*-group": "needs fixed members",
     "local_sgd-*-experts*": "split over the ranks",
     "diloco-*-experts*": "split over the ranks",
     "slack-*-experts*": "split over the ranks",
+    "local_sgd-*auto_freeze-*": "AutoFreeze does not support local steps",
+    "diloco-*auto_freeze-*": "AutoFreeze does not support local steps",
+    "slack-*auto_freeze-*": "AutoFreeze does not support local steps",
     "*+ef*-relay": "relays sum the ranks of each machine first",
 }
 

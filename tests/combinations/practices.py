@@ -57,6 +57,9 @@ class Plain:
     def split_model(self):
         """Assign parameters to ranks, before the way is set up."""
 
+    def set_up(self):
+        """Add features of gradsum, after the way is set up."""
+
     def get_loss_scale(self):
         return 1.0
 
@@ -168,6 +171,25 @@ class Frozen(Plain):
     def make_optimizer(self):
         self.model.first.requires_grad_(False)
         return super().make_optimizer()
+
+
+class AutoFreeze(Plain):
+    """`AutoFreeze`"""
+
+    def make_optimizer(self):
+        model = self.model
+        blocks = {name: model._modules.pop(name) for name in ("first", "second")}
+        vars(model).update(blocks)
+        model.blocks = torch.nn.ModuleList(blocks.values())
+        return super().make_optimizer()
+
+    def set_up(self):
+        gradsum.AutoFreeze(self.forward, self.optimizer, schedule={MIDDLE - 1: 1})
+
+    def prepare(self, step):
+        if self.way is None:
+            self.model.first.requires_grad_(step < MIDDLE - 1)
+        super().prepare(step)
 
 
 class Unused(Plain):
@@ -378,6 +400,7 @@ PRACTICES = {
     "clipping": Clipping,
     "added": Added,
     "frozen": Frozen,
+    "auto_freeze": AutoFreeze,
     "unused": Unused,
     "wrapped": Wrapped,
     "derived": Derived,
@@ -396,6 +419,7 @@ MIXES = (
     "rollback+frozen+unused",
     "resume+clipping+wrapped+derived",
     "resume_dcp+bfloat16+plain",
+    "elastic+auto_freeze",
     "experts+accumulation+unused",
 )
 """Several practices in one script. They test their interplay, and cover all pairs in few cases."""

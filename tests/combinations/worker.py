@@ -45,6 +45,7 @@ class Worker:
                     stack.enter_context(process_group(backend, store, stage.rank, stage.size))
                 script.split_model()
                 script.way = way(script, case.compression, stack)
+                script.set_up()
             except UsageError as error:
                 raise RefusedAtSetUp(str(error)) from error
             yield script

@@ -194,6 +194,14 @@ class CompressionState(StepListener):
             for parameter in parameters:
                 self._decide(id(parameter), applied=False)
 
+    def release(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Free the residuals and momentum of parameters that are no longer trained."""
+        keys = set(map(id, parameters))
+        for coded in self._by_name.values():
+            if all(id(segment.parameter) in keys for segment in coded.segments):
+                self.discard(segment.parameter for segment in coded.segments)
+                coded.coder.state = CoderState()
+
     def _decide(self, key: int, *, applied: bool) -> None:
         mean, coded = self.means.pop(key, None), self._by_parameter.get(key)
         self._local.pop(key, None)

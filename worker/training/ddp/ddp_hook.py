@@ -38,6 +38,10 @@ from gradsum.worker.training.hierarchical.two_level_sums import begin_sum, sums_
 _MAX_NAME_CHARS = 48
 """Characters of a parameter's name to include in a bucket's name, which has limited length."""
 
+attached_hooks: weakref.WeakKeyDictionary[DistributedDataParallel, object]
+attached_hooks = weakref.WeakKeyDictionary()
+"""The communication hook of each attached model, to register it with a rebuilt reducer."""
+
 
 class BucketSums:
     """The DDP communication hook of one model, and its state."""
@@ -147,7 +151,9 @@ def attach(client: Client, model: DistributedDataParallel, compressor: Compresso
     """Register the hook, so that the service sums the gradients of ``model``."""
     client.session.check()
     _require_attachable(client, model)
-    model.register_comm_hook(None, BucketSums(client, model, compressor).hook)
+    hook = BucketSums(client, model, compressor).hook
+    model.register_comm_hook(None, hook)
+    attached_hooks[model] = hook
     client.parallel_models.add(model)
     vars(model).get("_comm_hooks", [None]).pop()  # else copies of the model hold the session, too
 

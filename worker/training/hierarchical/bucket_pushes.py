@@ -8,6 +8,7 @@ Rules:
 - Parameters that are frozen when they are registered, and dtypes that machines do not sum, are
   pushed by each rank. So a frozen parameter costs no bytes. Split parameters are also
   pushed by each holder.
+- A bucket is skipped while all its parameters are frozen by AutoFreeze.
 """
 
 from __future__ import annotations
@@ -75,6 +76,7 @@ class BucketPushes(Pushes):
         self._positions: dict[int, tuple[int, int]] = {}  # index -> (bucket, position)
         self._rounds: list[BucketRound] = []
         self._begun = 0
+        self._frozen: set[int] = set()
 
     def _in_bucket(self, parameter: torch.Tensor) -> bool:
         return parameter.requires_grad and self._sums.supports(parameter)
@@ -103,6 +105,15 @@ class BucketPushes(Pushes):
             self._buckets.append(bucket)
             self._rounds.append(BucketRound(bucket))
 
+    def mark_frozen(self, indices: set[int]) -> None:
+        self._frozen |= indices
+
+    def _is_skipped(self, number: int) -> bool:
+        return all(
+            index in self._frozen and not self._tracked[index].parameter.requires_grad
+            for index in self._buckets[number].parameters
+        )
+
     def push(self, index: int, version: int) -> None:
         if index not in self._positions:
             super().push(index, version)
@@ -122,8 +133,9 @@ class BucketPushes(Pushes):
         """
         alone = [index for index in end.absent if index not in self._positions]
         super()._declare_absent(end._replace(absent=alone), wanted=wanted)
+        skipped = set(filter(self._is_skipped, range(len(self._buckets))))
         for index in end.absent:
-            if index in self._positions:
+            if index in self._positions and self._positions[index][0] not in skipped:
                 self._enter(index, None, wanted=wanted)
         try:
             while self._begun < len(self._rounds):
@@ -162,7 +174,8 @@ class BucketPushes(Pushes):
         round_ = self._rounds[self._begun]
         priority = min(self._priorities.get(index, index) for index in round_.bucket.parameters)
         prepare = partial(self._prepare_coder, round_.bucket)
-        round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
+        if not self._is_skipped(self._begun):
+            round_.begin(self._sums, average=self._average, priority=priority, prepare=prepare)
         self._begun += 1
 
     def _prepare_coder(self, bucket: MachineBucket, coder: Coder, first: int) -> None:

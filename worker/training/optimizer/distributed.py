@@ -17,6 +17,7 @@ import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -60,6 +61,7 @@ class Distributed(torch.optim.Optimizer):
     _delayed: DelayedSteps | None
     _warned_about_barrier: bool
     _opt_called: bool
+    _awaited_window = -1
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -87,14 +89,8 @@ class Distributed(torch.optim.Optimizer):
             The result of the original optimizer's ``step()``, or None if the step is delayed.
         """
         self._opt_called = True
-        return run_step(
-            self,
-            self._run_distributed_step,
-            self._instance_step_override or super().step,
-            closure,
-            args,
-            kwargs,
-        )
+        step = partial(self._run_distributed_step, self._instance_step_override or super().step)
+        return run_step(self, step, closure, args, kwargs)
 
     step.hooked = True  # type: ignore[attr-defined]  # the inner step runs the step hooks
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]  # step sets _opt_called itself
@@ -240,12 +236,20 @@ class Distributed(torch.optim.Optimizer):
         """
         self._gradients.change_passes(require_passes(passes))
 
+    def synchronize_step(self) -> None:
+        """Average the gradients from inside ``step()``, which then is not delayed."""
+        if not self._skipping and not self._gradients.synchronized:
+            self._synchronize(stepping=True)
+            self._awaited_window = self.windows
+
     def _synchronize_once(self) -> None:
         if not self._gradients.synchronized:
             self.synchronize()
 
     def _may_delay(self, closure: object) -> bool:
         """Return whether ``cross_barrier`` can delay this step. If not, log the reason once."""
+        if self._gradients.synchronized and self._awaited_window == self.windows:
+            return False
         hooks = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
         reasons = {
             "a closure": closure is not None,

@@ -77,6 +77,9 @@ class Pushes:
     def grow(self, count: int, group: str) -> None:
         """Prepare for ``count`` parameters newly added to the optimizer named ``group``."""
 
+    def mark_frozen(self, indices: set[int]) -> None:
+        """Record which parameters are frozen on all ranks."""
+
     def set_priorities(self, ready: list[int], order: ForwardOrder | None) -> None:
         """Prioritize gradients in forward order if it is known, else in reverse backward order."""
         if order is None:

@@ -205,6 +205,13 @@ class Gradients:
             count = len(holders.ranks) if self._average else self._session.size
             tracked.scale = GradientScale.for_parameter(tracked.parameter, holders.scale * count)
 
+    def mark_frozen(self, parameters: Set[torch.Tensor]) -> None:
+        """Release the residuals and buckets of parameters that all ranks have frozen."""
+        self._compression.release(parameters)
+        self._pushes.mark_frozen(
+            {i for i, t in enumerate(self._tracked) if t.parameter in parameters}
+        )
+
     def list_split(self) -> list[torch.Tensor]:
         """Return the parameters that have a Holders record."""
         return [parameter for parameter, holders in list(self._records.values()) if holders]

@@ -31,6 +31,7 @@ from gradsum.worker.training.sharded import storage
 from gradsum.worker.training.sharded.optimizer_state import NamedOptimizer, adapt_scheduler_state
 from gradsum.worker.training.sharded.state_dict import Entry, list_entries, unwrap_model
 from gradsum.worker.training.sharded.storage import Item, Key, Reader, is_dense
+from gradsum.worker.training.steps.tracker import announce_load
 
 _VERSION: Final = 1
 _SAME_MODEL: Final = "build the model with the configuration of the run that saved the checkpoint"
@@ -75,6 +76,7 @@ def load_checkpoint(
             f"ranks see different checkpoints in {directory}: {seen}",
             hint="pass the same directory on all ranks, on a shared file system",
         )
+    checkpointer.notify_listeners()
     exact = all(run(lambda: checkpointer.has_same_split(sorted(ids))).values())
     checkpointer.require_all_used(list(run(lambda: checkpointer.prepare_load(exact)).values()))
     run(lambda: checkpointer.load(exact))
@@ -191,6 +193,13 @@ class _Checkpointer:
             )
         self._stored = sorted(key for key in reader.keys if key[0] in self._models)
         return str(self._header["id"])
+
+    def notify_listeners(self) -> None:
+        """Let the optimizers' listeners restore the saved split, as a frozen pipeline must."""
+        for each in self._list_optimizers():
+            if (key := (each.name, KEY, SHARED)) in self._reader.keys:
+                announce_load(each.optimizer, self._reader.read(key)[0])
+        self._models = {name: list_entries(self._parts[name]) for name in self._models}
 
     def has_same_split(self, ranks: list[int]) -> bool:
         """Return whether this rank holds the same tensors as in the job that saved them."""

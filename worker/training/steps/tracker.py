@@ -58,6 +58,8 @@ class Step:
     optimizer: Optimizer
     loss_scale: torch.Tensor | None
     found_inf: torch.Tensor | bool
+    has_closure: bool = False
+    """In ``begin_step``: whether a closure has yet to compute the gradients."""
 
     @functools.cached_property
     def skipped(self) -> bool:
@@ -86,6 +88,9 @@ class StepListener:
         """Return the listener's state to include in ``optimizer.state_dict()``."""
         return None
 
+    def prepare_load(self, shared: dict[str, Any]) -> None:
+        """Preview the shared state before ``load_checkpoint`` loads anything. All ranks call it."""
+
     def load_state(self, optimizer: Optimizer, state: SavedState | None) -> None:
         """Restore the listener from an optimizer checkpoint. ``state`` is None if it had none."""
 
@@ -94,12 +99,13 @@ class StepTracker:
     """Notifies a listener of the steps of one optimizer, or of all that contain ``parameters``.
 
     It references the listener and the optimizer weakly, so the listener must keep it alive.
+    ``session`` may be None if the listener has no per-rank state.
     """
 
     def __init__(
         self,
         listener: StepListener,
-        session: Session,
+        session: Session | None,
         *,
         optimizer: Optimizer | None = None,
         parameters: Iterable[torch.Tensor] = (),
@@ -153,7 +159,7 @@ class StepTracker:
             target = self.optimizer or source
             if record.loaded and self.follows(target) and _share_state_dict(source, target):
                 name = next(name for name, each in _name_followers(target) if each is self)
-                state = record.take_state(name, self.session.rank)
+                state = record.take_state(name, _find_rank(target))
                 if state is not None:
                     self.listener.load_state(target, state)
 
@@ -183,7 +189,7 @@ def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
 @untraced_frame
 def run_step(optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call ``step`` and notify listeners, for an optimizer that does not run torch's step hooks."""
-    _before_step(optimizer)
+    _before_step(optimizer, args, kwargs)
     result = step(*args, **kwargs)
     _after_step(optimizer)
     return result
@@ -265,14 +271,16 @@ def _wrap_overrides(optimizer: Optimizer) -> None:
 
 
 @untraced
-def _before_step(optimizer: Optimizer, *_: object) -> None:
+def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     record = _record_of(optimizer)
     if record.depth and _is_nested(optimizer):  # else the last step has raised
         record.depth += 1
         return
     record.depth, record.probing = 1, is_probe_step(optimizer)
     if not record.probing:
-        _begin(_describe_step(optimizer))
+        step = _describe_step(optimizer)
+        step.has_closure = any(map(callable, (*args, kwargs.get("closure"))))
+        _begin(step)
 
 
 @untraced
@@ -418,6 +426,18 @@ def _name_followers(optimizer: Optimizer) -> Iterator[tuple[str, StepTracker]]:
         seen[name] += 1
 
 
+def announce_load(optimizer: Optimizer, shared: dict[str, Any]) -> None:
+    """Show an optimizer's listeners the shared state that is about to be loaded."""
+    for name, tracker in _name_followers(unwrap_optimizer(optimizer)):
+        if name in shared:
+            tracker.listener.prepare_load(shared[name])
+
+
+def _find_rank(optimizer: Optimizer) -> int:
+    """Return the rank under which an optimizer's per-rank state is saved."""
+    return next((each.session.rank for each in _followers(optimizer) if each.session), 0)
+
+
 def _share_state_dict(first: Optimizer, second: Optimizer) -> bool:
     """Return whether two optimizers are the same, or one is a wrapper around the other."""
     return (
@@ -463,7 +483,7 @@ def _state_dict(original: Callable[..., Any], optimizer: Any, *args: Any, **kwar
         state = tracker.listener.save_state(optimizer)
         if state is not None:
             states.shared[name], states.local[name] = state
-            entry = pack_entry(states, tracker.session.rank)
+            entry = pack_entry(states, _find_rank(optimizer))
     if in_transit.get(id(optimizer)) == {}:
         in_transit[id(optimizer)] = entry
     return state_dict | {KEY: entry} if entry else state_dict
@@ -493,7 +513,7 @@ def _load_state_dict(
             each.inherited = {}
     record.loaded = upgrade_entry(entry)
     for name, tracker in _name_followers(optimizer):
-        tracker.listener.load_state(optimizer, record.take_state(name, tracker.session.rank))
+        tracker.listener.load_state(optimizer, record.take_state(name, _find_rank(optimizer)))
     if record.loaded:
         _install_step_hooks()  # the next step invalidates unclaimed state
     return result

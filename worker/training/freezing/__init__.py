@@ -1,0 +1,1 @@
+"""Freezes the first blocks of a model during training, and caches their outputs."""
