@@ -251,7 +251,8 @@ def check_memory(costs: Costs, layout: Layout, pipeline: int) -> None:
     message = f"stage {stage} of pipeline {pipeline} (rank {rank}) {problem} for {blocks}"
     alone = [costs.tabulate_memory(each, 0, 1).sum(0).diagonal(1) for each in layout.ranks]
     if len(oversized := np.flatnonzero((np.transpose(alone) > limits).all(1))):
-        message = f"block {oversized[0]} fits no device: {message}"
+        least = format_bytes(int(min(each[oversized[0]] for each in alone)))
+        message = f"block {oversized[0]} fits no device: {message}; that block alone needs {least}"
         hint = (
             "use smaller micro-batches, an optimizer with less state, or a larger memory=; the "
             "first and last block include the modules before and after the blocks"
