@@ -273,10 +273,10 @@ class Resume(Plain):
     """resuming from `State.state_dict()`, one file per rank"""
 
     def save(self, folder):
-        torch.save(self.way.make_state().state_dict(), folder / f"checkpoint.{self.rank}")
+        torch.save(self.way.make_state().state_dict(), folder / f"checkpoint.{gradsum.rank()}")
 
     def load(self, folder):
-        saved = torch.load(folder / f"checkpoint.{self.rank}", weights_only=True)
+        saved = torch.load(folder / f"checkpoint.{gradsum.rank()}", weights_only=True)
         self.way.make_state().load_state_dict(saved)
 
     @classmethod

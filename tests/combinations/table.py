@@ -3,11 +3,13 @@
 import re
 from pathlib import Path
 
+from tests.combinations import pipelines
 from tests.combinations.cases import CASES, COMPRESSIONS
 from tests.combinations.practices import PRACTICES
 from tests.combinations.ways import WAYS
 
 PAGE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+COLUMNS = WAYS | {"pipeline": pipelines.Pipelined}
 ROWS = {
     "practice": {name: practice.__doc__ for name, practice in PRACTICES.items()},
     "compression": {name: f"compression `{name}`" for name in COMPRESSIONS if name != "none"},
@@ -16,17 +18,17 @@ ROWS = {
 
 
 def describe_cell(way, axis, value):
-    cases = [case for case in CASES if case.way == way and getattr(case, axis) == value]
+    cases = [c for c in CASES + pipelines.CASES if c.way == way and getattr(c, axis) == value]
     if all(case.refusals for case in cases):
         return "refused"
     return "ignored" if all(c.effective_compression != c.compression for c in cases) else "yes"
 
 
 def render_page():
-    rows = [["with", *(way.__doc__ for way in WAYS.values())]]
+    rows = [["with", *(way.__doc__ for way in COLUMNS.values())]]
     for axis, titles in ROWS.items():
         for value, title in titles.items():
-            rows.append([title, *(describe_cell(way, axis, value) for way in WAYS)])
+            rows.append([title, *(describe_cell(way, axis, value) for way in COLUMNS)])
     lines = [f"| {' | '.join(row)} |\n" for row in rows]
     lines.insert(1, "|---" * len(rows[0]) + "|\n")
     before, after = re.split(r"(?m)^\| with \|.*\n(?:\|.*\n)*", PAGE.read_text("utf-8"))

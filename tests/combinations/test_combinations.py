@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from tests.combinations import pipelines
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -23,10 +24,10 @@ CASES_PER_LAUNCH = 250
 
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
-    def play(case):
+    def play(scenario):
         if next(played) % CASES_PER_LAUNCH == 0:
             assert not crew.close()
-        return crew.play(make_scenario(case))
+        return crew.play(scenario)
 
     played, threads = itertools.count(), torch.get_num_threads()
     torch.set_num_threads(1)  # as in the workers, for the same order of additions
@@ -69,7 +70,21 @@ def check_results(case, results):
     "case", [pytest.param(c, id=c.id, marks=[] if c in QUICK else pytest.mark.long) for c in CASES]
 )
 def test_case(case, play):
-    check_results(case, play(case))
+    check_results(case, play(make_scenario(case)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in pipelines.QUICK else pytest.mark.long)
+        for c in pipelines.CASES
+    ],
+)
+def test_pipeline(case, play):
+    for result in play(pipelines.make_scenario(case)):  # the workers compare the weights
+        assert bool(result["refusal"]) == bool(case.refusals), result
+        assert all(text in result["refusal"] for text in case.refusals), result
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -11,6 +11,11 @@ from torch.nn import functional as F
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.tracing.trace import Trace
 from gradsum.worker.calls import join_call
+from gradsum.worker.tensors.compression import Compression
+from gradsum.worker.training.ddp.byteps_ddp import Parallel
+from gradsum.worker.training.moe.balance import BiasBalancer
+from gradsum.worker.training.moe.layer import MoELayer
+from gradsum.worker.training.optimizer.distributed import wrap
 from gradsum.worker.training.pipeline.microbatches import describe_batch, split_batch
 from gradsum.worker.training.pipeline.stage import Batch
 from tests.worker.naive import NaiveCluster
@@ -21,6 +26,7 @@ from tests.worker.pipelines import (
     make_mlp,
     make_pipe,
     make_points,
+    make_sgd,
     make_texts,
     shard,
     train_pipe,
@@ -239,6 +245,30 @@ def test_unsupported_uses_are_refused_by_name():
             create(model)
 
     NaiveCluster(2).run(script)
+
+
+@pytest.mark.parametrize("in_flight", [None, 2])
+def test_other_features_refuse_the_model_and_optimizer_of_a_pipeline(in_flight):
+    def script(pipe, *batch):
+        client, model = pipe._client, pipe.model
+        for feature, use in [
+            ("DistributedOptimizer", lambda: wrap(client, pipe.optimizer)),
+            ("DistributedOptimizer", lambda: wrap(client, make_sgd(model.parameters()))),
+            ("DistributedDataParallel", lambda: Parallel(client, model[0], True, Compression.none)),
+            ("DistributedDataParallel", lambda: nn.parallel.DistributedDataParallel(model)),
+            ("LossFreeBalancer", lambda: BiasBalancer(client, model, pipe.optimizer, 0.1)),
+            ("MoE layers", lambda: make_pipe(client, nn.Sequential(MoELayer(4, 2)), batch)),
+        ]:
+            with pytest.raises(UsageError, match=feature):
+                use()
+
+    run_mlp(2, script, cut=[2], in_flight=in_flight)
+
+
+def test_hooks_of_a_sequential_model_run():
+    model = make_mlp()
+    model.register_forward_hook(lambda module, args, output: 2 * output)
+    compare(2, model, make_points([6]), loss_fn=F.cross_entropy, cut=[2])
 
 
 def test_nested_and_shared_tensors_are_split():

@@ -260,13 +260,11 @@ class Group:
         self._require_peer(rank, what)
         peers, channel = self._peers, f"{self._channel} p2p"
         peers.check(what, (rank,))
-        header = [(dtype_name(each.dtype), list(each.shape)) for each in tensors], encode(meta)
+        packed = None if meta is None else encode(meta)
+        header = [(dtype_name(each.dtype), list(each.shape)) for each in tensors], packed
         devices = {each.device for each in tensors if each.is_cuda}
         defer = bool(devices) or peers.deferring
-        frames = [
-            _as_bytes(each).to("cpu", non_blocking=each.is_cuda, copy=defer).numpy().data
-            for each in tensors
-        ]
+        frames = [_to_frame(each, defer) for each in tensors]
         if defer:
             peers.send_after(_record_events(devices), rank, channel, header, frames)
         else:
@@ -283,7 +281,7 @@ class Group:
             _from_bytes(frame, getattr(torch, dtype), shape).to(device)
             for (dtype, shape), frame in zip(specs, frames, strict=True)
         ]
-        return tensors, decode(meta)
+        return tensors, None if meta is None else decode(meta)
 
     def _require_peer(self, rank: int, what: str) -> None:
         if rank not in self.ranks or rank == self.ranks[self.index]:
@@ -334,13 +332,21 @@ def _as_bytes(tensor: Tensor) -> Tensor:
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
 
+def _to_frame(tensor: Tensor, copy: bool) -> memoryview:
+    """Return a tensor's data in host memory. A copy from a GPU completes in stream order."""
+    if not copy and tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous():
+        return tensor.numpy(force=True).data
+    return _as_bytes(tensor).to("cpu", non_blocking=tensor.is_cuda, copy=copy).numpy().data
+
+
 def _from_bytes(frame: Any, dtype: torch.dtype, shape: Sequence[int]) -> Tensor:
     """Return a CPU tensor of a frame's bytes, without copying them if they are aligned."""
     if not len(frame):
         return torch.empty(shape, dtype=dtype, device="cpu")
-    raw = torch.frombuffer(frame, dtype=torch.uint8)
-    aligned = raw.clone() if raw.data_ptr() % dtype.itemsize else raw
-    return aligned.view(dtype).view(shape).detach()
+    flat = torch.frombuffer(frame, dtype=dtype)
+    if flat.data_ptr() % dtype.itemsize:
+        flat = torch.frombuffer(bytearray(frame), dtype=dtype)
+    return flat.view(shape).detach()
 
 
 def _split(raw: Tensor, counts: Sequence[int], width: int) -> list[memoryview]:

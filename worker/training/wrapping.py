@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import torch
@@ -18,6 +19,30 @@ def require_model(model: torch.nn.Module | None) -> torch.nn.Module:
             hint="pass model=, or leave cross_barrier=False",
         )
     return model
+
+
+_pipelined: weakref.WeakSet[torch.nn.Module | torch.optim.Optimizer] = weakref.WeakSet()
+
+
+def mark_pipelined(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Record that a Pipeline trains ``model`` with ``optimizer``."""
+    _pipelined.update((model, optimizer))
+
+
+def refuse_pipelined(target: torch.nn.Module | torch.optim.Optimizer, feature: str) -> None:
+    """Raise UsageError, naming ``feature``, if a Pipeline trains ``target`` or its parameters."""
+    for each in list(_pipelined):
+        if each is target or _identify_parameters(each) & _identify_parameters(target):
+            raise UsageError(
+                f"{feature} does not support the model or optimizer of a Pipeline",
+                hint="pipe.step() already averages the gradients and steps pipe.optimizer",
+            )
+
+
+def _identify_parameters(owner: torch.nn.Module | torch.optim.Optimizer) -> set[int]:
+    if isinstance(owner, torch.nn.Module):
+        return set(map(id, owner.parameters()))
+    return {id(parameter) for group in owner.param_groups for parameter in group["params"]}
 
 
 def require_wrappable(optimizer: object) -> None:

@@ -33,6 +33,7 @@ from gradsum.worker.tensors.parameter_names import ParameterNames
 from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.gradients import Gradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
+from gradsum.worker.training.wrapping import refuse_pipelined
 
 
 class _ModuleGradients(Gradients):
@@ -61,6 +62,7 @@ class Parallel(torch.nn.Module):
     ) -> None:
         super().__init__()
         client.session.check()
+        refuse_pipelined(module, "DistributedDataParallel")
         if not any(p.requires_grad for p in module.parameters()):
             raise UsageError(
                 "the module has no parameter that needs a gradient",

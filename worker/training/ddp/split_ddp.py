@@ -19,6 +19,7 @@ from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import Named, find_holders, refuse_split
 from gradsum.worker.training.ddp.byteps_ddp import Parallel
+from gradsum.worker.training.wrapping import refuse_pipelined
 
 
 class _SplitParallel(Parallel):
@@ -58,6 +59,7 @@ def init_ddp(
     **kwargs: Any,
 ) -> None:
     """Run DDP's constructor, leaving tensors that are split across ranks for gradsum to reduce."""
+    refuse_pipelined(module, "DistributedDataParallel")
     named = dict(module.named_parameters(remove_duplicate=False))
     named.update(module.named_buffers(remove_duplicate=False))
     records = zip(named, find_holders(named.values()), strict=True)

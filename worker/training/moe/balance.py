@@ -18,6 +18,7 @@ from gradsum.worker.training.moe.history import ForwardHistory
 from gradsum.worker.training.moe.layer import MoELayer, require_positive
 from gradsum.worker.training.moe.statistics import is_recomputing
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker
+from gradsum.worker.training.wrapping import refuse_pipelined
 
 _BIAS: Final = "e_score_correction_bias"
 
@@ -129,6 +130,7 @@ class BiasBalancer(StepListener):
 
     def __init__(self, client: Client, model: nn.Module, optimizer: Optimizer, rate: float) -> None:
         require_positive(rate, "rate")
+        refuse_pipelined(model, "LossFreeBalancer")
         self.rate = rate
         self._client = client
         self._counters = [

@@ -42,6 +42,7 @@ from gradsum.worker.training.wrapping import (
     add_mixin,
     original_class,
     reduce_unwrapped,
+    refuse_pipelined,
     require_model,
     require_passes,
     require_wrappable,
@@ -342,6 +343,7 @@ def wrap(
             hint="wrap each optimizer once",
         )
     require_wrappable(optimizer)
+    refuse_pipelined(optimizer, "DistributedOptimizer")
     if any(find_holders(parameters_of(optimizer))):
         mark_split(client)
     client.apply_delayed_steps()  # another optimizer of these parameters may have delayed steps

@@ -23,6 +23,7 @@ from gradsum.worker.training.blocks import find_blocks
 LossFn: TypeAlias = Callable[..., Tensor]
 Replacement: TypeAlias = tuple[dict[str, Any], str, Any]
 
+_FLAG_TYPES: Final = frozenset((bool, int, float))
 _MISSING: Final = object()
 _is_running: Final = ContextVar("is_running", default=False)
 
@@ -41,11 +42,9 @@ class Batch(NamedTuple):
         """Return the batch with its tensors on ``device``."""
 
         def move(value: Any) -> Any:  # pytrees are slow, and most arguments are tensors
-            return (
-                value.to(device)
-                if isinstance(value, Tensor)
-                else tree_map_only(Tensor, move, value)
-            )
+            if isinstance(value, Tensor):
+                return value if value.device == device else value.to(device)
+            return tree_map_only(Tensor, move, value)
 
         return Batch(tuple(map(move, self.args)), {k: move(v) for k, v in self.kwargs.items()})
 
@@ -74,21 +73,26 @@ class Slot(NamedTuple):
         return tensor
 
 
+def swap_items(replacements: Iterable[Replacement]) -> list[Replacement]:
+    """Set ``mapping[key] = value`` for each replacement, and return those that undo this."""
+    previous = []
+    for mapping, key, value in replacements:
+        previous.append((mapping, key, mapping.get(key, _MISSING)))
+        if value is _MISSING:
+            mapping.pop(key, None)
+        else:
+            mapping[key] = value
+    return previous[::-1]
+
+
 @contextlib.contextmanager
 def replace_items(replacements: Iterable[Replacement]) -> Iterator[None]:
     """Temporarily set ``mapping[key] = value`` for each (mapping, key, value)."""
-    previous = []
+    previous = swap_items(list(replacements))
     try:
-        for mapping, key, value in replacements:
-            previous.append((mapping, key, mapping.get(key, _MISSING)))
-            mapping[key] = value
         yield
     finally:
-        for mapping, key, value in reversed(previous):
-            if value is _MISSING:
-                mapping.pop(key, None)
-            else:
-                mapping[key] = value
+        swap_items(previous)
 
 
 @contextlib.contextmanager
@@ -166,16 +170,21 @@ class Chain:
             (index, key)
             for index, owner in enumerate((*self._outer, *self._configs))
             for key, value in vars(owner).items()
-            if type(value) in (bool, int, float) and value and key != "_is_hf_initialized"
+            if type(value) in _FLAG_TYPES and value and key != "_is_hf_initialized"
         ]
         autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
         return frozenset(arguments), frozenset(flags), autocast
 
-    def run(self, batch: Batch, on_block: Callable[..., Any]) -> StageOutput | None:
+    def run(
+        self, batch: Batch, on_block: Callable[..., Any], first: int | None = None
+    ) -> StageOutput | None:
         """Run the model with ``on_block(index, call, args, kwargs)`` in place of each block.
 
         ``call`` runs the block with its hooks. Return None if ``on_block`` raises StopForward.
+        Blocks before ``first`` may be left out, so ``on_block`` must ignore that one's arguments.
         """
+        if first is not None and self._is_plain_sequence(batch):
+            return self._run_sequence(batch, on_block, first)
         index, is_inside = 0, False
 
         def intercept(block: Module, call: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -210,6 +219,34 @@ class Chain:
         if index < len(self.blocks):
             self._refuse_order(f"{self.describe(index)} was not called")
         return result
+
+    def _is_plain_sequence(self, batch: Batch) -> bool:
+        """Return whether calling the model would run nothing but its blocks, in order."""
+        model, shared = self.model, torch.nn.modules.module
+        return (
+            type(model) is torch.nn.Sequential
+            and len(batch.args) == 2
+            and self.loss_fn is not None
+            and not (batch.kwargs or self._configs or "forward" in vars(model))
+            and not (model._forward_pre_hooks or model._forward_hooks or model._compiled_call_impl)
+            and not (model._backward_pre_hooks or model._backward_hooks)
+            and not (shared._global_forward_pre_hooks or shared._global_forward_hooks)
+            and not (shared._global_backward_pre_hooks or shared._global_backward_hooks)
+            and list(model._modules.values()) == self.blocks
+        )
+
+    def _run_sequence(
+        self, batch: Batch, on_block: Callable[..., Any], first: int
+    ) -> StageOutput | None:
+        (value, target), token = batch.args, _is_running.set(True)
+        try:
+            for index in range(first, len(self.blocks)):
+                value = on_block(index, self.blocks[index], (value,), {})
+            return StageOutput(cast("LossFn", self.loss_fn)(value, target), value)
+        except StopForward:
+            return None
+        finally:
+            _is_running.reset(token)
 
     def _call_model(self, batch: Batch) -> StageOutput:
         args, kwargs = batch

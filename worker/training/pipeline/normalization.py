@@ -48,8 +48,11 @@ def find_terms(loss: Tensor) -> Iterator[Term]:
     while stack:
         node, factors = stack.pop()
         name = node.name() if type(node).__module__ == "builtins" else ""
-        inputs = [each for each, _ in node.next_functions]
         is_mean = getattr(node, "_saved_reduction", None) == _MEAN
+        if is_mean and name.startswith("NllLoss"):
+            yield Term("labels", (*factors, (node._saved_total_weight.detach(), -1)))
+            continue
+        inputs = [each for each, _ in node.next_functions]
         if name.startswith(_LINEAR):
             stack += [(each, factors) for each in inputs if each]
         elif name.startswith(("MulBackward", "DivBackward")) and not any(inputs[1:]):
@@ -62,8 +65,6 @@ def find_terms(loss: Tensor) -> Iterator[Term]:
             yield Term("elements", (*factors, (node._saved_self_sym_numel, -1)))
         elif name.startswith(_ELEMENTWISE_LOSSES) and is_mean:
             yield Term("elements", (*factors, (node._saved_self.numel(), -1)))
-        elif name.startswith("NllLoss") and is_mean:
-            yield Term("labels", (*factors, (node._saved_total_weight.detach(), -1)))
         else:
             yield Term("other", factors)
 

@@ -60,6 +60,8 @@ from gradsum.worker.training.sharded.guards import guard_state_dicts
 from gradsum.worker.training.sharded.patches import mark_split
 from gradsum.worker.training.sharded.pretrained import load_pretrained
 from gradsum.worker.training.sharded.state_dict import unwrap_model
+from gradsum.worker.training.steps.patching import unwrap_optimizer
+from gradsum.worker.training.wrapping import mark_pipelined, refuse_pipelined, require_unwrapped
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -168,6 +170,7 @@ class Pipeline:
             if not self._has_waves:
                 wrap(client, self.optimizer, model.named_parameters(), compression)
             self._policy = self._create_policy()
+        mark_pipelined(model, self.optimizer)
 
     def step(self, /, *args: Any, **kwargs: Any) -> Tensor:
         """Train on this pipeline's batch, and step the optimizer.
@@ -179,11 +182,17 @@ class Pipeline:
             or unmasked labels, it is NaN and the weights do not change. With waves, it is the loss
             of those minibatches of this pipeline whose updates were applied during the call.
         """
+        inner = unwrap_optimizer(self.optimizer)
+        if isinstance(inner, Distributed) and inner._gradients._no_sync_depth:
+            raise UsageError(
+                "Pipeline.step() always updates the weights, so it cannot run inside no_sync()",
+                hint="to accumulate gradients, pass a larger batch and raise microbatches=",
+            )
         with self._run_batch("step", Batch(args, kwargs)) as parts, torch.enable_grad():
             if self._former_replica is not None:
                 self._refuse_duplicates(Batch(args, kwargs))
             counted = (Microbatch(part, self._weighting.count_terms(part)) for part in parts)
-            loss = self._policy.step([each for each in counted if each.count])
+            loss = self._policy.step(each for each in counted if each.count)
         with self._exchange.report_errors():
             for hook in list(self._step_hooks.values()):
                 hook()
@@ -350,6 +359,7 @@ class Pipeline:
             self._former_replica = self.replica
         tensors = self._list_unique_tensors()
         transition = Transition(world, self.model, self._info, tensors, optimizer, self.plan, plan)
+        optimizer = unwrap_optimizer(optimizer)
         gradients = optimizer._gradients if isinstance(optimizer, Distributed) else None
         if gradients is not None:
             residuals = gradients.compression.pop_state(optimizer)
@@ -455,6 +465,7 @@ class Pipeline:
         optimizer = self._make_optimizer(parameters if is_trainable else [*parameters, filler])
         if not isinstance(optimizer, Optimizer):
             raise TypeError(f"make_optimizer returned a {type(optimizer).__name__}")
+        require_unwrapped(optimizer)
         for group in optimizer.param_groups:
             group["params"] = [each for each in group["params"] if each is not filler]
         optimizer.state.pop(filler, None)
@@ -503,6 +514,14 @@ def _check_model(model: nn.Module, pretrained: object) -> None:
             hint="pass the plain model",
         )
     refuse_split(model.parameters(), "Pipeline", "pass a whole model, without sharded experts")
+    refuse_pipelined(model, "a second Pipeline")
+    for name, module in model.named_modules():
+        if hasattr(module, "global_batch") and hasattr(module, "experts"):
+            raise UsageError(
+                f"Pipeline does not support gradsum.moe.MoE layers such as {name!r}: their "
+                "capacity and balance loss need all layers and the whole batch",
+                hint="split the model with gradsum.moe.shard() instead",
+            )
     if pretrained is None and any(parameter.is_meta for parameter in model.parameters()):
         raise UsageError("the model is on the meta device", hint="pass pretrained= to load weights")
 

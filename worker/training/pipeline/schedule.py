@@ -10,7 +10,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -22,6 +22,8 @@ from gradsum.worker.exchange import Group
 if TYPE_CHECKING:
     from gradsum.worker.training.pipeline.stage import Batch, Stage, StageOutput
 
+_NO_CONTEXT: Final = contextlib.nullcontext()
+
 
 class UpdatePolicy(Protocol):
     """The callbacks of the stage loop. ``index`` counts the micro-batches of all steps."""
@@ -29,8 +31,8 @@ class UpdatePolicy(Protocol):
     def weights_for(self, index: int) -> dict[str, Tensor] | None:
         """Return the weights for a forward pass, or None for the stage's parameters."""
 
-    def scale_loss(self, index: int, loss: Tensor) -> Tensor:
-        """Return the value to differentiate. Only the last stage calls this."""
+    def scale_loss(self, index: int, loss: Tensor) -> tuple[Tensor, Tensor | None]:
+        """Return the value to differentiate and its gradient (None for 1), on the last stage."""
 
     def after_backward(self, index: int) -> None:
         """Handle the gradients of a backward pass. Frozen stages call this too."""
@@ -42,6 +44,7 @@ class _Pending(NamedTuple):
     number: int
     inputs: list[Tensor]
     outputs: list[Tensor]
+    loss_grad: Tensor | None
 
 
 class StageLoop:
@@ -93,27 +96,33 @@ class StageLoop:
         index = self.started
         self.started += 1
         inputs, result = self._run_forward("forward", index, batch, policy.weights_for(index))
+        loss_grad = None
         if self.is_last:
             if result.loss is None:
                 raise UsageError("the model returned no loss", hint="pass labels, or a loss_fn")
-            result = [policy.scale_loss(index, result.loss)]
-        wanted = ([each for each in side if each.requires_grad] for side in (inputs, result))
-        self.pending.append(_Pending(index, *wanted))
+            loss, loss_grad = policy.scale_loss(index, result.loss)
+            result = [loss]
+        leaves = [each for each in inputs if each.requires_grad]
+        outputs = [each for each in result if each.requires_grad]
+        self.pending.append(_Pending(index, leaves, outputs, loss_grad))
 
     def backward(self, policy: UpdatePolicy) -> None:
         """Run the backward pass of the oldest pending micro-batch."""
-        index, inputs, outputs = self.pending.popleft()
-        what, grads = f"the backward pass of micro-batch {index}", None
+        grads: Tensor | list[Tensor] | None
+        index, inputs, outputs, grads = self.pending.popleft()
+        what = f"the backward pass of micro-batch {index}"
         if outputs and self._next is not None:
             grads, used = self.group.recv(self._next, self.device, what)
-            outputs = [outputs[position] for position in used]
+            if used is not None:  # None, for all of them, needs no serialization
+                outputs = [outputs[position] for position in used]
         with self.disable_autocast():
             if outputs:
                 with self.record("backward", index):
                     torch.autograd.backward(outputs, grads)
             if inputs and self._previous is not None:
                 found = {i: each.grad for i, each in enumerate(inputs) if each.grad is not None}
-                self.group.send(list(found.values()), self._previous, what, list(found))
+                used = None if len(found) == len(inputs) else list(found)
+                self.group.send(list(found.values()), self._previous, what, used)
             policy.after_backward(index)
 
     def drain(self, policy: UpdatePolicy, keep: int = 0) -> None:
@@ -135,24 +144,29 @@ class StageLoop:
         what, inputs = f"the {name} pass of micro-batch {index}", None
         if self._previous is not None:
             tensors, flags = self.group.recv(self._previous, self.device, what)
-            inputs = tuple(map(Tensor.requires_grad_, tensors, flags))
+            inputs = tuple(map(Tensor.requires_grad_, tensors, flags or [True] * len(tensors)))
         with self.record(name, index):
             result: Any = self.stage.forward(batch, inputs, weights)
         if self._next is not None:
-            self.group.send(result, self._next, what, [each.requires_grad for each in result])
+            flags = [each.requires_grad for each in result]
+            self.group.send(result, self._next, what, None if all(flags) else flags)
         return inputs or (), result
 
     def disable_autocast(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context without the caller's autocast, which is meant for forward passes."""
         if torch.is_autocast_enabled(self.device.type):
             return torch.autocast(self.device.type, enabled=False)
-        return contextlib.nullcontext()
+        return _NO_CONTEXT
 
-    @contextlib.contextmanager
-    def record(self, name: str, index: int | None = None) -> Iterator[None]:
+    def record(self, name: str, index: int | None = None) -> contextlib.AbstractContextManager[Any]:
         """Add a span to the timeline. On a GPU, it covers the launch of the kernels."""
-        start = time.monotonic()
-        yield
-        if self._trace is not None:
-            args = StageArgs(self.replica, self.group.index, index)
-            self._trace.add(Span("stage", name, start, time.monotonic(), args))
+        if self._trace is None:
+            return _NO_CONTEXT
+        return _record_span(self._trace, name, StageArgs(self.replica, self.group.index, index))
+
+
+@contextlib.contextmanager
+def _record_span(trace: Trace, name: str, args: StageArgs) -> Iterator[None]:
+    start = time.monotonic()
+    yield
+    trace.add(Span("stage", name, start, time.monotonic(), args))

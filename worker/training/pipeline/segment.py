@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -17,7 +16,7 @@ from gradsum.worker.training.pipeline.chain import (
     Replacement,
     StageOutput,
     StopForward,
-    replace_items,
+    swap_items,
 )
 from gradsum.worker.training.pipeline.placeholders import (
     AbsentTensor,
@@ -81,6 +80,7 @@ class Segment:
     ) -> None:
         self._chain, self._start, self._stop, self._device = chain, start, stop, device
         self._layouts = layouts
+        self._names = [chain.describe(index) for index in range(len(chain.blocks))]
         self._skipped: dict[Any, list[Tensor]] = {}
         self._is_sequential = type(chain.model) is torch.nn.Sequential and not chain.path
         own = list_positions(start, stop, len(chain.blocks))
@@ -110,28 +110,34 @@ class Segment:
                 return self._skip_block(index, args, kwargs)
             if index == self._start - 1:
                 _check_differentiable(needs_grad)
-                prefix.close()
+                swap_items(tied)
+                tied.clear()
                 # The next block may modify its input in place, which a leaf does not allow.
                 return layout.pack([t.clone() if t.requires_grad else t for t in receive()])
             if index == self._stop:
                 raise StopForward
-            _check_present((args, kwargs), chain.describe(index))
+            name = self._names[index]
+            _check_present((*args, *kwargs.values()), name)
             output = call(*args, **kwargs)
-            _check_present(output, chain.describe(index))
+            _check_present((output,), name)
             if index + 1 == self._stop < len(chain.blocks):
                 _check_differentiable(needs_grad)
-                outputs.extend(layout.unpack(output, chain.describe(index)))
+                outputs.extend(layout.unpack(output, name))
                 # Return instead of stopping, so that an enclosing checkpoint() completes.
+                if self._is_sequential:
+                    return self._skip_block(index, args, kwargs)
                 return layout.pack(self._make_absent(index, outputs))
             return output
 
-        with replace_items(self._foreign), contextlib.ExitStack() as prefix:
-            prefix.enter_context(replace_items(self._tied))
-            result = chain.run(batch, on_block)
+        foreign, tied = swap_items(self._foreign), swap_items(self._tied)
+        try:
+            result = chain.run(batch, on_block, max(self._start - 1, 0))
+        finally:
+            swap_items(tied + foreign)
         if result is None:
             return tuple(outputs)
-        _check_present(result.loss, "the loss")
-        _check_present(result.output, "the model's output")
+        _check_present((result.loss,), "the loss")
+        _check_present((result.output,), "the model's output")
         return result
 
     def _make_absent(self, index: int, specs: Sequence[Tensor | TensorSpec]) -> list[Tensor]:
@@ -168,10 +174,12 @@ def list_positions(start: int, stop: int, num_blocks: int) -> range:
     return range(start or -1, stop + (stop == num_blocks))
 
 
-def _check_present(value: Any, user: str) -> None:
-    for tensor in iter_tensors(value):
-        if isinstance(tensor, AbsentTensor):
-            refuse_bypass(user, tensor.origin)
+def _check_present(values: tuple[Any, ...], user: str) -> None:
+    for value in values:
+        if value is not None and type(value) is not Tensor:
+            for tensor in iter_tensors(value):
+                if isinstance(tensor, AbsentTensor):
+                    refuse_bypass(user, tensor.origin)
 
 
 def _check_differentiable(needs_grad: bool) -> None:

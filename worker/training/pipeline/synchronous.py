@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
+from gradsum.proto.codec import pack, unpack
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange import Exchange
 from gradsum.worker.training.optimizer.distributed import Distributed
@@ -16,6 +18,7 @@ from gradsum.worker.training.pipeline.normalization import Term, check_weights, 
 from gradsum.worker.training.pipeline.schedule import StageLoop
 from gradsum.worker.training.pipeline.weighting import Weighting
 from gradsum.worker.training.sharded.clip_grad import clip_grad_norm_
+from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import parameters_of
 
 
@@ -51,7 +54,7 @@ class GlobalLoss:
     def gather(self, terms: list[Tensor], what: str) -> Tensor | None:
         """Return the sum of all last stages' terms on the CPU, or None if they have none."""
         mine = [torch.stack(terms).sum().cpu()] if terms else []
-        observed = [(w, [each.evaluate() for each in found]) for w, found in self._observed]
+        observed = pack([(w, [each.evaluate() for each in found]) for w, found in self._observed])
         if self._last_stages is not None:
             for rank in self._world.ranks:
                 if rank != self._rank:
@@ -60,9 +63,9 @@ class GlobalLoss:
             (mine, observed) if rank == self._rank else self._world.recv(rank, "cpu", what)
             for rank in self._last_ranks
         ]
-        check_weights([each for _, each in reports])
+        check_weights([unpack(each, limit=len(each)) for _, each in reports])
         parts = [loss for losses, _ in reports for loss in losses]
-        return torch.stack(parts).sum() if parts else None
+        return torch.stack(parts).sum() if len(parts) > 1 else parts[0] if parts else None
 
 
 def promote(loss: Tensor) -> Tensor:
@@ -88,21 +91,24 @@ class SynchronousPolicy:
         scaler: GradScaler | None,
     ) -> None:
         self.optimizer = optimizer
-        optimizer._gradients.unhook_local()
+        self._inner = cast(Distributed, unwrap_optimizer(optimizer))
+        self._inner._gradients.unhook_local()
         self.grad_norm: Tensor | None = None
         self._client, self._loop, self._global_loss = client, loop, global_loss
         self._replicas, self._max_grad_norm = replicas, max_grad_norm
         self._scaler = scaler or GradScaler("cpu", enabled=False)
         self._scaler.scale(torch.zeros((), device=loop.device))  # creates the scale on all stages
         self._weights: list[float] = []
-        self._terms: list[Tensor] = []
+        self._losses: list[Tensor] = []
 
-    def step(self, microbatches: list[Microbatch]) -> Tensor:
+    def step(self, parts: Iterator[Microbatch]) -> Tensor:
         """Train on this pipeline's micro-batches, and return the loss of the global batch."""
         loop, what = self._loop, "Pipeline.step()"
-        self._weights = self._global_loss.compute_weights([m.count for m in microbatches], what)
-        self._terms = []
         loop.pending.clear()  # a single process may continue after an exception
+        if loop.group.index == 0 and not loop.is_last and (first := next(parts, None)):
+            loop.forward(first.batch, self)  # all stages wait for this, so prepare the rest later
+        microbatches, self._losses = list(parts), []
+        self._weights = self._global_loss.compute_weights([m.count for m in microbatches], what)
         self.optimizer.zero_grad()
         with self.optimizer.no_sync():
             for microbatch in microbatches:
@@ -110,7 +116,8 @@ class SynchronousPolicy:
                 loop.forward(microbatch.batch, self)
             loop.drain(self, keep=1)
         loop.drain(self)  # the last backward pass pushes each gradient as soon as it is complete
-        loss = self._global_loss.gather(self._terms, what)
+        terms = [each * weight for each, weight in zip(self._losses, self._weights, strict=True)]
+        loss = self._global_loss.gather(terms, what)
         if loss is None:
             return torch.tensor(torch.nan, device="cpu")
         with loop.disable_autocast(), loop.record("update"):
@@ -121,7 +128,7 @@ class SynchronousPolicy:
         if self._max_grad_norm is not None:
             self._scaler.unscale_(self.optimizer)
             parameters = parameters_of(self.optimizer)
-            self.optimizer._synchronize_once()  # also on a stage without parameters
+            self._inner._synchronize_once()  # also on a stage without parameters
             self.grad_norm = clip_grad_norm_(self._client, parameters, self._max_grad_norm)
         self._scaler.step(self.optimizer)
         self._scaler.update()
@@ -133,13 +140,13 @@ class SynchronousPolicy:
     def weights_for(self, index: int) -> None:
         """Use the stage's parameters for all micro-batches."""
 
-    def scale_loss(self, index: int, loss: Tensor) -> Tensor:
+    def scale_loss(self, index: int, loss: Tensor) -> tuple[Tensor, Tensor]:
         """Weight a micro-batch's loss, given that gradients are averaged over the pipelines."""
-        weight = self._weights[len(self._terms)]
+        weight = self._weights[len(self._losses)]
         self._global_loss.record_loss(loss, weight)
-        term = promote(loss) * weight
-        self._terms.append(term.detach())
-        return self._scaler.scale(term * self._replicas if self._replicas > 1 else term)
+        loss = promote(loss)
+        self._losses.append(loss.detach())
+        return loss, self._scaler.scale(torch.full_like(loss, weight * self._replicas))
 
     def after_backward(self, index: int) -> None:
         """Leave the gradients to accumulate."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -108,8 +109,9 @@ class WavePolicy:
         client.session.notes["missing_steps"] = self.staleness.counts
         self._state = WaveState(client.session, model, optimizer)
 
-    def step(self, microbatches: list[Microbatch]) -> Tensor:
+    def step(self, parts: Iterable[Microbatch]) -> Tensor:
         """Start a wave, and return the loss of this pipeline's minibatches that end meanwhile."""
+        microbatches = list(parts)
         if not self._tick:
             self._start(sum(each.count for each in microbatches))
         elif self._find_trainable().keys() != self._parameters.keys():
@@ -223,13 +225,13 @@ class WavePolicy:
         """Return the minibatch's stashed weights, or None if its backward pass follows at once."""
         return self._minibatches[index].weights if self._depth else None
 
-    def scale_loss(self, index: int, loss: Tensor) -> Tensor:
+    def scale_loss(self, index: int, loss: Tensor) -> tuple[Tensor, None]:
         """Record a minibatch's loss, and multiply it by the loss scale."""
         minibatch, loss = self._minibatches[index], promote(loss)
         minibatch.report["loss"] = loss.detach()
         if self._weighting.count_fn is None:
             self._terms.append((minibatch.count, list(find_terms(loss))))
-        return loss * minibatch.scale
+        return loss * minibatch.scale, None
 
     def after_backward(self, index: int) -> None:
         """Keep the gradients until their update is due, and send what other stages need for it."""
