@@ -109,6 +109,9 @@ class SynchronousPolicy:
             loop.forward(first.batch, self)  # all stages wait for this, so prepare the rest later
         microbatches, self._losses = list(parts), []
         self._weights = self._global_loss.compute_weights([m.count for m in microbatches], what)
+        if self._scaler.is_enabled():
+            # Error feedback learns the loss scale from this call, also on stages without a loss.
+            self._scaler.scale(torch.zeros((), device=loop.device))
         self.optimizer.zero_grad()
         with self.optimizer.no_sync():
             for microbatch in microbatches:
