@@ -15,6 +15,8 @@ from gradsum.errors import UsageError
 from gradsum.worker.training.freezing.feature_cache import FeatureCache
 from gradsum.worker.training.freezing.samples import hash_tokens
 from gradsum.worker.training.freezing.store import Store
+from tests.worker import pipelines
+from tests.worker.naive import NaiveCluster
 
 ROWS = []  # the batch size of each call of a frozen block
 HIDDEN = {"offset": 0}  # state that no key covers
@@ -321,3 +323,31 @@ def test_another_process_hits(attach, tmp_path, repository):
     subprocess.run(command, cwd=repository, check=True, timeout=180)
     compare(model, make_batches(1))
     assert (stats.hits, stats.misses) == (12, 0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "cut"), [("toy", 3), ("toy", 1), ("bert", 2)])
+def test_the_first_stage_of_a_pipeline_hits(attach, warned, name, cut):
+    batches = [batch for seed in range(3) for batch in make_batches(seed, size=6)]
+    if name == "toy":
+        model = pipelines.LanguageModel().requires_grad_(False).eval()
+        model.layers[2:].requires_grad_()
+    else:
+        model = make_transformer(name)
+    for batch in batches:
+        ids = batch["input_ids"].remainder_(16)
+        tokens = ids.masked_fill(batch["attention_mask"] == 0, -100)
+        batch["labels"] = tokens if name == "toy" else ids[:, 0] % 2
+
+    def train(client, is_cached):
+        pipe = pipelines.make_pipe(client, model, batches[0], stages=2, cut=[[cut]])
+        cache = attach(pipe.model) if is_cached else None
+        losses = [pipe.step(**batch).item() for batch in batches]
+        hits = cache and cache.stats.hits
+        pipe.evaluate(**batches[0])
+        return losses, hits
+
+    (expected, _), _ = NaiveCluster(2).run(lambda client: train(client, False))
+    found = NaiveCluster(2).run(lambda client: train(client, True))
+    pipelines.assert_same(found, [(expected, 24), (expected, 0)])
+    warned()
