@@ -15,6 +15,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.training.freezing.feature_cache import FeatureCache
 from gradsum.worker.training.freezing.samples import hash_tokens
 from gradsum.worker.training.freezing.store import Store
+from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker import pipelines
 from tests.worker.naive import NaiveCluster
 
@@ -306,8 +307,9 @@ def test_hugging_face_models(attach, warned, name, attention):
     assert stats.hits == 60
     for seed in range(3):
         compare(model, make_batches(seed, left=True))
-    warned("hidden states")
-    if name != "bert":
+    if name == "bert":  # it classifies the first position, which is now padding
+        warned("hidden states", "depends on padding")
+    else:
         model(**next(make_batches(0)), use_cache=True)
         warned("hidden states", "use_cache=False")
 
@@ -349,5 +351,29 @@ def test_the_first_stage_of_a_pipeline_hits(attach, warned, name, cut):
 
     (expected, _), _ = NaiveCluster(2).run(lambda client: train(client, False))
     found = NaiveCluster(2).run(lambda client: train(client, True))
-    pipelines.assert_same(found, [(expected, 24), (expected, 0)])
     warned()
+    pipelines.assert_same(found, [(expected, 24), (expected, 0)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cross_barrier", [False, True])
+def test_ranks_of_a_distributed_optimizer_share_features(attach, warned, cross_barrier):
+    original = Encoder()
+
+    def train(client, is_cached):
+        model = copy.deepcopy(original)
+        cache = attach(model) if is_cached else None
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        optimizer = wrap(client, optimizer, model=model, cross_barrier=cross_barrier)
+        for epoch in range(4):
+            for batch in list(make_batches(epoch, 16))[client.rank :: 2]:
+                optimizer.zero_grad()
+                model(**batch).mean().backward()
+                optimizer.step()
+            model.state_dict()  # waits for the other rank
+        return model.state_dict(), cache and cache.stats.hits
+
+    (expected, _), _ = NaiveCluster(2).run(lambda client: train(client, False))
+    found = NaiveCluster(2).run(lambda client: train(client, True))
+    warned()
+    pipelines.assert_same(found, [(expected, 24)] * 2)

@@ -19,7 +19,8 @@ def undo_effects(block: Module, device: torch.device) -> Iterator[list[str]]:
     """Restore attributes, buffers and random generators on exit, and list what had changed."""
     states: list[Any] = [vars(module) for module in block.modules()]
     tensors = [(t, t.clone()) for t in iter_tensors(states) if not isinstance(t, Parameter)]
-    states += [x for state in states for x in state.values() if isinstance(x, (list, dict))]
+    values = (x for state in states for key, x in state.items() if "_hooks" not in key)
+    states += [x for x in values if isinstance(x, (list, dict))]
     containers = [(state, copy.copy(state)) for state in states]
     effects: list[str] = []
     with torch.random.fork_rng([device] if device.type == "cuda" else []):

@@ -24,9 +24,11 @@ from gradsum.worker.training.blocks import find_blocks
 from gradsum.worker.training.freezing.deferred import Recording, list_parameters
 from gradsum.worker.training.freezing.fingerprint import (
     BlockState,
+    Interceptor,
     Uncacheable,
     copy_to_host,
     couples_tokens,
+    has_compiled_call,
 )
 from gradsum.worker.training.freezing.padding import PaddingMonitor
 from gradsum.worker.training.freezing.samples import Samples, hash_tokens
@@ -112,7 +114,7 @@ class FeatureCache:
         first = self._blocks[0]
         self._parents = [m for m in model.modules() if m is not first and first in m.modules()]
         hooks = (hook for module in self._parents for hook in module._forward_pre_hooks.values())
-        if any(isinstance(hook, _Hook) and hook.function for hook in hooks):
+        if any(isinstance(hook, _Hook) for hook in hooks):
             raise UsageError("the model already has a feature cache", hint="close() that one first")
         self.stats = CacheStats()
         self._model, self._ignore_padding = model, ignore_padding
@@ -127,6 +129,7 @@ class FeatureCache:
         # The state of the current forward pass, which belongs to one thread.
         self._lock, self._patches = threading.Lock(), contextlib.ExitStack()
         self._owner: tuple[int, Module] | None = None
+        self._frozen: list[Module] = []
         self._states: list[BlockState] = []
         self._recording: Recording | None = None
         self._mask: Tensor | None = None
@@ -154,10 +157,10 @@ class FeatureCache:
         if self._lock.acquire(blocking=False):
             self._owner = threading.get_ident(), module
             self._patches.callback(self._lock.release)
-            self._states = self._find_prefix()
+            self._frozen = self._list_frozen()
             patches = [
-                (vars(block), "forward", functools.partial(self._call_block, block, block.forward))
-                for block in self._blocks[: len(self._states)]
+                (vars(block), "forward", Interceptor(self._call_block, block, block.forward))
+                for block in self._frozen
             ]
             self._patches.enter_context(replace_items(patches))
         if self._is_owner():
@@ -175,14 +178,32 @@ class FeatureCache:
     def _is_owner(self) -> bool:
         return (owner := self._owner) is not None and owner[0] == threading.get_ident()
 
-    def _find_prefix(self) -> list[BlockState]:
-        """Return the states of the blocks that this pass may skip."""
-        states, memo = [], dict[int, Any]()
-        for index, block in enumerate(self._blocks[: self._max_depth]):
+    def _list_frozen(self) -> list[Module]:
+        """Return the leading blocks that this process holds and does not train."""
+        frozen: list[Module] = []
+        for block in self._blocks[: self._max_depth]:
             is_foreign = refuse_foreign_block in block._forward_pre_hooks.values()
-            is_trainable = any(p.requires_grad for p in block.parameters())
-            if is_foreign or is_trainable or block in self._blocks[:index]:
+            if is_foreign or block in frozen or any(p.requires_grad for p in block.parameters()):
                 break
+            if has_compiled_call(block):
+                self._warn("a frozen block is not cached: it is compiled")
+                break
+            frozen.append(block)
+        if frozen != self._frozen:
+            self._findings = _Findings([])
+        return frozen
+
+    def _find_prefix(self) -> list[BlockState]:
+        """Return the states of the blocks that may be skipped.
+
+        This runs just before the first block, since the model's forward may activate hooks.
+        """
+        self._passes += 1
+        self.stats.enabled = self._consecutive_misses < self._patience
+        if not self.stats.enabled and self._passes % _PROBE_EVERY:
+            return []
+        states, memo = [], dict[int, Any]()
+        for block in self._frozen:
             try:
                 states.append(BlockState(block, memo))
             except Uncacheable as reason:
@@ -195,12 +216,7 @@ class FeatureCache:
         if descriptions != self._findings.descriptions or len(self._findings.layouts) > 4096:
             self._findings = _Findings(descriptions)
             self._couples_tokens = any(map(couples_tokens, self._model.modules()))
-        self._passes += 1
-        is_paused = self._consecutive_misses >= self._patience
-        self.stats.enabled = not (self._findings.is_off or is_paused)
-        return (
-            [] if self._findings.is_off or (is_paused and self._passes % _PROBE_EVERY) else states
-        )
+        return states
 
     def _call_block(self, block: Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or not self._is_owner() or self._findings.is_off:
@@ -208,9 +224,14 @@ class FeatureCache:
         index = self._blocks.index(block)
         if index == 0:
             self._finish_recording()
+            self._states = self._find_prefix()
             self._recording = Recording(self._findings.layouts)
         recording = self._recording
-        if recording is not None and recording.first_read is None and len(recording.calls) == index:
+        if (
+            recording
+            and not recording.first_read
+            and len(recording.calls) == index < len(self._states)
+        ):
             try:
                 recording.append(block, forward, args, kwargs)
             except Uncacheable as reason:
@@ -370,15 +391,15 @@ class FeatureCache:
 class _Hook:
     """A module hook that does nothing under torch.compile or in a copy of the model."""
 
-    def __init__(self, function: Callable[..., None] | None = None) -> None:
+    def __init__(self, function: Callable[..., None]) -> None:
         self.function = function
 
     def __call__(self, *args: Any) -> None:
-        if not torch.compiler.is_compiling() and self.function:
+        if not torch.compiler.is_compiling():
             self.function(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Hook, ()
+        return getattr, (contextlib.nullcontext(), "__exit__")  # loads without gradsum
 
 
 def _merge(parts: list[tuple[list[int], Tensor]]) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import hashlib
@@ -15,9 +16,21 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from gradsum.worker.training.optimizer.parameter_usage import Entrance, Exit, First
+
 CONSTANTS = frozenset({type(None), bool, int, float, str, bytes, slice, torch.dtype, torch.Size})
-_IGNORED = {*vars(Module()), "train", "_compiled_call_impl", "_is_hf_initialized"}
+_IGNORED = {
+    *vars(Module()),
+    "train",
+    "state_dict",
+    "load_state_dict",
+    "_apply",
+    "_compiled_call_impl",
+    "_is_hf_initialized",
+}
 _IGNORED |= {"_gradient_checkpointing_func", "gradient_checkpointing"}  # unused in eval mode
+# DistributedOptimizer's hooks and their copies. They have done their work after one trial run.
+_HARMLESS_HOOKS = First, Entrance, Exit, contextlib.nullcontext
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -25,11 +38,15 @@ class Uncacheable(Exception):
     """Gives the reason why a block has to run."""
 
 
+class Interceptor(functools.partial[Any]):
+    """Replaces a block's forward method, which is its last argument."""
+
+
 class BlockState:
     """Everything that a block's output depends on, apart from its arguments.
 
     Args:
-        memo: descriptions of shared objects, such as a configuration, for the next blocks.
+        memo: the objects that earlier blocks have described, such as a shared configuration.
 
     Attributes:
         description: the code and attributes of all submodules. It is equal across processes.
@@ -75,9 +92,9 @@ class BlockState:
         if isinstance(value, (tuple, list)):
             return [self._describe(item) for item in value]
         if id(value) not in self._memo:
-            self._memo[id(value)] = len(self._memo)  # later references are described by number
+            self._memo[id(value)] = len(self._memo), value  # keeps its id from being reused
             return self._describe_object(value)
-        return "reference", self._memo[id(value)]
+        return "reference", self._memo[id(value)][0]
 
     def _describe_object(self, value: Any) -> Any:
         kind: type = type(value)
@@ -87,6 +104,10 @@ class BlockState:
             if "is_causal" in state and kind.__module__.startswith("transformers."):
                 self._causal.add(state["is_causal"])
             own = {key: state[key] for key in sorted(state.keys() - _IGNORED)}
+            if isinstance(own.get("forward"), Interceptor):
+                own["forward"] = own["forward"].args[-1]
+                if own["forward"] == types.MethodType(type(value).forward, value):
+                    del own["forward"]
             own.update(value._parameters, **value._buffers, **value._modules)
             return _hash_class(kind), self._describe(own)
         if isinstance(value, types.FunctionType):
@@ -126,6 +147,14 @@ def is_plain(tensor: Tensor) -> bool:
     )
 
 
+def has_compiled_call(module: Module) -> bool:
+    """Return whether torch.compile has been applied to ``module`` itself."""
+    call: Any = module._compiled_call_impl
+    if isinstance(call, functools.partial):  # a pipeline stage wraps the original call
+        call = call.args[-1]
+    return bool(call and call != module._call_impl) or "_orig_mod" in module._modules
+
+
 def couples_tokens(module: Module) -> bool:
     """Return whether ``module`` routes tokens that compete for capacity or go to other ranks."""
     state = vars(module)
@@ -148,12 +177,11 @@ def _check_module(module: Module) -> None:
         raise Uncacheable("the routing of its experts depends on the whole batch")
     if "_fsdp_wrapped_module" in module._modules:
         raise Uncacheable("it is sharded")
-    call: Any = module._compiled_call_impl
-    if isinstance(call, functools.partial):  # a pipeline stage wraps the original call
-        call = call.args[-1]
-    if (call and call != module._call_impl) or "_orig_mod" in module._modules:
+    if has_compiled_call(module):
         raise Uncacheable("it is compiled")
     for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
+        if type(getattr(hook, "__self__", hook)) in _HARMLESS_HOOKS:
+            continue
         # transformers leaves its recording hooks installed, and activates them for one pass.
         collector = getattr(hook, "__globals__", {}).get("_active_collector")
         if collector is None:
