@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from gradsum.worker.lifecycle import suspend as suspend
     from gradsum.worker.tensors.compression import Compression as Compression
     from gradsum.worker.training.elastic.sampler import ElasticSampler as ElasticSampler
+    from gradsum.worker.training.freezing.feature_cache import FeatureCache as FeatureCache
     from gradsum.worker.wrappers import AutoFreeze as AutoFreeze
     from gradsum.worker.wrappers import CrossBarrier as CrossBarrier
     from gradsum.worker.wrappers import DiLoCo as DiLoCo
@@ -82,6 +83,7 @@ _DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
     "Compression": "gradsum.worker.tensors.compression",
     "ElasticSampler": "gradsum.worker.training.elastic.sampler",
+    "FeatureCache": "gradsum.worker.training.freezing.feature_cache",
     "GradsumError": "gradsum.errors",
     "Policy": "gradsum.scheduler.plan.policy",
 }

@@ -366,7 +366,7 @@ def test_ranks_of_a_distributed_optimizer_share_features(attach, warned, cross_b
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         optimizer = wrap(client, optimizer, model=model, cross_barrier=cross_barrier)
         for epoch in range(4):
-            for batch in list(make_batches(epoch, 16))[client.rank :: 2]:
+            for batch in list(make_batches(epoch, 16))[client.session.rank :: 2]:
                 optimizer.zero_grad()
                 model(**batch).mean().backward()
                 optimizer.step()

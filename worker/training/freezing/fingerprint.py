@@ -19,15 +19,7 @@ from torch.nn import Module, Parameter
 from gradsum.worker.training.optimizer.parameter_usage import Entrance, Exit, First
 
 CONSTANTS = frozenset({type(None), bool, int, float, str, bytes, slice, torch.dtype, torch.Size})
-_IGNORED = {
-    *vars(Module()),
-    "train",
-    "state_dict",
-    "load_state_dict",
-    "_apply",
-    "_compiled_call_impl",
-    "_is_hf_initialized",
-}
+_IGNORED = {*vars(Module()), "train", "_compiled_call_impl", "_is_hf_initialized"}
 _IGNORED |= {"_gradient_checkpointing_func", "gradient_checkpointing"}  # unused in eval mode
 # DistributedOptimizer's hooks and their copies. They have done their work after one trial run.
 _HARMLESS_HOOKS = First, Entrance, Exit, contextlib.nullcontext
@@ -103,7 +95,8 @@ class BlockState:
             state = vars(value)
             if "is_causal" in state and kind.__module__.startswith("transformers."):
                 self._causal.add(state["is_causal"])
-            own = {key: state[key] for key in sorted(state.keys() - _IGNORED)}
+            keys = sorted(state.keys() - _IGNORED)
+            own = {key: state[key] for key in keys if not key.startswith("_gradsum")}
             if isinstance(own.get("forward"), Interceptor):
                 own["forward"] = own["forward"].args[-1]
                 if own["forward"] == types.MethodType(type(value).forward, value):
