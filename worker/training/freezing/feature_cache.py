@@ -34,6 +34,7 @@ from gradsum.worker.training.freezing.padding import PaddingMonitor
 from gradsum.worker.training.freezing.samples import Samples, hash_tokens
 from gradsum.worker.training.freezing.store import Store
 from gradsum.worker.training.pipeline.chain import refuse_foreign_block, replace_items
+from gradsum.worker.training.pipeline.placeholders import AbsentTensor
 
 _log = logging.getLogger("gradsum.worker")
 _VERIFY_EVERY = 64  # batches with hits
@@ -288,7 +289,8 @@ class FeatureCache:
                     "the loss depends on padding, so samples hit only at equal padded length"
                 )
             else:
-                may_ignore = any(p.requires_grad for p in self._model.parameters())
+                weights = self._model.parameters()  # absent ones are trained by later stages
+                may_ignore = any(p.requires_grad or isinstance(p, AbsentTensor) for p in weights)
         return [self._mask] if may_ignore else []
 
     def _hash_blocks(self, checksums: list[int]) -> list[bytes]:
