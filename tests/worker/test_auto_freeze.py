@@ -37,7 +37,6 @@ from tests.worker.freezing import (
 from tests.worker.naive import NaiveCluster
 
 FALLING = range(12, 0, -1)
-long = partial(pytest.param, marks=pytest.mark.long)
 
 
 def set_up(model=None, **options):
@@ -201,6 +200,7 @@ def make_gloo_group(store, rank):
     return group
 
 
+@pytest.mark.long
 def test_norms_include_the_experts_of_all_ranks():
     def script(client, model, rank):
         if client:
@@ -222,7 +222,8 @@ def test_norms_include_the_experts_of_all_ranks():
     assert_equal(run_ranks(script, model), [script(None, model, 0)] * 2, 1e-8)
 
 
-@pytest.mark.parametrize("way", ["state_dict", long("State"), long("save_checkpoint")])
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["state_dict", "State", "save_checkpoint"])
 def test_resuming_and_rolling_back_are_exact(way, tmp_path):
     def script(client, initial, rank):
         def start():

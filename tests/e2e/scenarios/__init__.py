@@ -19,6 +19,7 @@ KINDS: Final = (
     "crossing",
     "ddp",
     "dtypes",
+    "freezing",
     "grouped",
     "habits",
     "holders",

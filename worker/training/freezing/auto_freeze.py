@@ -278,6 +278,7 @@ class AutoFreeze(StepListener):
 
     def _agree_on_stem(self) -> None:
         """Set the stem, once, to the parts that every rank has seen only before the blocks."""
+        self._trace.close()
         names, seen = self._prefix.list_outside(), self._trace.names
         own = set(seen or ())
         if self._pipe is None:  # another optimizer may be in the middle of its step
@@ -286,7 +287,6 @@ class AutoFreeze(StepListener):
         voters, *votes = self._sum("stem", [seen is not None, *(name in own for name in names)])
         if self._stem is None:
             self._stem = [name for name, n in zip(names, votes, strict=True) if 0 < n == voters]
-            self._trace.close()
             if not voters and self._prefix.path:
                 _log.warning(
                     "AutoFreeze leaves the embeddings trainable, since it has seen no forward "
