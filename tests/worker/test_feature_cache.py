@@ -299,6 +299,7 @@ def test_hugging_face_models(attach, warned, name, attention):
     stats = attach(model := make_transformer(name, attention)).stats
     for seed, size in enumerate([4, 4, 9, 1, 2]):
         compare(model, make_batches(seed, size=size))
+        model.config.problem_type = "regression"  # as the first pass with labels does
     assert (stats.hits, stats.misses) == (48, 12)
     compare(model, make_batches(0), output_hidden_states=True)
     if name == "mixtral":

@@ -23,6 +23,8 @@ _IGNORED = {*vars(Module()), "train", "_compiled_call_impl", "_is_hf_initialized
 _IGNORED |= {"_gradient_checkpointing_func", "gradient_checkpointing"}  # unused in eval mode
 # DistributedOptimizer's hooks and their copies. They have done their work after one trial run.
 _HARMLESS_HOOKS = First, Entrance, Exit, contextlib.nullcontext
+# transformers writes these fields of a configuration when it loads, saves or first computes a loss.
+_BOOKKEEPING = {"_name_or_path", "architectures", "problem_type", "transformers_version"}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -123,8 +125,7 @@ class BlockState:
             return self._describe(value.tolist())
         if not hasattr(value, "__dict__"):
             raise Uncacheable(f"it has an attribute of type {kind.__name__}")
-        # save_pretrained() writes these fields of a configuration.
-        names = vars(value).keys() - {"architectures", "transformers_version", "_name_or_path"}
+        names = vars(value).keys() - _BOOKKEEPING
         state = {name: vars(value)[name] for name in sorted(names)}
         if isinstance(state.get("dtype"), torch.dtype):
             state["dtype"] = str(state["dtype"]).removeprefix("torch.")
