@@ -66,7 +66,7 @@ def title(page: Path) -> str:
 
 
 PROGRAMS = [p for p in PAGES if any(b.info.startswith(("bash", "python")) for b in blocks(p))]
-LONG = {"moe.md"}  # every rank imports transformers
+LONG = {"freezing.md", "moe.md"}  # every rank imports transformers
 
 
 class Reader:

@@ -225,3 +225,26 @@ def test_pipeline_resumes_with_another_cut_and_exports_the_model(tmp_path: Path)
     assert final < saved < initial
     _, info = transformers.LlamaForCausalLM.from_pretrained(output, output_loading_info=True)
     assert not any(info.values())
+
+
+@pytest.mark.long
+def test_freezing_learns_from_a_tsv_file_and_resumes(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    base, data = tmp_path / "base", tmp_path / "data.tsv"
+    transformers.set_seed(0)
+    config = transformers.BertConfig(
+        vocab_size=384, hidden_size=96, intermediate_size=96, num_hidden_layers=3
+    )
+    transformers.BertModel(config).save_pretrained(base)
+    transformers.ByT5Tokenizer().save_pretrained(base)
+    data.write_text("".join(f"{('bad', 'good')[n % 2]} {n}\t{n % 2}\n" for n in range(80)))
+
+    def train(ranks: int, epochs: int) -> list[tuple[str, str]]:
+        options = [f"--model={base}", f"--data={data}", f"--checkpoint={tmp_path / 'checkpoint'}"]
+        options += [f"--epochs={epochs}", "--batch-size=4"]
+        done = launch(ranks, str(ROOT / "examples/freezing.py"), *options, servers=1)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return re.findall(r"epoch (\d+): .* accuracy (\S+)", done.stdout)
+
+    assert [epoch for epoch, _ in train(2, epochs=2)] == ["1", "2"]
+    assert train(1, epochs=3) == [("3", "100.0%")]
