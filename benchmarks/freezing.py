@@ -179,17 +179,20 @@ def main() -> None:
     """Run one comparison."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("case", choices=["accuracy", "pipeline"])
-    parser.add_argument("--samples", type=int, help="training sentences (default: 384 or 256)")
+    parser.add_argument("--samples", type=int, help="training sentences (default: 384 or 192)")
     parser.add_argument("--epochs", type=int, default=4)
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--geometric", action="store_true", help="also run the plain schedule")
     args = parser.parse_args()
     torch.set_num_threads(1)
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
     if args.case == "accuracy":
-        runs: dict[str, list[Run]] = {"none": [], "norms": [], "geometric": []}
-        for seed in range(args.seeds):
+        runs: dict[str, list[Run]] = {"none": [], "norms": []}
+        if args.geometric:
+            runs["geometric"] = []
+        for seed in args.seeds:
             for mode, own in runs.items():
                 own.append(fine_tune(tokenizer, mode, seed, args.samples or 384, args.epochs))
         summarize(runs)
@@ -197,7 +200,7 @@ def main() -> None:
         gradsum.init()
         if gradsum.size() != 2:
             parser.error("pipeline needs 2 ranks")
-        compare_pipelines(tokenizer, args.samples or 256, args.epochs)
+        compare_pipelines(tokenizer, args.samples or 192, args.epochs)
         gradsum.shutdown()
 
 

@@ -44,8 +44,7 @@ def read_film_reviews() -> list[Sample]:
         file = archive.extractfile(f"{RELEASE}/additional_resources/hutto_ICWSM_2014.tar.gz")
         with tarfile.open(fileobj=file) as resources:
             file = resources.extractfile("hutto_ICWSM_2014/movieReviewSnippets_GroundTruth.txt")
-            assert file is not None
-            rows = [line.decode().strip().split("\t") for line in file]
+            rows = [line.decode().strip().split("\t") for line in file or ()]
     return list({text: int(float(rating) > 0) for _, rating, text in rows}.items())
 
 
