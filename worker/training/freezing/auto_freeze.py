@@ -62,7 +62,7 @@ class AutoFreeze(StepListener):
                 refuse("a Pipeline with in_flight or slack", "use microbatches= instead")
             if optimizer not in (None, model.optimizer) or blocks not in (None, model._info.path):
                 raise UsageError("a Pipeline has its own optimizer and blocks", hint="omit them")
-            model, optimizer, blocks = model.model, model.optimizer, model._info.path
+            optimizer, blocks, model = model.optimizer, model._info.path, model.model
         if not isinstance(model, Module):
             raise TypeError(f"model must be a Module or a Pipeline, got {type(model).__name__}")
         if not isinstance(optimizer, Optimizer | None):

@@ -109,7 +109,8 @@ class FeatureCache:
     ) -> None:
         limits = ("memory", memory, 0), ("disk", disk, 1 << 18), ("patience", patience, 1)
         for name, value, minimum in limits:
-            if not isinstance(value, (int, float)) or not minimum <= value < 2**63:
+            is_number = isinstance(value, int | float)
+            if not is_number or not minimum <= value < 2**63:
                 raise UsageError(f"{name} must be a number of at least {minimum}, not {value!r}")
         self._blocks: list[Module] = list(find_blocks(model, blocks)[1])
         first = self._blocks[0]

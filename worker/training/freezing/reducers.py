@@ -104,4 +104,4 @@ def _rebuild(ddp: Any) -> None:
         ddp.static_graph = False
         ddp._set_static_graph()
     for hook, state in _list_hooks(ddp):
-        dist._register_comm_hook(ddp.reducer, state, hook)
+        torch._C._distributed_c10d._register_comm_hook(ddp.reducer, state, hook)

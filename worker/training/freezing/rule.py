@@ -26,7 +26,8 @@ class Rule:
     def __init__(
         self, blocks: int, limit: int, alpha: float, every: int, schedule: Schedule
     ) -> None:
-        if not isinstance(alpha, Real | float) or not 0 < alpha < 1:
+        is_number = isinstance(alpha, Real | float)
+        if not is_number or not 0 < alpha < 1:
             raise ValueError(f"alpha must be between 0 and 1 (exclusive), got {alpha!r}")
         self._blocks, self._limit, self._alpha = blocks, limit, float(alpha)
         self._every = require_int(every, "every", 1)

@@ -82,6 +82,9 @@ class Evaluation(NamedTuple):
 class Pipeline:
     """One rank's stage of a pipeline. See ``gradsum.Pipeline`` for arguments and attributes."""
 
+    plan: PipelinePlan
+    _loop: StageLoop
+
     def __init__(
         self,
         client: Client,
@@ -112,7 +115,8 @@ class Pipeline:
             raise TypeError("make_optimizer must be a function, such as lambda p: AdamW(p)")
         if max_grad_norm is not None and not max_grad_norm > 0:
             raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
-        if not isinstance(adapt, Collection) or not set(adapt) <= set(ADAPTABLE):
+        is_collection = isinstance(adapt, Collection)
+        if not is_collection or not set(adapt) <= set(ADAPTABLE):
             raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r}")
         self._adapt = set(adapt) - ({"microbatches"} if in_flight else set())
         self.frozen = 0
