@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from gradsum.worker.api import shutdown as shutdown
     from gradsum.worker.api import size as size
     from gradsum.worker.api import synchronize as synchronize
+    from gradsum.worker.block_wrappers import AutoFreeze as AutoFreeze
+    from gradsum.worker.block_wrappers import Pipeline as Pipeline
     from gradsum.worker.checkpoints import full_state_dict as full_state_dict
     from gradsum.worker.checkpoints import load_checkpoint as load_checkpoint
     from gradsum.worker.checkpoints import load_pretrained as load_pretrained
@@ -51,13 +53,11 @@ if TYPE_CHECKING:
     from gradsum.worker.tensors.compression import Compression as Compression
     from gradsum.worker.training.elastic.sampler import ElasticSampler as ElasticSampler
     from gradsum.worker.training.freezing.feature_cache import FeatureCache as FeatureCache
-    from gradsum.worker.wrappers import AutoFreeze as AutoFreeze
     from gradsum.worker.wrappers import CrossBarrier as CrossBarrier
     from gradsum.worker.wrappers import DiLoCo as DiLoCo
     from gradsum.worker.wrappers import DistributedDataParallel as DistributedDataParallel
     from gradsum.worker.wrappers import DistributedOptimizer as DistributedOptimizer
     from gradsum.worker.wrappers import LocalSGD as LocalSGD
-    from gradsum.worker.wrappers import Pipeline as Pipeline
     from gradsum.worker.wrappers import State as State
 
 _API: Final = """assert_in_sync barrier broadcast_object broadcast_optimizer_state
@@ -66,13 +66,11 @@ local_size mark_step clip_grad_norm_
 poll push_pull push_pull_async push_pull_async_inplace push_pull_inplace rank
 shutdown size synchronize""".split()
 _WRAPPERS: Final = (
-    "AutoFreeze",
     "CrossBarrier",
     "DiLoCo",
     "DistributedDataParallel",
     "DistributedOptimizer",
     "LocalSGD",
-    "Pipeline",
     "State",
 )
 _CHECKPOINTS: Final = ("full_state_dict", "load_checkpoint", "load_pretrained", "save_checkpoint")
@@ -81,6 +79,7 @@ _DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_WRAPPERS, "gradsum.worker.wrappers"),
     **dict.fromkeys(_CHECKPOINTS, "gradsum.worker.checkpoints"),
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
+    **dict.fromkeys(("AutoFreeze", "Pipeline"), "gradsum.worker.block_wrappers"),
     "Compression": "gradsum.worker.tensors.compression",
     "ElasticSampler": "gradsum.worker.training.elastic.sampler",
     "FeatureCache": "gradsum.worker.training.freezing.feature_cache",

@@ -27,7 +27,6 @@ from gradsum.worker.training.ddp import split_ddp
 from gradsum.worker.training.sharded.clip_grad import redirect_clipping
 from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
 from gradsum.worker.training.sharded.optimizers import check_optimizer
-from gradsum.worker.training.sharded.trainer import patch_trainer
 from gradsum.worker.training.steps.import_hooks import patch_on_import
 from gradsum.worker.training.steps.patching import wrap_once
 
@@ -43,7 +42,7 @@ def mark_split(client: Client) -> None:
             hint="start the job without --min-workers, and restart it from a checkpoint",
         )
     # A single rank needs this too, to resume from a checkpoint of several.
-    patch_on_import("transformers.trainer", partial(patch_trainer, _find_client))
+    patch_on_import("transformers.trainer", _patch_trainer)
     if client.session.size > 1 and not client.split:
         client.split = True
         with _lock:
@@ -60,6 +59,13 @@ def _find_client() -> Client | None:
     """Return the client of the job in which this thread has split a model."""
     thread = threading.current_thread()
     return next((client for client in _list_clients() if _clients[client] is thread), None)
+
+
+def _patch_trainer(module: Any) -> None:
+    # This imports torch.distributed.checkpoint, which is slow and absent from some builds.
+    from gradsum.worker.training.sharded.trainer import patch_trainer
+
+    patch_trainer(_find_client, module)
 
 
 def _patch_torch() -> None:
