@@ -114,6 +114,13 @@ def test_training_continues_on_any_number_of_ranks(saved, tmp_path, size):
     assert_close(train(plain)["model"].state_dict(), train(expected)["model"].state_dict())
 
 
+def test_the_stored_sample_loads(repository):
+    parts = make_parts(build(seed=1), rates=(9, 9))
+    assert gradsum.load_checkpoint(repository / "tests/samples/checkpoint", **parts) == {"step": 2}
+    expected = train(make_parts(build()), 4)
+    assert_close(train(parts)["model"].state_dict(), expected["model"].state_dict())
+
+
 def test_dcp_reads_the_weights(saved):
     model = build(seed=1)
     dcp.load({"model": model}, checkpoint_id=saved)
