@@ -131,7 +131,7 @@ def coordinator(tmp_path: Path) -> Iterator[str]:
     [
         pytest.param("torch", marks=pytest.mark.long),
         pytest.param("accelerate", marks=pytest.mark.long),
-        "lightning",
+        pytest.param("lightning", marks=pytest.mark.long),
         "trainer",
     ],
 )

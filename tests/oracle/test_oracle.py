@@ -1,4 +1,4 @@
-"""Twelve of PyTorch's tests in each run; ``make oracle`` runs all, on gloo too."""
+"""Twelve of PyTorch's tests; ``make oracle`` runs all, on gloo too."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ def require_moved(model, step, distances):
 
 
 @scenario(limit=60.0)
-@scenario(ranks=(4,), limit=60.0)
+@scenario(ranks=(4,), limit=60.0, long=True)
 def residuals_survive_unused_parameters_accumulation_and_discards(stage):
     """With 4 ranks, machines sum first."""
     mean = (stage.size + 1) / 2
