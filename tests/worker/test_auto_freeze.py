@@ -324,6 +324,84 @@ def test_a_cache_changes_no_result(tmp_path):
     assert_equal(*results, 1e-6)
 
 
+def test_the_first_step_after_resuming_hits(tmp_path, caplog):
+    model, optimizer, freezer = set_up(cache=tmp_path, schedule=[2])
+    train(model, optimizer, [0] * 3)
+    freezer.cache.close()
+    resumed, resumed_optimizer, freezer = set_up(cache=tmp_path, schedule=[2])
+    resumed.load_state_dict(model.state_dict())
+    resumed_optimizer.load_state_dict(optimizer.state_dict())
+    train(resumed, resumed_optimizer, [0])
+    freezer.cache.close()
+    assert freezer.cache.stats.hits == 8
+    assert "feature cache" not in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "way",
+    [
+        "Trainer",
+        "Trainer bf16",
+        "gradient_as_bucket_view",
+        "static_graph",
+        "find_unused_parameters",
+    ],
+)
+def test_a_cache_changes_no_result_of_bert(way, tmp_path, request, caplog):
+    transformers = pytest.importorskip("transformers")
+    pytest.importorskip("accelerate")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.BertConfig(vocab_size=16, num_hidden_layers=4, **sizes)
+    data = [
+        {"input_ids": make_batch(i)[0][: 3 + i % 5].clamp(1), "labels": i % 2} for i in range(8)
+    ]
+
+    def collate(rows):
+        ids = nn.utils.rnn.pad_sequence([row["input_ids"] for row in rows], batch_first=True)
+        labels = torch.tensor([row["labels"] for row in rows])
+        return {"input_ids": ids, "attention_mask": ids.sign(), "labels": labels}
+
+    def run(is_cached):
+        torch.manual_seed(0)
+        model = transformers.BertForSequenceClassification(config)
+        cache = gradsum.FeatureCache(model, tmp_path, adaptive=False) if is_cached else None
+        gradsum.AutoFreeze(model, schedule={2: 1, 6: 3}, cache=cache)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        if "Trainer" in way:
+            arguments = transformers.TrainingArguments(
+                str(tmp_path),
+                max_steps=12,
+                save_steps=5,
+                eval_strategy="epoch",
+                per_device_train_batch_size=2,
+                gradient_accumulation_steps=2,
+                bf16="bf16" in way,
+                use_cpu=True,
+                report_to=[],
+                gradient_checkpointing=True,
+                gradient_checkpointing_kwargs={"use_reentrant": False},
+            )
+            transformers.Trainer(
+                model, arguments, collate, data, data, optimizers=(optimizer, None)
+            ).train()
+        else:
+            request.getfixturevalue("gloo")
+            ddp = DistributedDataParallel(model, **{way: True})
+            for _ in range(6):
+                for batch in torch.utils.data.DataLoader(data, 4, True, collate_fn=collate):
+                    optimizer.zero_grad()
+                    ddp(**batch).loss.backward()
+                    optimizer.step()
+        if cache:
+            cache.close()
+            assert cache.stats.hits >= 32, cache.stats
+        return model.state_dict()
+
+    assert_equal(run(True), run(False), 1e-3 if "bf16" in way else 1e-5)
+    assert "feature cache" not in caplog.text
+
+
 def test_state_may_be_loaded_before_the_freezer_exists():
     model, optimizer, freezer = set_up()
     train(model, optimizer, range(3))

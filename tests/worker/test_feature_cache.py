@@ -1,10 +1,12 @@
 """A model with a FeatureCache against a copy without one."""
 
+import collections
 import copy
 import os
 import shutil
 import subprocess
 import sys
+import types
 
 import pytest
 import torch
@@ -19,8 +21,9 @@ from gradsum.worker.training.optimizer.distributed import wrap
 from tests.worker import pipelines
 from tests.worker.naive import NaiveCluster
 
-ROWS = []  # the batch size of each call of a frozen block
-HIDDEN = {"offset": 0}  # state that no key covers
+# The cache does not look into a deque.
+ROWS = collections.deque()  # the batch size of each call of a frozen block
+SCALE = 1.0
 
 
 class Block(nn.Module):
@@ -191,10 +194,83 @@ def test_a_loss_that_begins_to_use_padding_is_refused(attach):
     compare(model, make_batches(0, 4), mode="unmasked")
 
 
+def rescale(x, options):
+    return x * SCALE * options.gain
+
+
+def test_keys_cover_the_outer_values_that_the_code_names(attach, warned, monkeypatch):
+    options, table, offset = types.SimpleNamespace(gain=1, step=0), {"a": [torch.ones(8)]}, 0
+
+    class Extra(nn.Module):
+        activation = "tanh"
+
+        @torch.no_grad()
+        def forward(self, _, x):
+            return self.activate(rescale(x, options)) + offset
+
+        def activate(self, x):
+            return getattr(x, self.activation)() + sum(table[key][0] for key in "a")
+
+    def change_closure():
+        nonlocal offset
+        offset = 1
+
+    stats = attach(model := Encoder(Extra())).stats
+    changes = [
+        lambda: None,
+        lambda: monkeypatch.setitem(globals(), "SCALE", 2.0),
+        lambda: setattr(options, "gain", 2),
+        lambda: setattr(Extra, "activation", "sin"),
+        lambda: table["a"][0].data.add_(1),
+        lambda: monkeypatch.setitem(globals(), "rescale", lambda x, _: -x),
+        change_closure,
+    ]
+    for count, change in enumerate(changes, 1):
+        change()
+        for options.step in range(2):
+            compare(model, make_batches(0, 4))
+        assert stats.hits == stats.misses == 4 * count
+    warned()
+    for _ in range(4):
+        offset += 1
+        compare(model, make_batches(0, 4))
+    warned("change in every step")
+
+
+@pytest.mark.parametrize("warning", ["modifies", "assigns"])
+def test_a_block_that_writes_outer_state_runs_once_per_pass(attach, warned, warning):
+    losses = []
+
+    def assign(_, x):
+        nonlocal losses
+        losses = [*losses, x.sum()]
+        return x
+
+    def append(_, x):
+        losses.append(x.sum())
+        return x
+
+    attach(model := Encoder(assign if warning == "assigns" else append))
+    for batch in [*make_batches(0, 4)] * 3:
+        losses.clear()
+        model(**batch).sum().backward()
+        assert len(losses) == 1
+    warned(warning)
+
+
+def test_a_global_forward_hook_is_not_skipped(attach, warned):
+    attach(model := Encoder())
+    compare(model, [*make_batches(0, 4)] * 2)
+    register = nn.modules.module.register_module_forward_hook
+    with register(lambda module, _, y: -y if isinstance(module, nn.Linear) else y):
+        compare(model, make_batches(0, 4))
+    warned("global forward hook")
+
+
 def test_verification_finds_state_outside_the_model(attach, warned, monkeypatch):
-    stats = attach(model := Encoder(lambda _, x: x + HIDDEN["offset"])).stats
+    stats = attach(model := Encoder(lambda _, x: x + int(os.getenv("TEST_OFFSET", "0")))).stats
     compare(model, make_batches(0))
-    monkeypatch.setitem(HIDDEN, "offset", 1)
+    monkeypatch.setenv("TEST_OFFSET", "1")
     compare(model, make_batches(0))
     assert not stats.enabled
     warned("differ from recomputed")

@@ -23,11 +23,12 @@ from gradsum.worker.tensors.compression import Compression
 from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.tensors.saved_state import SavedState
 from gradsum.worker.training.freezing.feature_cache import FeatureCache
+from gradsum.worker.training.freezing.hook import Hook
 from gradsum.worker.training.freezing.prefix import Prefix
 from gradsum.worker.training.freezing.reducers import Reducers
 from gradsum.worker.training.freezing.refusals import check_model, check_optimizer, refuse
 from gradsum.worker.training.freezing.rule import Rule, Schedule
-from gradsum.worker.training.freezing.stem import Hook, StemTrace
+from gradsum.worker.training.freezing.stem import StemTrace
 from gradsum.worker.training.optimizer.distributed import Distributed
 from gradsum.worker.training.pipeline.analysis import analyze
 from gradsum.worker.training.pipeline.pipeline import Pipeline
@@ -71,7 +72,7 @@ class AutoFreeze(StepListener):
             raise TypeError(f"cache must be a directory or a FeatureCache, got {cache!r}")
         check_model(model, find_client())
         model = unwrap_model(model)
-        if vars(model).get(_OWNER, Hook()).function:
+        if getattr(vars(model).get(_OWNER), "function", None):
             raise UsageError("the model already has an AutoFreeze", hint="close() that one first")
         self._prefix = prefix = Prefix(model, blocks)
         self._rule = Rule(len(prefix.blocks), prefix.limit, alpha, every, schedule)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -11,16 +12,22 @@ from typing import Any
 import torch
 from torch.nn import Module, Parameter
 
+from gradsum.worker.training.freezing.outer_state import OuterState
 from gradsum.worker.training.pipeline.placeholders import iter_tensors
 
 
 @contextlib.contextmanager
 def undo_effects(block: Module, device: torch.device) -> Iterator[list[str]]:
-    """Restore attributes, buffers and random generators on exit, and list what had changed."""
+    """Restore the state that a block uses and the random generators on exit, and list changes."""
     states: list[Any] = [vars(module) for module in block.modules()]
-    tensors = [(t, t.clone()) for t in iter_tensors(states) if not isinstance(t, Parameter)]
+    roots = {type(module) for module in block.modules()}
+    functions = [x for state in states for x in state.values() if inspect.isfunction(x)]
+    outer = [OuterState(root) for root in (*roots, *functions)]
+    found = iter_tensors([states, [each.values for each in outer]])
+    tensors = [(t, t.clone()) for t in found if not isinstance(t, Parameter)]
     values = (x for state in states for key, x in state.items() if "_hooks" not in key)
     states += [x for x in values if isinstance(x, (list, dict))]
+    states += [container for each in outer for container in each.containers]
     containers = [(state, copy.copy(state)) for state in states]
     effects: list[str] = []
     with torch.random.fork_rng([device] if device.type == "cuda" else []):

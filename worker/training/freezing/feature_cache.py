@@ -12,7 +12,6 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -30,6 +29,7 @@ from gradsum.worker.training.freezing.fingerprint import (
     couples_tokens,
     has_compiled_call,
 )
+from gradsum.worker.training.freezing.hook import Hook
 from gradsum.worker.training.freezing.padding import PaddingMonitor
 from gradsum.worker.training.freezing.samples import Samples, hash_tokens
 from gradsum.worker.training.freezing.store import Store
@@ -39,7 +39,7 @@ from gradsum.worker.training.pipeline.placeholders import AbsentTensor
 _log = logging.getLogger("gradsum.worker")
 _VERIFY_EVERY = 64  # batches with hits
 _PROBE_EVERY = 16  # batches, while samples do not repeat
-_STRIKES = 3  # consecutive slow lookups or changes of the weights that turn the cache off
+_STRIKES = 3  # consecutive slow lookups or changes of the blocks that turn the cache off
 
 
 @dataclasses.dataclass
@@ -68,7 +68,7 @@ class _Findings:
     independent: dict[Any, bool] = dataclasses.field(default_factory=dict)
     served: collections.Counter[Any] = dataclasses.field(default_factory=collections.Counter)
     slow_lookups: int = 0
-    weight_changes: int = 0
+    state_changes: int = 0
     is_off: bool = False
 
 
@@ -116,7 +116,7 @@ class FeatureCache:
         first = self._blocks[0]
         self._parents = [m for m in model.modules() if m is not first and first in m.modules()]
         hooks = (hook for module in self._parents for hook in module._forward_pre_hooks.values())
-        if any(isinstance(hook, _Hook) for hook in hooks):
+        if any(isinstance(hook, Hook) and isinstance(hook.owner, FeatureCache) for hook in hooks):
             raise UsageError("the model already has a feature cache", hint="close() that one first")
         self.stats = CacheStats()
         self._model, self._ignore_padding = model, ignore_padding
@@ -138,8 +138,8 @@ class FeatureCache:
         self._handles = []
         for module in self._parents:
             self._handles += [
-                module.register_forward_pre_hook(_Hook(self._enter), with_kwargs=True),
-                module.register_forward_hook(_Hook(self._exit), always_call=True),
+                module.register_forward_pre_hook(Hook(self._enter), with_kwargs=True),
+                module.register_forward_hook(Hook(self._exit), always_call=True),
             ]
 
     def close(self) -> None:
@@ -216,7 +216,7 @@ class FeatureCache:
             return []
         descriptions = [state.description for state in states]
         if descriptions != self._findings.descriptions or len(self._findings.layouts) > 4096:
-            self._findings = _Findings(descriptions)
+            self._findings = _Findings(descriptions, state_changes=self._findings.state_changes)
             self._couples_tokens = any(map(couples_tokens, self._model.modules()))
         return states
 
@@ -306,12 +306,12 @@ class FeatureCache:
                 has_changed |= digest != self._digests[index][1]
         if is_first:
             self._store.check_model(self._digests[0][1])
-        findings.weight_changes = findings.weight_changes + 1 if has_changed else 0
+        findings.state_changes = findings.state_changes + 1 if has_changed else 0
         if has_changed:
             findings.independent.clear()
             findings.served.clear()
-        if findings.weight_changes > _STRIKES:
-            self._turn_off("the frozen weights change in every step")
+        if findings.state_changes > _STRIKES:
+            self._turn_off("the frozen weights, or values that they use, change in every step")
         return [self._digests[index][1] for index in range(len(self._states))]
 
     def _serve(
@@ -389,20 +389,6 @@ class FeatureCache:
     def _turn_off(self, reason: str) -> None:
         self._findings.is_off, self.stats.enabled = True, False
         self._warn(f"turned off until more blocks are frozen: {reason}")
-
-
-class _Hook:
-    """A module hook that does nothing under torch.compile or in a copy of the model."""
-
-    def __init__(self, function: Callable[..., None]) -> None:
-        self.function = function
-
-    def __call__(self, *args: Any) -> None:
-        if not torch.compiler.is_compiling():
-            self.function(*args)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (contextlib.nullcontext(), "__exit__")  # loads without gradsum
 
 
 def _merge(parts: list[tuple[list[int], Tensor]]) -> Tensor:

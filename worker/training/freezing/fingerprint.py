@@ -16,13 +16,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from gradsum.worker.training.freezing.hook import Hook
+from gradsum.worker.training.freezing.outer_state import OuterState, list_bound_values
 from gradsum.worker.training.optimizer.parameter_usage import Entrance, Exit, First
 
 CONSTANTS = frozenset({type(None), bool, int, float, str, bytes, slice, torch.dtype, torch.Size})
 _IGNORED = {*vars(Module()), "train", "_compiled_call_impl", "_is_hf_initialized"}
 _IGNORED |= {"_gradient_checkpointing_func", "gradient_checkpointing"}  # unused in eval mode
-# DistributedOptimizer's hooks and their copies. They have done their work after one trial run.
-_HARMLESS_HOOKS = First, Entrance, Exit, contextlib.nullcontext
+# gradsum's own hooks and their copies. They have done their work after one trial run.
+_HARMLESS_HOOKS = First, Entrance, Exit, Hook, contextlib.nullcontext
 # transformers writes these fields of a configuration when it loads, saves or first computes a loss.
 _BOOKKEEPING = {"_name_or_path", "architectures", "problem_type", "transformers_version"}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -52,6 +54,13 @@ class BlockState:
         self.tensors: list[Tensor] = []
         self._memo = memo
         self._causal: set[bool] = set()
+        registry = torch.nn.modules.module
+        for hook in (
+            *registry._global_forward_pre_hooks.values(),
+            *registry._global_forward_hooks.values(),
+        ):
+            if not str(getattr(hook, "__module__", "")).startswith("gradsum."):
+                raise Uncacheable("a global forward hook is registered")
         self.description = self._describe(block)
         self.is_causal = self._causal.pop() if len(self._causal) == 1 else None
         self.versions = [(t.data_ptr(), t.is_inference() or t._version) for t in self.tensors]
@@ -104,16 +113,19 @@ class BlockState:
                 if own["forward"] == types.MethodType(type(value).forward, value):
                     del own["forward"]
             own.update(value._parameters, **value._buffers, **value._modules)
-            return _hash_class(kind), self._describe(own)
+            return self._describe((kind, own))
         if isinstance(value, types.FunctionType):
-            cells = [cell.cell_contents for cell in value.__closure__ or ()]
-            bound = cells, value.__defaults__, value.__kwdefaults__
-            return _describe_code(value.__code__), self._describe(bound)
+            bound = self._describe((value.__code__, list_bound_values(value)))
+            return bound, self._describe_outer_state(value)
+        if isinstance(value, types.CodeType):
+            return _describe_code(value)
+        if isinstance(value, type):
+            return _hash_class(value), self._describe_outer_state(value)
         if isinstance(value, types.MethodType):
             return self._describe((value.__func__, value.__self__))
         if isinstance(value, functools.partial):
             return self._describe((value.func, value.args, value.keywords))
-        if isinstance(value, (type, types.BuiltinFunctionType, types.ModuleType)):
+        if isinstance(value, (types.BuiltinFunctionType, types.ModuleType)):
             return value.__name__
         if isinstance(value, (set, frozenset)):
             return sorted(repr(self._describe(item)) for item in value)
@@ -129,7 +141,13 @@ class BlockState:
         state = {name: vars(value)[name] for name in sorted(names)}
         if isinstance(state.get("dtype"), torch.dtype):
             state["dtype"] = str(state["dtype"]).removeprefix("torch.")
-        return _hash_class(kind), self._describe(state)
+        return self._describe((kind, state))
+
+    def _describe_outer_state(self, root: Any) -> Any:
+        outer = OuterState(root)
+        if outer.is_assigned:
+            raise Uncacheable("it assigns to a global or closure variable")
+        return self._describe(outer.values)
 
 
 def is_plain(tensor: Tensor) -> bool:

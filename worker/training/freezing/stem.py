@@ -2,29 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch.nn import Module
 
+from gradsum.worker.training.freezing.hook import Hook
 from gradsum.worker.training.pipeline.placeholders import iter_tensors
-
-
-class Hook:
-    """A module hook that does nothing in compiled code, and in copies and pickles of the module."""
-
-    def __init__(self, function: Callable[..., None] | None = None) -> None:
-        self.function = function
-        self.owner = getattr(function, "__self__", None)  # stays alive if the function is cleared
-
-    def __call__(self, *args: Any) -> None:
-        if not torch.compiler.is_compiling() and self.function is not None:
-            self.function(*args)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Hook, ()
 
 
 class StemTrace:

@@ -1,0 +1,130 @@
+"""Finds the globals, closure variables and class attributes that a block's code refers to."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import enum
+import functools
+import sys
+import types
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import Module
+
+_MAX_ITEMS = 256
+_LIBRARIES = {"gradsum", "numpy", "torch", "transformers", *sys.stdlib_module_names}
+_SCALARS = type(None), int, float, str, bytes, slice, enum.Enum, np.generic, torch.dtype
+
+
+class OuterState:
+    """Follows the names in a function, or in a class's ``forward``, without running any code.
+
+    Of an object, only the attributes whose names occur in the code are followed. Large containers
+    and the code of common libraries are left out.
+
+    Attributes:
+        values: the scalars, tensors, modules and code found, in the same order in every process.
+        containers: the lists and dictionaries that lead to them.
+        is_assigned: whether the code assigns to a global or closure variable.
+    """
+
+    def __init__(self, root: Any) -> None:
+        self.values: list[Any] = []
+        self.containers: list[Any] = []
+        self.is_assigned = False
+        self._names = {"forward", "__call__", "__wrapped__"}
+        self._namespaces: list[tuple[Mapping[str, Any], set[str]]] = []
+        self._seen: dict[int, tuple[int, Any]] = {}
+        self._visit(root)
+        count = 0
+        while count < (count := len(self._names)):  # a method may add names
+            for namespace, visited in self._namespaces:
+                for name in sorted(namespace.keys() & (self._names - visited)):
+                    visited.add(name)
+                    self.values.append(name)
+                    self._visit(namespace[name])
+
+    def _visit(self, value: Any) -> None:
+        if isinstance(value, (*_SCALARS, torch.Tensor, Module)):
+            self.values.append(value)
+        elif id(value) in self._seen:
+            self.values.append(("reference", self._seen[id(value)][0]))
+        else:
+            self._seen[id(value)] = len(self._seen), value
+            parts = self._expand(value)
+            self.values.append((type(value).__name__, len(parts)))
+            for part in parts:
+                self._visit(part)
+
+    def _expand(self, value: Any) -> list[Any]:
+        """Return the parts of ``value``, and queue its attributes."""
+        if isinstance(value, np.ndarray):
+            return [value.tolist()] if value.size <= _MAX_ITEMS else []
+        if isinstance(value, (tuple, list, dict, set, frozenset)):
+            if isinstance(value, (list, dict)):
+                self.containers.append(value)
+            if len(value) > _MAX_ITEMS:
+                return []
+            if isinstance(value, dict):
+                return [*value, *value.values()]
+            return sorted(value, key=repr) if isinstance(value, (set, frozenset)) else list(value)
+        if isinstance(value, types.FunctionType):
+            return self._expand_function(value)
+        if isinstance(value, (types.MethodType, staticmethod, classmethod)):
+            return [value.__func__, getattr(value, "__self__", None)]
+        if isinstance(value, functools.partial):
+            return [value.func, value.args, value.keywords]
+        if isinstance(value, property):
+            return [value.fget]
+        if isinstance(value, type):
+            self._namespaces += [(vars(b), set()) for b in value.__mro__[:-1] if b is not Module]
+            return [value.__name__]
+        if isinstance(value, (types.ModuleType, types.BuiltinFunctionType)):
+            if isinstance(value, types.ModuleType) and not _is_library(vars(value)):
+                self._namespaces.append((vars(value), set()))
+            return [value.__name__]
+        if type(state := getattr(value, "__dict__", None)) is dict:
+            self._namespaces.append((state, set()))
+            self.containers.append(state)
+        return [type(value)]
+
+    def _expand_function(self, function: types.FunctionType) -> list[Any]:
+        if _is_library(function.__globals__):
+            return [function.__qualname__, vars(function).get("__wrapped__")]
+        names, loaded, is_assigned = _scan_code(function.__code__)
+        self._names |= names
+        self.is_assigned |= is_assigned
+        self.values.append(function.__code__)
+        return [*map(function.__globals__.get, sorted(loaded)), *list_bound_values(function)]
+
+
+def list_bound_values(function: types.FunctionType) -> list[Any]:
+    """Return a function's default arguments and closure variables."""
+    values: list[Any] = [function.__defaults__, function.__kwdefaults__]
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # not assigned yet
+            values.append(cell.cell_contents)
+    return values
+
+
+def _is_library(namespace: Mapping[str, Any]) -> bool:
+    return str(namespace.get("__name__")).partition(".")[0] in _LIBRARIES
+
+
+@functools.lru_cache(maxsize=4096)
+def _scan_code(code: types.CodeType) -> tuple[set[str], set[str], bool]:
+    """Return all names in ``code``, the globals it loads, and whether it assigns outer ones."""
+    codes = [code]
+    for each in codes:
+        codes.extend(item for item in each.co_consts if isinstance(item, types.CodeType))
+    steps = [(step.opname, step.argval) for each in codes for step in dis.get_instructions(each)]
+    return (
+        {name for _, name in steps if isinstance(name, str)},  # with strings, for getattr()
+        {name for op, name in steps if op == "LOAD_GLOBAL"},
+        any(op == "STORE_GLOBAL" for op, _ in steps)
+        or any(op == "STORE_DEREF" and name in code.co_freevars for op, name in steps),
+    )
