@@ -528,3 +528,19 @@ def test_trainer_resumes_and_runs_no_backward_pass_in_the_prefix(tmp_path):
         return model.state_dict()
 
     assert_equal(run(None), run(str(tmp_path / "checkpoint-3")))
+
+
+@pytest.mark.long
+def test_a_pipeline_may_get_its_cache_first(tmp_path, caplog):
+    def script(client, model, _):
+        pipe = make_pipe(client, model)
+        cache = gradsum.FeatureCache(pipe.model, tmp_path, adaptive=False)
+        auto_freeze(pipe, client=client, cache=cache, schedule=[2])
+        train_pipe(pipe, [0] * 6)
+        cache.close()
+        return cache.stats.hits
+
+    model = Encoder()  # the analysis runs blocks that change the shape on absent weights
+    model.layers[0], model.layers[1] = nn.Linear(8, 4), nn.Linear(4, 8)
+    assert any(run_ranks(script, model))
+    assert "feature cache" not in caplog.text

@@ -185,7 +185,7 @@ class FeatureCache:
         frozen: list[Module] = []
         for block in self._blocks[: self._max_depth]:
             is_foreign = refuse_foreign_block in block._forward_pre_hooks.values()
-            if is_foreign or block in frozen or any(p.requires_grad for p in block.parameters()):
+            if is_foreign or block in frozen or _may_train(block):
                 break
             if has_compiled_call(block):
                 self._warn("a frozen block is not cached: it is compiled")
@@ -290,8 +290,7 @@ class FeatureCache:
                     "the loss depends on padding, so samples hit only at equal padded length"
                 )
             else:
-                weights = self._model.parameters()  # absent ones are trained by later stages
-                may_ignore = any(p.requires_grad or isinstance(p, AbsentTensor) for p in weights)
+                may_ignore = _may_train(self._model)
         return [self._mask] if may_ignore else []
 
     def _hash_blocks(self, checksums: list[int]) -> list[bytes]:
@@ -389,6 +388,11 @@ class FeatureCache:
     def _turn_off(self, reason: str) -> None:
         self._findings.is_off, self.stats.enabled = True, False
         self._warn(f"turned off until more blocks are frozen: {reason}")
+
+
+def _may_train(module: Module) -> bool:
+    """Return whether a parameter is trainable, or belongs to another pipeline stage."""
+    return any(p.requires_grad or isinstance(p, AbsentTensor) for p in module.parameters())
 
 
 def _merge(parts: list[tuple[list[int], Tensor]]) -> Tensor:
