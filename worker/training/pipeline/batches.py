@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
 
 from torch.utils.data import BatchSampler, DataLoader
 
@@ -12,8 +12,14 @@ from gradsum.errors import UsageError
 from gradsum.worker.training.elastic.sampler import sampler_of
 from gradsum.worker.training.pipeline.microbatches import map_tensors
 
-if TYPE_CHECKING:
-    from gradsum.worker.training.pipeline.pipeline import Pipeline
+
+class _Pipeline(Protocol):
+    """The part of ``Pipeline`` that the division of batches depends on."""
+
+    replica: int
+    replicas: int
+
+    def register_step_hook(self, hook: Callable[[], None], *, prepend: bool) -> Any: ...
 
 
 class EpochBatches:
@@ -24,7 +30,7 @@ class EpochBatches:
             current pipeline.
     """
 
-    def __init__(self, pipe: Pipeline, loader: DataLoader[Any], replicas: int | None) -> None:
+    def __init__(self, pipe: _Pipeline, loader: DataLoader[Any], replicas: int | None) -> None:
         self._sampler, self._batch_size = sampler_of(loader)
         if type(loader.batch_sampler) is not BatchSampler or not getattr(loader, "in_order", True):
             raise UsageError(

@@ -82,6 +82,8 @@ class Evaluation(NamedTuple):
 class Pipeline:
     """One rank's stage of a pipeline. See ``gradsum.Pipeline`` for arguments and attributes."""
 
+    replica: int
+    replicas: int
     plan: PipelinePlan
     _loop: StageLoop
 
