@@ -89,6 +89,7 @@ def test_the_delay_of_urgent_sums_is_to_be_small() -> None:
     assert "share" in figures(urgent, found, warmup=1)
 
 
+@pytest.mark.long
 def test_what_a_real_model_gained_is_compared_with_the_simulator() -> None:
     layers = [
         {"name": str(i), "tensors": [2_000_000], "forward": 0.05, "backward": 0.1} for i in range(4)

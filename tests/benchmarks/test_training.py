@@ -56,6 +56,7 @@ def run(module: str, result: Path, ranks: int, *words: str) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("more", [[], ["--barrier"]])
+@pytest.mark.long
 def test_two_ranks_train_and_no_element_is_wrong(more: list[str], tmp_path: Path) -> None:
     words = ["--model", "resnet50", "--bytes", "2000000", "--compute", "0.05"]
     words += ["--contender", "gradsum", "--warmup", "2", "--steps", "3", *more]

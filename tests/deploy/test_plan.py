@@ -98,6 +98,7 @@ def test_steps_that_wait_less(capsys: pytest.CaptureFixture[str]) -> None:
     assert [row["setting"] for row in found][2] == "sync_every=50"
 
 
+@pytest.mark.long
 def test_a_large_job_is_planned_at_once(capsys: pytest.CaptureFixture[str]) -> None:
     found = answer(profile("gpt2"), 10_000, 1, (0, 10_000), None)
     assert found.rows[0].seconds > found.rows[-1].seconds

@@ -192,6 +192,7 @@ def test_a_port_that_is_taken_is_named(processes: Processes) -> None:
     assert time.monotonic() - start < 5
 
 
+@pytest.mark.long
 def test_the_same_port_again_at_once(processes: Processes, eventually: Eventually) -> None:
     port = 0
     for _ in range(2):
@@ -271,6 +272,7 @@ print("seen:", seen)
 """
 
 
+@pytest.mark.long
 def test_one_worker_has_its_process_to_itself(processes: Processes) -> None:
     (processes.folder / "train.py").write_text(OWN)
     expected = "changed: []\n[w0] 0 1 [0.0, 1.0, 2.0, 3.0]\n[w0] seen: [<class 'ValueError'>]\n"

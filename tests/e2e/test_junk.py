@@ -286,6 +286,7 @@ def attack_twice(service: Daemons, job: list[Plain], attack: Callable[[], None])
         attack()
 
 
+@pytest.mark.long
 def test_a_stranger_that_never_reads_keeps_nobody_waiting(
     service: Daemons, job: list[Plain]
 ) -> None:

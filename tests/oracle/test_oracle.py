@@ -14,6 +14,7 @@ test_sparse_all_reduce_sum test_static_graph_api_cpu""".split()
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_what_passes_with_gloo_passes_with_gradsum() -> None:
     found = on("gradsum", CHOSEN, ranks=3)
     assert [name for name, (how, _) in found.items() if how == "passed"] == CHOSEN, compare(
