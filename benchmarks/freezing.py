@@ -109,7 +109,10 @@ def summarize(runs: dict[str, list[Run]]) -> None:
     for mode, own in runs.items():
         correct = torch.stack([run.correct for run in own])
         points = 100 * (correct - torch.stack([run.correct for run in baseline]))
-        errors = [means.std() / len(means) ** 0.5 for means in (points.mean(0), points.mean(1))]
+        errors = [
+            means.std() / len(means) ** 0.5 if len(means) > 1 else torch.nan
+            for means in (points.mean(0), points.mean(1))
+        ]
         wall = sum(run.wall for run in baseline) / sum(run.wall for run in own)
         cpu = sum(run.cpu for run in baseline) / sum(run.cpu for run in own)
         print(
