@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.e2e.daemons import QUICK, START, Daemons
+from tests.e2e.job import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -16,7 +17,7 @@ def run(folder, act):
     with contextlib.closing(daemons):
         daemons.start(3, 1, None)
         words = [sys.executable, "-m", "tests.e2e.waves_worker", act, str(folder / "checkpoint")]
-        place = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "3"}
+        place = {"GRADSUM_COORDINATOR": daemons.address, "PYTHONPATH": str(ROOT), "WORLD_SIZE": "3"}
         workers = [daemons.spawn(f"w{rank}", words, RANK=str(rank), **place) for rank in range(3)]
         return [(worker.wait(START), worker.err) for worker in workers]
 
