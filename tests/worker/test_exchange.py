@@ -60,7 +60,7 @@ def check_sends(group, device="cpu"):
     me, other = group.index, 1 - group.index
     for step in range(3):
         tensors = create(me, step)
-        group.send(tensors, other, "send", {"step": step}).wait()
+        group.send(tensors, other, "send", {"step": step})
         tensors[0].zero_()
     group.check_in("a collective between sends and receives")
     for step in range(3):

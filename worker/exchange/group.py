@@ -36,13 +36,6 @@ _REDUCTIONS: Final[dict[str, Callable[[Tensor, Tensor], Tensor]]] = {
 }
 
 
-class Sent:
-    """The handle of a ``send``."""
-
-    def wait(self) -> None:
-        """Return immediately: the tensors have been copied, on a GPU in stream order."""
-
-
 class _Call(NamedTuple):
     """The metadata, GPU IDs and inline payloads that the ranks exchanged to start a collective."""
 
@@ -251,7 +244,7 @@ class Group:
     # -- point to point -----------------------------------------------------------------------
 
     @untraced
-    def send(self, tensors: Sequence[Tensor], rank: int, what: str, meta: Any = None) -> Sent:
+    def send(self, tensors: Sequence[Tensor], rank: int, what: str, meta: Any = None) -> None:
         """Send copies of ``tensors`` and a small object to ``rank``, without blocking.
 
         Messages to a rank arrive in order, while it computes. CUDA tensors pass through host
@@ -269,7 +262,6 @@ class Group:
             peers.send_after(_record_events(devices), rank, channel, header, frames)
         else:
             peers.send(rank, channel, header, frames)
-        return Sent()
 
     @untraced
     def recv(self, rank: int, device: torch.device | str, what: str) -> tuple[list[Tensor], Any]:
