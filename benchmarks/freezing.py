@@ -2,10 +2,12 @@
 
     python -m benchmarks.freezing accuracy
     gradsum launch --standalone --nproc-per-node 2 -- python -m benchmarks.freezing pipeline
+    gradsum launch --standalone --nproc-per-node 2 -- python -m benchmarks.freezing emulated
 
 `accuracy` compares freezing with full fine-tuning in one process. `pipeline` starts with two stages
 and adds one optimization at a time. Every process computes on one thread, and every run starts with
-an empty cache. Loading the model and evaluating it are not timed.
+an empty cache. Loading the model and evaluating it are not timed. `emulated` uses blocks that sleep,
+to measure the bubble, the search for the number of micro-batches and the gain of replicas.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import random
+import statistics
 import tempfile
 import time
 from collections.abc import Iterable
@@ -25,6 +28,7 @@ from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 
 import gradsum
+from benchmarks import pipeline as emulated
 from gradsum.examples import sentences
 from gradsum.examples.freezing import MODEL
 
@@ -172,18 +176,59 @@ def compare_pipelines(tokenizer: Any, size: int, epochs: int) -> None:
     results = {name: train_pipeline(tokenizer, name, size, epochs) for name in PIPELINES}
     baseline, _ = results["fixed pipeline"]
     if gradsum.rank() == 0:
-        print(f"{'':15} seconds  speedup  last epoch  transition  last loss  (frozen, replicas)")
+        print(f"{'':15} seconds  speedup  4 epochs  last epoch  transition  last loss  layouts")
         for name, (times, details) in results.items():
             whole, last = sum(baseline) / sum(times), baseline[-1] / times[-1]
-            print(f"{name:15}{sum(times):8.1f}{whole:9.2f}{last:12.2f}{details}")
+            early = sum(baseline[:4]) / sum(times[:4])
+            print(f"{name:15}{sum(times):8.1f}{whole:9.2f}{early:10.2f}{last:12.2f}{details}")
+
+
+def compare_emulated(size: int = 48, seconds: float = 0.001) -> None:
+    """Time two stages for each number of micro-batches, and two replicas with half frozen."""
+    batch, blocks = emulated.draw_digits(size, 0)[0], emulated.EMULATED_BLOCKS
+    pipe = gradsum.Pipeline(
+        emulated.build_classifier(seconds),
+        emulated.make_optimizer,
+        example=batch,
+        loss_fn=emulated.compute_loss,
+        cut=[blocks // 2],
+        microbatches="auto",
+    )
+
+    def time_steps(steps: int = 3) -> float:
+        times = []
+        for _ in range(steps):
+            start = time.perf_counter()
+            pipe.step(*(tensor.chunk(pipe.replicas)[pipe.replica] for tensor in batch))
+            times.append(time.perf_counter() - start)
+        return statistics.median(times)
+
+    time_steps(19)
+    emulated.report(f"the search chose {pipe.microbatches} micro-batches")
+    times = {}
+    for count in range(2, 13, 2):
+        pipe.rebalance(0, cut=[blocks // 2], microbatches=count)
+        times[count] = time_steps()
+        bubble = 1 - size * seconds * blocks / 2 / times[count]
+        emulated.report(
+            f"{count:2} micro-batches: {times[count]:.3f} s, bubble {bubble:.2f} "
+            f"(formula: {1 / (count + 1):.2f})"
+        )
+    pipe.model[: blocks // 2].requires_grad_(False)
+    pipe.rebalance(blocks // 2, stages=1, microbatches=1)
+    replicated = time_steps()
+    emulated.report(
+        f"half frozen, 2 replicas: {replicated:.3f} s, speedup {times[4] / replicated:.2f} over 4 "
+        f"micro-batches and {min(times.values()) / replicated:.2f} over the fastest number"
+    )
 
 
 def main() -> None:
     """Run one comparison."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("case", choices=["accuracy", "pipeline"])
-    parser.add_argument("--samples", type=int, help="training sentences (default: 384 or 192)")
-    parser.add_argument("--epochs", type=int, default=4)
+    parser.add_argument("case", choices=["accuracy", "pipeline", "emulated"])
+    parser.add_argument("--samples", type=int, help="training sentences (default: 2048 or 384)")
+    parser.add_argument("--epochs", type=int, help="default: 4 or 10")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--geometric", action="store_true", help="also run the plain schedule")
     args = parser.parse_args()
@@ -197,13 +242,16 @@ def main() -> None:
             runs["geometric"] = []
         for seed in args.seeds:
             for mode, own in runs.items():
-                own.append(fine_tune(tokenizer, mode, seed, args.samples or 384, args.epochs))
+                own.append(fine_tune(tokenizer, mode, seed, args.samples or 2048, args.epochs or 4))
         summarize(runs)
     else:
         gradsum.init()
         if gradsum.size() != 2:
-            parser.error("pipeline needs 2 ranks")
-        compare_pipelines(tokenizer, args.samples or 192, args.epochs)
+            parser.error(f"{args.case} needs 2 ranks")
+        if args.case == "emulated":
+            compare_emulated()
+        else:
+            compare_pipelines(tokenizer, args.samples or 384, args.epochs or 10)
         gradsum.shutdown()
 
 

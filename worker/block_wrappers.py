@@ -32,7 +32,8 @@ class Pipeline(_Pipeline):
         example: The arguments of a typical ``step``, as a dict or a tuple.
         stages: The number of stages of each pipeline, a list of such numbers, or a list of each
             pipeline's ranks. Defaults to one pipeline of all ranks.
-        microbatches: The number of parts into which a batch is split.
+        microbatches: The number of parts into which a batch is split, or "auto" to choose it
+            by timing the first steps, and again after each ``rebalance``.
         loss_fn: Computes the loss from the output and the last argument of ``step``. Omit it if
             the model returns its loss.
         count_fn: Takes the arguments of ``step``, and returns the number of terms that the loss

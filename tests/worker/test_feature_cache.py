@@ -334,6 +334,24 @@ def test_a_full_store_keeps_its_limit_and_evicts_other_prefixes(tmp_path):
     store.close()
 
 
+@pytest.mark.slow
+def test_the_store_keeps_its_memory_limit(tmp_path):
+    script = """if True:
+        import os, sys, psutil
+        from gradsum.worker.training.freezing.store import Store
+        store, value = Store(sys.argv[1], 64 << 20, 1 << 30, sys.exit), os.urandom(40_000)
+        store.write({b"first": value}, b"", b"", [])
+        before = psutil.Process().memory_info().rss
+        batches = [[b"%d %d" % (i, j) for j in range(16)] for i in range(400)]  # 256 MB
+        for keys in batches:
+            store.write(dict.fromkeys(keys, value), b"", b"", [])
+        assert all(len(store.read(keys)) == 16 for keys in batches)
+        print((psutil.Process().memory_info().rss - before) / (64 << 20))
+    """
+    output = subprocess.check_output([sys.executable, "-c", script, tmp_path], timeout=120)
+    assert 0.5 < float(output) <= 1.05
+
+
 def test_a_temporary_store_is_private_and_deleted_by_its_last_user(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     first, second = (Store(None, 0, 1 << 20, pytest.fail) for _ in range(2))

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from gradsum.errors import GradsumError
 from gradsum.worker.training.elastic.sampler import ElasticSampler
+from gradsum.worker.training.pipeline.microbatch_search import MicrobatchSearch
 from gradsum.worker.training.pipeline.partition import Costs, Device, Weight
 from gradsum.worker.training.pipeline.pipeline import Pipeline
 from gradsum.worker.training.pipeline.plan import Request, build_plan
@@ -137,6 +138,39 @@ def test_tied_weights_follow_any_layout(make_optimizer):
     assert_same(run_ranks(3, work), [train_whole(Model(tied=True), make_optimizer)] * 3, 1e-7)
 
 
+def test_timing_micro_batches_changes_no_result():
+    def work(client):
+        return train_pipe(client, Model(), microbatches="auto")
+
+    for found, cuts in run_ranks(2, work):
+        assert_same(found, train_whole(Model()), 1e-7)
+        assert cuts == [([[4]], 2), ([[], []], 1)]
+
+
+def test_all_ranks_keep_the_fastest_number_of_micro_batches(monkeypatch):
+    record = MicrobatchSearch.record
+    monkeypatch.setattr(  # 6 is the fastest, whatever the speed of this machine
+        MicrobatchSearch, "record", lambda self, time: record(self, time * (self.current != 6))
+    )
+
+    def work(client):
+        pipe, used = make_pipe(client, microbatches="auto"), []
+        for _ in range(21):
+            used.append(pipe.microbatches)
+            pipe.step(*DATA[:2])
+        return used
+
+    assert run_ranks(2, work) == [[2, *[2, 4, 6, 8, 10, 12] * 3, 6, 6]] * 2
+
+
+def test_the_search_ignores_the_first_step_and_an_outlier():
+    search, times = MicrobatchSearch([2, 4]), [99, 2, 3, 50, 3, 2, 3]
+    for seconds in times:
+        assert not search.is_done
+        search.record(seconds)
+    assert (search.is_done, search.current) == (True, 2)
+
+
 def list_state(pipe):
     state = pipe.optimizer.state
     return copy.deepcopy({n: state[p] for n, p in pipe.model.named_parameters() if p in state})
@@ -252,6 +286,12 @@ def replan(frozen, stages=4, memory=None, adapt=ADAPTABLE, cached=False):
 def test_pipelines_shrink_when_the_model_fits(frozen, options, sizes, microbatches):
     plan = replan(frozen, **options)
     assert (list(map(len, plan.stages)), plan.costs.microbatches) == (sizes, microbatches)
+
+
+def test_only_micro_batches_that_fit_are_timed():
+    plan = replan(6, stages=2, memory=20_400)  # needs at least 2
+    planner = Replanner(plan, plan.costs, (), ())
+    assert planner.list_microbatches(plan) == [2, 3, 4, 5, 6]
 
 
 @pytest.mark.parametrize(("cached", "frozen_seconds"), [(False, 1), (True, 0.05)])

@@ -184,7 +184,7 @@ class AutoFreeze(StepListener):
                 _describe_options(pipe): {
                     "stages": [list(ranks) for ranks, _ in pipe.plan.pipelines],
                     "cut": [list(boundaries[1:-1]) for _, boundaries in pipe.plan.pipelines],
-                    "microbatches": pipe.microbatches,
+                    "microbatches": None if pipe._is_tuned else pipe.microbatches,
                 }
             }
         return SavedState(state, {})

@@ -8,9 +8,10 @@ import itertools
 import logging
 import os
 import sys
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +31,7 @@ from gradsum.worker.tensors.holders import Holders, refuse_split, set_holders
 from gradsum.worker.training.optimizer.distributed import Distributed, wrap
 from gradsum.worker.training.pipeline.analysis import analyze
 from gradsum.worker.training.pipeline.batches import EpochBatches
+from gradsum.worker.training.pipeline.microbatch_search import MicrobatchSearch
 from gradsum.worker.training.pipeline.microbatches import (
     Microbatch,
     check_splittable,
@@ -95,7 +97,7 @@ class Pipeline:
         *,
         example: Mapping[str, Any] | Sequence[Any] | Tensor,
         stages: int | Sequence[Any] | None = None,
-        microbatches: int = 4,
+        microbatches: int | Literal["auto"] = 4,
         loss_fn: Callable[..., Tensor] | None = None,
         count_fn: Callable[..., Any] | None = None,
         cut: Sequence[Any] | None = None,
@@ -134,7 +136,9 @@ class Pipeline:
         if self._has_waves:
             compression = require_cast(client, compression)
         self.model, self.device = model, _choose_device(client, model, device)
-        self._microbatches = require_int(microbatches, "microbatches", 1)
+        self._is_tuned = microbatches == "auto"
+        self._search: MicrobatchSearch | None = None
+        self._microbatches = 4 if self._is_tuned else require_int(microbatches, "microbatches", 1)
         self._make_optimizer, self._loss_fn = make_optimizer, loss_fn
         self._max_grad_norm, self._scaler, self._compression = max_grad_norm, scaler, compression
         self._weighting = Weighting(count_fn=count_fn)
@@ -177,6 +181,8 @@ class Pipeline:
                 wrap(client, self.optimizer, model.named_parameters(), compression)
             self._policy = self._create_policy()
         mark_pipelined(model, self.optimizer)
+        if self._is_tuned:
+            self._start_search(Replanner(plan, plan.costs, (), ()))
 
     def step(self, /, *args: Any, **kwargs: Any) -> Tensor:
         """Train on this pipeline's batch, and step the optimizer.
@@ -194,12 +200,15 @@ class Pipeline:
                 "Pipeline.step() always updates the weights, so it cannot run inside no_sync()",
                 hint="to accumulate gradients, pass a larger batch and raise microbatches=",
             )
+        started = time.perf_counter()
         with self._run_batch("step", Batch(args, kwargs)) as parts, torch.enable_grad():
             if self._former_replica is not None:
                 self._refuse_duplicates(Batch(args, kwargs))
             counted = (Microbatch(part, self._weighting.count_terms(part)) for part in parts)
             loss = self._policy.step(each for each in counted if each.count)
         with self._exchange.report_errors():
+            if self._search is not None:
+                self._time_step(self._search, parts, time.perf_counter() - started)
             for hook in list(self._step_hooks.values()):
                 hook()
         return loss
@@ -297,7 +306,9 @@ class Pipeline:
             plan = planner.plan(request, microbatches)
             if plan.pipelines != self.plan.pipelines:
                 self._move_to(plan)
-            self.plan, self._microbatches = plan, plan.costs.microbatches
+            self.plan, self._microbatches, self._search = plan, plan.costs.microbatches, None
+            if self._is_tuned and microbatches is None:
+                self._start_search(planner)
 
     @property
     def microbatches(self) -> int:
@@ -327,6 +338,24 @@ class Pipeline:
                 yield split_batch(batch, self._microbatches)
             finally:
                 torch.clear_autocast_cache()  # the caller's autocast may span several calls
+
+    def _start_search(self, planner: Replanner) -> None:
+        self._search = MicrobatchSearch(planner.list_microbatches(self.plan))
+        self._microbatches = self._search.current
+        if self._search.is_done:
+            self._search = None
+
+    def _time_step(self, search: MicrobatchSearch, parts: list[Batch], seconds: float) -> None:
+        """Give the search the time per input element, which is the same value on all ranks."""
+        size = sum(tensor.numel() for part in parts for tensor in list_tensors(part).values())
+        found = self._exchange.group().all_gather_object((seconds, size), "Pipeline.step()")
+        times, sizes = zip(*found, strict=True)
+        if any(sizes):
+            search.record(min(times) / sum(sizes))  # the last rank to start has waited least
+        self._microbatches = search.current
+        if search.is_done:
+            self._search = None
+            _log.info("Pipeline: %d micro-batches are the fastest", search.current)
 
     # -- transitions --------------------------------------------------------------------------
 
@@ -485,6 +514,7 @@ class Pipeline:
             f"max_grad_norm={self._max_grad_norm}",
             f"scaler={scaler and scaler.state_dict()}",
             f"adapt={sorted(self._adapt)}",
+            "microbatches='auto'" if self._is_tuned else "a fixed number of microbatches",
             "a count_fn" if self._weighting.count_fn else "no count_fn",
         ]
         options = world.all_gather_object(mine, "gradsum.Pipeline()")

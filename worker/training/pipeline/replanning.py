@@ -88,6 +88,14 @@ class Replanner:
         fitting = (n for n in range(fewest, most) if _fits(self._resize(n, request), request))
         return build_plan(self._resize(next(fitting, most), request), request)
 
+    def list_microbatches(self, plan: PipelinePlan) -> list[int]:
+        """Return which of 1 to 6 micro-batches per stage fit in memory with the cut of ``plan``."""
+        request = _request_ranks(plan.stages)
+        request = request._replace(boundaries=[layout.boundaries for layout in plan.pipelines])
+        counts = (max(request.sizes) * factor for factor in range(1, 7))
+        fitting = [n for n in counts if _fits(self._resize(n, request), request)]
+        return fitting or [plan.costs.microbatches]
+
     def _divide(self, pipeline: int, microbatches: int) -> list[list[int]]:
         """Return the ranks of the pipelines that replace an initial one."""
         layout = self.initial.pipelines[pipeline]
