@@ -3,6 +3,7 @@
 import collections
 import copy
 import os
+import pathlib
 import shutil
 import subprocess
 import sys
@@ -267,10 +268,29 @@ def test_a_global_forward_hook_is_not_skipped(attach, warned):
     warned("global forward hook")
 
 
-def test_verification_finds_state_outside_the_model(attach, warned, monkeypatch):
+def test_keys_cover_the_environment_if_the_code_reads_it(attach, warned, monkeypatch):
     stats = attach(model := Encoder(lambda _, x: x + int(os.getenv("TEST_OFFSET", "0")))).stats
+    for count in (1, 2):
+        monkeypatch.setenv("TEST_OFFSET", str(count))
+        compare(model, [*make_batches(0, 4)] * 3)
+        assert (stats.hits, stats.misses) == (8 * count, 4 * count)
+    warned()
+
+
+def test_a_block_that_reads_a_file_is_not_cached(attach, warned, tmp_path):
+    name = str(path := tmp_path / "offset")
+    attach(model := Encoder(lambda _, x: x + int(pathlib.Path(name).read_text())))
+    for offset in "0001":
+        path.write_text(offset)
+        compare(model, make_batches(0, 4))
+    warned("may read a file")
+
+
+def test_verification_finds_state_outside_the_model(attach, warned, monkeypatch):
+    monkeypatch.setitem(globals(), "SCALE", collections.deque([0]))
+    stats = attach(model := Encoder(lambda _, x: x + SCALE[0])).stats
     compare(model, make_batches(0))
-    monkeypatch.setenv("TEST_OFFSET", "1")
+    SCALE[0] = 1
     compare(model, make_batches(0))
     assert not stats.enabled
     warned("differ from recomputed")

@@ -147,6 +147,8 @@ class BlockState:
         outer = OuterState(root)
         if outer.is_assigned:
             raise Uncacheable("it assigns to a global or closure variable")
+        if outer.reads_files:
+            raise Uncacheable("it may read a file")
         return self._describe(outer.values)
 
 

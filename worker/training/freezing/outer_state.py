@@ -6,6 +6,7 @@ import contextlib
 import dis
 import enum
 import functools
+import os
 import sys
 import types
 from collections.abc import Mapping
@@ -17,6 +18,7 @@ from torch.nn import Module
 
 _MAX_ITEMS = 256
 _LIBRARIES = {"gradsum", "numpy", "torch", "transformers", *sys.stdlib_module_names}
+_FILE_READERS = {"open", "read_text", "read_bytes", "load", "loadtxt", "fromfile"}
 _SCALARS = type(None), int, float, str, bytes, slice, enum.Enum, np.generic, torch.dtype
 
 
@@ -30,6 +32,7 @@ class OuterState:
         values: the scalars, tensors, modules and code found, in the same order in every process.
         containers: the lists and dictionaries that lead to them.
         is_assigned: whether the code assigns to a global or closure variable.
+        reads_files: whether the code names one of the common functions that read a file.
     """
 
     def __init__(self, root: Any) -> None:
@@ -47,6 +50,9 @@ class OuterState:
                     visited.add(name)
                     self.values.append(name)
                     self._visit(namespace[name])
+        self.reads_files = not self._names.isdisjoint(_FILE_READERS)
+        if not self._names.isdisjoint(("environ", "getenv")):
+            self.values += sorted(os.environ.items())
 
     def _visit(self, value: Any) -> None:
         if isinstance(value, (*_SCALARS, torch.Tensor, Module)):
