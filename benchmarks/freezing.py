@@ -6,8 +6,8 @@
 
 `accuracy` compares freezing with full fine-tuning in one process. `pipeline` starts with two stages
 and adds one optimization at a time. Every process computes on one thread, and every run starts with
-an empty cache. Loading the model and evaluating it are not timed. `emulated` uses blocks that sleep,
-to measure the bubble, the search for the number of micro-batches and the gain of replicas.
+an empty cache. Loading the model and evaluating it are not timed. `emulated` uses blocks that
+sleep, to measure the bubble, the search for the number of micro-batches and the gain of replicas.
 """
 
 from __future__ import annotations
@@ -186,8 +186,9 @@ def compare_pipelines(tokenizer: Any, size: int, epochs: int) -> None:
 def compare_emulated(size: int = 48, seconds: float = 0.001) -> None:
     """Time two stages for each number of micro-batches, and two replicas with half frozen."""
     batch, blocks = emulated.draw_digits(size, 0)[0], emulated.EMULATED_BLOCKS
+    model = emulated.build_classifier(seconds)
     pipe = gradsum.Pipeline(
-        emulated.build_classifier(seconds),
+        model,
         emulated.make_optimizer,
         example=batch,
         loss_fn=emulated.compute_loss,
@@ -214,7 +215,7 @@ def compare_emulated(size: int = 48, seconds: float = 0.001) -> None:
             f"{count:2} micro-batches: {times[count]:.3f} s, bubble {bubble:.2f} "
             f"(formula: {1 / (count + 1):.2f})"
         )
-    pipe.model[: blocks // 2].requires_grad_(False)
+    model[: blocks // 2].requires_grad_(False)
     pipe.rebalance(blocks // 2, stages=1, microbatches=1)
     replicated = time_steps()
     emulated.report(
