@@ -280,6 +280,43 @@ class Pulse(NamedTuple):
     nonce: bytes
 
 
+class TableServerReport(NamedTuple):
+    """Announces a table server to the coordinator, with each heartbeat.
+
+    A table server is not a member of a job, and is not journaled. The coordinator replies with
+    TableServerNoted, and forgets the server when its connection closes or its lease expires.
+    """
+
+    id: str  # random, for each process
+    address: str  # host:port of its control socket
+    host: str
+    pid: int
+    memory: int  # bytes that its tables may use
+    used: int  # bytes that they have reserved
+    available: int  # bytes that its machine has free
+    tables: dict[str, int]  # bytes reserved for each "job/table"
+    counters: dict[str, int]  # rows_fetched, rows_updated, bytes_received and bytes_sent
+
+
+class TableServerNoted(NamedTuple):
+    """The reply to TableServerReport."""
+
+    id: str
+
+
+class ListTableServers(NamedTuple):
+    """Asks the coordinator for the table servers. The sender need not be a member."""
+
+    req: int
+
+
+class TableServers(NamedTuple):
+    """The reply to ListTableServers: each server's last report, without tables and counters."""
+
+    req: int
+    servers: tuple[TableServerReport, ...]
+
+
 CONTROL = Codec(
     (
         Hello,
@@ -318,5 +355,9 @@ CONTROL = Codec(
         Pulse,
         StopJob,
         Stopped,
+        TableServerReport,
+        TableServerNoted,
+        ListTableServers,
+        TableServers,
     )
 )
