@@ -18,7 +18,7 @@ from gradsum.settings.table import MIB, Option, options
 
 PAGE = (Path(__file__).parent.parent / "docs" / "configuration.md").read_text(encoding="utf-8")
 SETTINGS, _, COMMANDS = PAGE.partition("## Commands")
-SECTIONS = dict(re.findall(r"^### gradsum (\w+)\n(.*?)(?=^##)", COMMANDS, re.MULTILINE | re.DOTALL))
+SECTIONS = dict(re.findall(r"^### gradsum (\S+)\n(.*?)(?=^##)", COMMANDS, re.MULTILINE | re.DOTALL))
 COMMON = "the common ones"
 
 

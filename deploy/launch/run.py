@@ -5,6 +5,8 @@ Rules for failures:
 - If the job can continue without a failed child, it does. The child is restarted, unless that has
   happened ``max_restarts`` times already. Any other failure ends the job, with the child's exit
   code.
+- A table server that exits is restarted, and never ends the job: the workers decide whether their
+  tables have survived.
 - Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
   the root cause, and reports that.
 
@@ -45,6 +47,7 @@ from gradsum.deploy.launch.child_processes import (
 )
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
@@ -54,6 +57,7 @@ from gradsum.system.service_notify import VARIABLE
 
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
 RELAY = "relay"  # label of the relay's lines; shards add their number
+TABLE = "table"  # label of a table server's lines, followed by its number
 MAX_RELAY_RESTARTS = 20  # maximum restarts of a relay; more failures indicate a persistent cause
 KILL_TIMEOUT = 5.0  # seconds to wait for killed processes to disappear
 
@@ -87,6 +91,7 @@ class Launch:
     port_range: str | None = None  # of servers and relay
     verbose: bool = False  # show the daemons' output, at log level INFO
     daemon: tuple[str, ...] = DAEMON
+    table_servers: int = 0  # to start in a standalone job
 
     @property
     def job_variables(self) -> dict[str, str]:
@@ -143,7 +148,7 @@ def run(launch: Launch) -> int:
             hint="remove one of the two options",
         )
     shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
-    require_ports(launch.port_range, launch.servers + shards)
+    require_ports(launch.port_range, launch.servers + launch.table_servers + shards)
     become_reaper()
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     with scratch(PREFIX) as folder:
@@ -209,6 +214,12 @@ def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
     return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
 
 
+def _table_server_command(launch: Launch, address: str) -> tuple[str, ...]:
+    """Return the command line of a table server for the coordinator at ``address``."""
+    options = ("--coordinator", address, *_log_options(launch.env, launch.verbose))
+    return (*launch.daemon, "table-server", *options)
+
+
 def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
     """Return the command line of a shard of this machine's relay; only the workers here connect to
     it."""
@@ -233,6 +244,7 @@ class _Launcher:
         self._failed: list[Child] = []  # in the order in which the failures were noticed
         self._restarts = 0
         self._relays = 0  # restarts of the relay, which are not counted as the others
+        self._table_restarts = TableRestarts()
         self._done = False  # a worker has finished its work
         self._answered = 0  # signals acknowledged so far; any further one kills the job
 
@@ -312,6 +324,9 @@ class _Launcher:
         for index in range(launch.servers):
             command = _server_command(launch, address)
             self._spawn(command, env, f"s{index}", f"server {index}", daemon=True)
+        for index in range(launch.table_servers):
+            command = _table_server_command(launch, address)
+            self._spawn(command, env, f"{TABLE}{index}", f"table server {index}", daemon=True)
         return address
 
     def _spawn(
@@ -349,7 +364,9 @@ class _Launcher:
     def _tick(self) -> None:
         """Poll the child processes, and restart, tolerate or record each one that has failed."""
         for child in self._monitor.tick():
-            if child.code and self._can_continue_without(child):
+            if child.label.startswith(TABLE):
+                self._replace_table_server(child)
+            elif child.code and self._can_continue_without(child):
                 again = self._restart(child)
                 how = "starting it again" if again else "the job continues without it"
                 self._console.note(f"{child.describe_failure()}; {how}")
@@ -357,6 +374,19 @@ class _Launcher:
                 self._failed.append(child)
             elif not child.daemon and not child.left:
                 self._done = True
+
+    def _replace_table_server(self, child: Child) -> None:
+        """Report the exit of a table server, and start another one unless the job is ending."""
+        if self._monitor.signals:
+            return
+        what = child.describe_failure() if child.code else f"{child.name} was stopped"
+        if self._failed:
+            self._console.note(what)
+        elif self._table_restarts.allow(child):
+            self._console.note(f"{what}; starting it again")
+            self._spawn(child.command, child.env, child.label, child.name, daemon=True)
+        else:
+            self._console.note(f"{what}; restarted too often, so the job continues without it")
 
     def _can_continue_without(self, child: Child) -> bool:
         """Return whether the job can continue without a failed child.
@@ -373,7 +403,7 @@ class _Launcher:
             return self._relays < MAX_RELAY_RESTARTS * self._shards
         if child.daemon:
             running = self._monitor.running(daemons=True)
-            others = any(not c.label.startswith(("coordinator", RELAY)) for c in running)
+            others = any(not c.label.startswith(("coordinator", RELAY, TABLE)) for c in running)
             return others or self._restarts < self._launch.max_restarts
         others = bool(self._monitor.running(daemons=False))
         return self._launch.min_workers > 0 and (others or self._restartable)

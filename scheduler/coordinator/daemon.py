@@ -1,4 +1,4 @@
-"""The coordinator process: sockets, clock and signals around CoordinatorCore.
+"""The coordinator process: sockets, clock and signals around CoordinatorCore and TableDirectory.
 
 - There is one ROUTER socket. Its descriptor is edge-triggered and a send may consume the edge, so
   every wake-up reads until the socket is empty.
@@ -27,13 +27,13 @@ import zmq
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.log import RateLimited
 from gradsum.proto.address import is_loopback
-from gradsum.proto.control import CONTROL, Dump
+from gradsum.proto.control import CONTROL, Dump, StatusReply
 from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, bind_router, new_context
-from gradsum.scheduler.coordinator import recorder
+from gradsum.scheduler.coordinator import recorder, table_directory
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
@@ -245,10 +245,11 @@ class CoordinatorDaemon:
         if journal is not None and isinstance(self._core, CoordinatorCore):
             holder = f"pid {os.getpid()} on {socket.gethostname()}, listening on {self._address}"
             self._step = JournaledCore(self._core, journal, holder, time.monotonic()).step
+        self._tables = table_directory.TableDirectory(settings.lease)
         self._recorder = FlightRecorder("coordinator", settings.flight)
         core = self._core
         view = ServiceView(core) if isinstance(core, ServiceCore) else JobView(core)
-        self._monitoring = CoordinatorMonitoring(http, view)
+        self._monitoring = CoordinatorMonitoring(http, view, self._tables)
         self._limited = RateLimited(_LOG, 5.0)
         self._junk_count = 0
         self._turned_away = 0
@@ -313,13 +314,17 @@ class CoordinatorDaemon:
             self._turned_away = self._authenticator.refused
             self._events.append(ConnectionsRefused(self._turned_away))
         self._process_events()
-        deadline = self._core.next_deadline()
+        deadline = self._next_deadline()
         due = deadline is not None and time.monotonic() >= deadline
         if due and (emptied or self._full_batches >= MAX_FULL_BATCHES):
             self._events.append(Tick())
             self._process_events()
         self._status_line.soon()
         self._set_timer()
+
+    def _next_deadline(self) -> float | None:
+        deadlines = self._core.next_deadline(), self._tables.next_deadline()
+        return min((each for each in deadlines if each is not None), default=None)
 
     def _set_timer(self) -> None:
         """Schedule the next wake-up: now if messages are queued, else at the next deadline."""
@@ -332,7 +337,7 @@ class CoordinatorDaemon:
         if int(self._router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             loop.call_soon(self._wake)
             return
-        deadline = self._core.next_deadline()
+        deadline = self._next_deadline()
         if deadline is not None:
             self._timer = loop.call_later(max(0.0, deadline - time.monotonic()), self._wake)
 
@@ -367,11 +372,14 @@ class CoordinatorDaemon:
         """Process all queued events, including disconnects that are detected while sending."""
         while self._events:
             event = self._events.pop(0)
-            actions = self._step_core(event)
+            actions = self._route(event)
             recorder.record_step(self._recorder, self._core, event, actions)
             encoded: dict[int, bytes] = {}
             for action in actions:
                 match action:
+                    case Send(peer, StatusReply(req, status)):
+                        tables = {"table_servers": self._tables.status(time.monotonic())}
+                        self._send(peer, CONTROL.encode(StatusReply(req, status | tables)))
                     case Send(peer, message):
                         data = encoded.get(id(message)) or CONTROL.encode(message)
                         encoded[id(message)] = data
@@ -387,13 +395,26 @@ class CoordinatorDaemon:
                     case JobOver(failed) if self._once:
                         self._exit(int(failed))
 
-    def _step_core(self, event: Event) -> list[Action]:
-        """Pass an event to the core and return its actions.
+    def _route(self, event: Event) -> list[Action]:
+        """Pass an event to the core, the directory of table servers or both."""
+        if isinstance(event, Received):
+            tables = isinstance(event.message, table_directory.MESSAGES)
+            return self._step_core(self._tables.step if tables else self._step, event)
+        actions = self._step_core(self._tables.step, event)
+        deadline = self._core.next_deadline()
+        if isinstance(event, Tick) and (deadline is None or time.monotonic() < deadline):
+            return actions  # only the lease of a table server has expired
+        return actions + self._step_core(self._step, event)
+
+    def _step_core(
+        self, step: Callable[[Event, float], list[Action]], event: Event
+    ) -> list[Action]:
+        """Pass an event to a core and return its actions.
 
         An event that raises is logged and skipped, so that a bug cannot terminate running jobs.
         """
         try:
-            return self._step(event, time.monotonic())
+            return step(event, time.monotonic())
         except Exception as error:
             what = type(event.message if isinstance(event, Received) else event).__name__
             if self._limited.bug(what, error):

@@ -20,6 +20,7 @@ from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
+from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, StepHistory, WorkerTiming
 
@@ -42,8 +43,11 @@ class CoordinatorMonitoring:
     Call its methods from the coordinator's event loop.
     """
 
-    def __init__(self, server: HttpServer | None, view: JobView | ServiceView) -> None:
+    def __init__(
+        self, server: HttpServer | None, view: JobView | ServiceView, tables: TableDirectory
+    ) -> None:
         self._view = view
+        self._tables = tables
         self._server = server
         self._events: deque[PageEvent] = deque(maxlen=MAX_EVENTS)
         self._watched: dict[CoordinatorCore, tuple[StepHistory, TensorList]] = {}
@@ -59,15 +63,13 @@ class CoordinatorMonitoring:
         self._server.start(
             {
                 PAGE: self._page,
-                "/metrics": self._make_route(
-                    lambda: self._view.snapshots(MAX_DETAILED_MEMBERS), answers.metrics
-                ),
+                "/metrics": self._make_route(self._snapshots, answers.metrics),
                 "/healthz": self._alive,
                 "/readyz": self._make_route(
                     self._view.status,
                     lambda snapshot: answers.ready(answers.not_ready_reason(snapshot)),
                 ),
-                "/status.json": self._make_route(self._view.status, answers.as_json),
+                "/status.json": self._make_route(self._status, answers.as_json),
                 "/live.json": self._make_route(self._live, answers.as_json),
             }
         )
@@ -97,6 +99,17 @@ class CoordinatorMonitoring:
         if self._loop is not None:
             self._timer = self._loop.call_later(SAMPLE_INTERVAL, self._sample)
 
+    def _table_servers(self, *, complete: bool = False) -> dict[str, Any]:
+        return {"table_servers": self._tables.status(time.monotonic(), complete=complete)}
+
+    def _status(self) -> dict[str, Any]:
+        return self._view.status() | self._table_servers()
+
+    def _snapshots(self) -> list[dict[str, Any]]:
+        """Return the data for metrics. Table servers are shared, so only the first job has them."""
+        first, *others = self._view.snapshots(MAX_DETAILED_MEMBERS)
+        return [first | self._table_servers(complete=True), *others]
+
     def _live(self) -> dict[str, Any]:
         """Return the data for the live page. An idle service reports its own status instead."""
         jobs = [
@@ -107,7 +120,8 @@ class CoordinatorMonitoring:
             }
             for core, (steps, tensors) in self._watched.items()
         ] or [{"status": self._view.status(), "steps": [], "tensors": []}]
-        return {"time": time.time(), "events": list(self._events), "jobs": jobs}
+        live = {"time": time.time(), "events": list(self._events), "jobs": jobs}
+        return live | self._table_servers()
 
     # -- in the thread of the port ----------------------------------------------------------------
 

@@ -17,7 +17,16 @@ from typing import Any, Final, NamedTuple
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto.address import parse_address
 from gradsum.proto.codec import unpack
-from gradsum.proto.control import CONTROL, Hello, Left, Refusal, StatusQuery, StopJob
+from gradsum.proto.control import (
+    CONTROL,
+    Hello,
+    Left,
+    ListTableServers,
+    Refusal,
+    StatusQuery,
+    StopJob,
+    TableServerReport,
+)
 from gradsum.proto.limits import PROTOCOL, UPGRADE
 from gradsum.proto.plans import MAX_RELAY_SHARDS, Replan
 from gradsum.scheduler.members.member import (
@@ -82,6 +91,7 @@ def require_role(role: str, message: Any, *, several: bool = False) -> None:
     In a multi-job service (``several``), status queries also require the admin key.
     """
     own = {Hello: getattr(message, "role", role), Replan: "admin", StopJob: "admin"}
+    own |= {TableServerReport: SERVER, ListTableServers: role if role == "admin" else WORKER}
     if several:
         own[StatusQuery] = "admin"
     wanted = own.get(type(message), role)

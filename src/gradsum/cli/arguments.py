@@ -15,7 +15,7 @@ from typing import Final
 
 from gradsum import __version__
 from gradsum.settings.table import options
-from gradsum.settings.values import Kind, automatic, count, seconds
+from gradsum.settings.values import Kind, automatic, count, seconds, size
 from gradsum.system.paths import typed
 
 DEFAULT_PORT = 7700
@@ -59,6 +59,7 @@ WORKER = (
     "deterministic",
     "nan_guard",
     "share_gradients",
+    "table_servers",
     *FLOW,
     *LIMITS,
     *LIVENESS,
@@ -288,6 +289,21 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, (*names, *DATA_PLANE))
 
 
+def _table_server_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--memory",
+        type=checked(size(1)),
+        metavar="SIZE",
+        help="memory for tables and their optimizer state, such as 64G (default: 80%% of the "
+        "memory that is available at the start)",
+    )
+    parser.add_argument(
+        "--port-file", type=typed, metavar="FILE", help="write the address to FILE as HOST:PORT"
+    )
+    network = ("coordinator", "bind", "advertise", "port_range", "keys", "insecure", "encrypt")
+    add_settings(parser, (*network, "io_threads", "heartbeat", "connect_timeout", *LOGGING))
+
+
 def _launch_options(parser: argparse.ArgumentParser) -> None:
     number, index, port = checked(count(1)), checked(count(0)), checked(count(1))
     parser.usage = "gradsum launch [options] -- python train.py [arguments]"
@@ -295,7 +311,8 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--standalone",
         action="store_true",
-        help="start a coordinator and servers on this machine, for this job only",
+        help="start a coordinator and servers on this machine, for this job only; also starts "
+        "--table-servers table servers",
     )
     add(
         "--servers", type=number, metavar="K", help="servers to start with --standalone (default 1)"
@@ -469,6 +486,7 @@ def _files_options(parser: argparse.ArgumentParser) -> None:
 _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "coordinator": ("Run the coordinator of a service.", _coordinator_options),
     "server": ("Run summation servers that join a coordinator.", _server_options),
+    "table-server": ("Run a server that hosts embedding tables.", _table_server_options),
     "launch": ("Run a training script on several workers.", _launch_options),
     "status": ("Show the state of a running service.", add_job_status),
     "jobs": ("List the jobs of a service.", add_status),

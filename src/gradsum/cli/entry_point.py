@@ -137,7 +137,8 @@ def _coordinator(args: argparse.Namespace) -> int:
     )
 
 
-def _server(args: argparse.Namespace) -> int:
+def _load_server_settings(args: argparse.Namespace) -> Settings:
+    """Load the settings of a process that joins a coordinator and accepts workers."""
     settings = _load(args)
     settings.require("coordinator")
     if settings.advertise and is_unspecified(numeric(settings.advertise)):
@@ -145,6 +146,11 @@ def _server(args: argparse.Namespace) -> int:
             f"--advertise {settings.advertise} means all interfaces: no host can connect to that",
             hint="use the address or name by which workers reach this machine",
         )
+    return settings
+
+
+def _server(args: argparse.Namespace) -> int:
+    settings = _load_server_settings(args)
     _start_log(settings, "[relay]" if args.relay else "[server]")
     if args.jobs:  # processes are forked, which needs a process without threads of numpy's
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -159,6 +165,14 @@ def _server(args: argparse.Namespace) -> int:
         jobs=args.jobs,
         shard=args.shard,
     )
+
+
+def _table_server(args: argparse.Namespace) -> int:
+    settings = _load_server_settings(args)
+    _start_log(settings, "[table-server]")
+    from gradsum.server.tables.daemon import run
+
+    return run(settings, args.memory, args.port_file)
 
 
 def _launch(args: argparse.Namespace) -> int:
@@ -187,6 +201,7 @@ def _launch(args: argparse.Namespace) -> int:
             layout=where,
             env=os.environ | _child_variables(args, settings),
             servers=(args.servers or 1) if args.standalone else 0,
+            table_servers=settings.table_servers if args.standalone else 0,
             coordinator=None if args.standalone else settings.coordinator,
             min_workers=args.min_workers,
             max_workers=args.max_workers,
@@ -332,6 +347,7 @@ _COMMANDS: Mapping[str, Callable[[argparse.Namespace], int]] = MappingProxyType(
     {
         "coordinator": _coordinator,
         "server": _server,
+        "table-server": _table_server,
         "launch": _launch,
         "status": _status,
         "top": _top,

@@ -28,6 +28,7 @@ from gradsum.settings.values import (
 )
 
 MIB = 1 << 20
+MAX_TABLE_SERVERS = 256  # of one coordinator; their list must fit a control message
 
 
 class Option(NamedTuple):
@@ -217,6 +218,11 @@ class Settings:
     )
     http_token: str | None = _option(
         None, SECRET, "access token for monitoring requests; open the page as /?token=TOKEN"
+    )
+    table_servers: int = _option(
+        0,
+        count(0, MAX_TABLE_SERVERS),
+        "number of table servers that a hosted table waits for; 0: use those that are registered",
     )
     origins: tuple[tuple[str, str], ...] = field(default=(), repr=False, compare=False)
     unknown: tuple[str, ...] = field(default=(), repr=False, compare=False)
