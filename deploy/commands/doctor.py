@@ -240,9 +240,15 @@ def _service(context: CheckContext) -> Iterator[Finding]:
     if status["missing"]:
         yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
     for server in status["servers"]:
-        yield _server(server, address, context)
+        yield _server(f"server {server['index']}", server, address, context)
     for relay in status.get("relays", ()):
         yield _relay(relay, context)
+    tables, wanted = status.get("table_servers", ()), context.settings.table_servers
+    for server in tables:
+        yield _server(f"table server {server['address']}", server, address, context)
+    if len(tables) < wanted:
+        hint = f"start more with: gradsum table-server --coordinator {address}"
+        yield Finding("table servers", WARN, f"{len(tables)} of {wanted} are registered", hint)
 
 
 def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
@@ -257,11 +263,11 @@ def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
     return Finding(name, OK, f"{what} on host {relay['host']}; {heard}")
 
 
-def _server(server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
-    name = f"server {server['index']}"
+def _server(name: str, server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
+    """Check a server or table server by its heartbeat and by connecting to it."""
     where = parse_address(server["address"], name)
     heard = f"heard by the coordinator {server['age']:.1f} s ago"
-    if not server["connected"] or server["age"] > context.settings.suspect:
+    if not server.get("connected", True) or server["age"] > context.settings.suspect:
         return Finding(name, FAIL, f"last {heard}", f"check the server on host {server['host']}")
     near = all(is_loopback(_literal(each.host)) for each in parse_addresses(coordinator))
     if is_loopback(where.host) and not near:

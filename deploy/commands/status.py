@@ -1,11 +1,11 @@
-"""``gradsum status``: shows the coordinator's job, its workers, servers and relays."""
+"""``gradsum status``: shows the coordinator's job, its members, and the table servers."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import join_printable
@@ -20,6 +20,8 @@ from gradsum.settings.table import Settings
 
 Reply = TypeVar("Reply")
 Row = Sequence[Any]
+
+SHOWN_TABLES: Final = 20  # hosted tables that are listed, the largest first
 
 
 def run(settings: Settings, timeout: float, *, as_json: bool, job: str = "") -> int:
@@ -75,6 +77,42 @@ def query_coordinator(
 
 def describe(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield the status as lines of text."""
+    yield from _describe_jobs(status)
+    if status.get("table_servers"):
+        yield from _describe_table_servers(status["table_servers"])
+
+
+def _describe_table_servers(servers: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the table servers, and the largest tables with their size on all servers."""
+    yield ""
+    head = ("table server", "host", "pid", "tables", "memory", "rows fetched", "rows updated")
+    yield from columns((*head, "heard s"), [_table_server(server) for server in servers])
+    sizes: Counter[str] = Counter()
+    for server in servers:
+        sizes.update(server["tables"])
+    if not sizes:
+        return
+    yield ""
+    yield from columns(
+        ("table", "servers", "size"),
+        [
+            (name, sum(name in server["tables"] for server in servers), format_bytes(size))
+            for name, size in sizes.most_common(SHOWN_TABLES)
+        ],
+    )
+    if len(sizes) > SHOWN_TABLES or any(s["table_count"] > len(s["tables"]) for s in servers):
+        yield "only the largest tables of each server are shown"
+
+
+def _table_server(server: Mapping[str, Any]) -> Row:
+    who = server["address"], server["host"], server["pid"]
+    memory = f"{format_bytes(server['used'])} of {format_bytes(server['memory'])}"
+    rows = server["counters"]["rows_fetched"], server["counters"]["rows_updated"]
+    return *who, server["table_count"], memory, *rows, f"{server['age']:.1f}"
+
+
+def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the only job with its members, or the list of jobs if there are several."""
     members, servers = status["members"], status["servers"]
     if len(status.get("jobs", ())) > 1:
         yield from format_jobs(status["jobs"])

@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
+from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
 from gradsum.ranges import named
 
 SILENT: Final = 3.0
@@ -93,9 +93,19 @@ def daemons(view: View) -> list[tuple[str, ServerView, StatusLabel]]:
     return sorted(found, key=lambda row: row[2].order)
 
 
+def table_servers(view: View) -> list[tuple[TableServerView, StatusLabel]]:
+    """Return each table server with its status label, silent ones first."""
+    found = [(each, _heartbeat_note(each.heard)) for each in view.table_servers]
+    return sorted(found, key=lambda row: row[1].order)
+
+
 def _daemon_note(daemon: ServerView) -> StatusLabel:
     if daemon.state not in ("here", "busy"):
         return StatusLabel(0, daemon.state, "red")
-    if daemon.state == "busy" or daemon.heard > SILENT:
-        return StatusLabel(1, f"silent for {daemon.heard:.0f} s", "red")
+    return _heartbeat_note(daemon.heard, busy=daemon.state == "busy")
+
+
+def _heartbeat_note(heard: float, *, busy: bool = False) -> StatusLabel:
+    if busy or heard > SILENT:
+        return StatusLabel(1, f"silent for {heard:.0f} s", "red")
     return StatusLabel(2, "running", "green")

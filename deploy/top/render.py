@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.terminal_text import Line, Span, columns, pad, printable
-from gradsum.deploy.top.member_status import daemons, notes
-from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
+from gradsum.deploy.top.member_status import daemons, notes, table_servers
+from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
 from gradsum.ranges import named
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -59,12 +59,19 @@ def render(view: View, steps: Sequence[float], frame: Viewport) -> list[Line]:
     head = [*_head(view, steps, frame), *_waits(view.waits)]
     services = daemons(view)
     room = max(frame.height - len(head) - 4, 0)  # two blank lines and two lines of titles
+    hosts, spare = table_servers(view), 0
+    if hosts:
+        room = max(room - 2, 0)
+        spare = min(len(hosts), max(room // 4, room - len(view.workers) - len(services)))
+        room -= spare
     few = min(len(services), max(room // 4, room - len(view.workers)))
     lines = list(head)
     if view.workers:
         lines += [(), *_table(WORKER, notes(view), frame.width, room - few, "workers")]
     if services:
         lines += [(), *_table(SERVER, services, frame.width, few, "servers")]
+    if hosts:
+        lines += [(), *_table(TABLE_SERVER, hosts, frame.width, spare, "table servers")]
     if frame.lost:  # the rest may be out of date
         lines[len(head) :] = [_faded(line) for line in lines[len(head) :]]
     return lines[: frame.height]
@@ -173,6 +180,11 @@ def rate(value: float | None) -> str:
     return f"{_digits(value)}T"
 
 
+def _count(value: float | None) -> str:
+    """Format a number of rows, such as ``12,500``."""
+    return "-" if value is None else f"{value:,.0f}"
+
+
 def _digits(value: float) -> str:
     """Format a number with three digits, which keeps column widths stable."""
     decimals = 2 if value < 9.995 else 1 if value < 99.95 else 0
@@ -184,7 +196,7 @@ def share(value: float | None) -> str:
     return "-" if value is None else f"{min(value, 1.0):.0%}"
 
 
-def _host(member: WorkerView | ServerView) -> str:
+def _host(member: WorkerView | ServerView | TableServerView) -> str:
     return printable(member.host)[:24]
 
 
@@ -209,4 +221,17 @@ SERVER: Final = (
     Column("OUT/s", lambda row: rate(row[1].sent_per_second), 30),
     Column("CPU", lambda row: share(row[1].load), 60),
     Column("STATE", lambda row: row[2].text, right=False),
+)
+
+TABLE_SERVER: Final = (
+    Column("TABLE SERVER", lambda row: printable(row[0].address)[:32], right=False),
+    Column("HOST", lambda row: _host(row[0]), 110, right=False),
+    Column("PID", lambda row: str(row[0].pid), 130),
+    Column("TABLES", lambda row: str(row[0].tables), 80),
+    Column("MEMORY", lambda row: f"{rate(row[0].used)}/{rate(row[0].memory)}", 45),
+    Column("FETCHED/s", lambda row: _count(row[0].rows_fetched_per_second), 60),
+    Column("UPDATED/s", lambda row: _count(row[0].rows_updated_per_second), 70),
+    Column("IN/s", lambda row: rate(row[0].received_per_second), 95),
+    Column("OUT/s", lambda row: rate(row[0].sent_per_second), 95),
+    Column("STATE", lambda row: row[1].text, right=False),
 )

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from gradsum.deploy.top.view import ServerView, View, WaitView, WorkerView
+from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
 
 ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
@@ -87,6 +87,7 @@ class JobTracker:
     def __init__(self) -> None:
         self.steps: deque[float] = deque(maxlen=SAMPLES)
         self._rates: dict[Key, RateWindow] = {}
+        self._table_rates: dict[str, RateWindow] = {}  # by the ID of a table server
         self._since: dict[tuple[str, tuple[int, ...]], float] = {}  # when a wait was first seen
         self._step = -1
         self._moved = 0.0  # when the job's step last changed
@@ -120,7 +121,27 @@ class JobTracker:
             workers=workers,
             servers=tuple(self._server("servers", entry) for entry in everyone["servers"]),
             relays=tuple(self._server("relays", entry) for entry in everyone["relays"]),
+            table_servers=tuple(self._table_servers(status, now)),
         )
+
+    def _table_servers(self, status: Status, now: float) -> Iterator[TableServerView]:
+        known, self._table_rates = self._table_rates, {}
+        for entry in status.get("table_servers") or ():
+            rates = self._table_rates[entry["id"]] = known.get(entry["id"]) or RateWindow()
+            rates.add(entry["counters"], now - entry["age"])
+            yield TableServerView(
+                address=entry["address"],
+                host=entry["host"],
+                pid=entry["pid"],
+                tables=entry["table_count"],
+                memory=entry["memory"],
+                used=entry["used"],
+                rows_fetched_per_second=rates.per_second("rows_fetched"),
+                rows_updated_per_second=rates.per_second("rows_updated"),
+                received_per_second=rates.per_second("bytes_received"),
+                sent_per_second=rates.per_second("bytes_sent"),
+                heard=entry["age"],
+            )
 
     def _follow_step(self, members: list[Status], step: int, now: float) -> None:
         if step == self._step:

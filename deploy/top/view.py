@@ -66,6 +66,29 @@ class ServerView:
 
 
 @dataclass(frozen=True, slots=True)
+class TableServerView:
+    """A table server as shown by ``gradsum top``.
+
+    Attributes:
+        tables: the number of tables that it holds, of all jobs.
+        memory: bytes that its tables may use.
+        used: bytes that they have reserved.
+    """
+
+    address: str
+    host: str
+    pid: int
+    tables: int
+    memory: int
+    used: int
+    rows_fetched_per_second: float | None
+    rows_updated_per_second: float | None
+    received_per_second: float | None
+    sent_per_second: float | None
+    heard: float
+
+
+@dataclass(frozen=True, slots=True)
 class View:
     """A snapshot of a job for ``gradsum top``.
 
@@ -90,3 +113,4 @@ class View:
     workers: tuple[WorkerView, ...]
     servers: tuple[ServerView, ...]
     relays: tuple[ServerView, ...]
+    table_servers: tuple[TableServerView, ...] = ()

@@ -4,12 +4,14 @@
   number continues the series, and Prometheus sees an ordinary counter reset.
 - A member's counters come from its heartbeats and are omitted until the first one. Reporting 0
   would look like a reset, and Prometheus would count everything twice.
+- Table servers belong to no job and have no number, so they are labeled by address.
 - Values come from other processes, so anything that is not a valid number is omitted.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -280,6 +282,53 @@ EXPERT_DROPS: Final = Metric(
     "Token assignments dropped because an expert was at capacity, by layer.",
     lambda layer: layer["dropped"],
 )
+TABLE_SERVERS: Final = Metric(
+    "gradsum_table_servers", "gauge", "Registered table servers; absent if there are none.", len
+)
+TABLE_BYTES: Final = Metric(
+    "gradsum_table_bytes",
+    "gauge",
+    "Memory reserved for a hosted table on all servers, with replicas and optimizer state.",
+    lambda server: server["tables"],
+)
+TABLE_SERVER_METRICS: Final = (
+    Metric(
+        "gradsum_table_server_memory_limit_bytes",
+        "gauge",
+        "Memory that the server's tables may use.",
+        lambda server: server["memory"],
+    ),
+    Metric(
+        "gradsum_table_server_memory_used_bytes",
+        "gauge",
+        "Memory that the server's tables have reserved.",
+        lambda server: server["used"],
+    ),
+    Metric(
+        "gradsum_table_server_fetched_rows_total",
+        "counter",
+        "Rows that workers have fetched.",
+        lambda server: server["counters"].get("rows_fetched"),
+    ),
+    Metric(
+        "gradsum_table_server_updated_rows_total",
+        "counter",
+        "Rows that optimizer steps have updated.",
+        lambda server: server["counters"].get("rows_updated"),
+    ),
+    Metric(
+        "gradsum_table_server_received_bytes_total",
+        "counter",
+        "Bytes that the table server has received.",
+        lambda server: server["counters"].get("bytes_received"),
+    ),
+    Metric(
+        "gradsum_table_server_sent_bytes_total",
+        "counter",
+        "Bytes that the table server has sent.",
+        lambda server: server["counters"].get("bytes_sent"),
+    ),
+)
 
 ALL: Final = (
     STATE,
@@ -291,6 +340,9 @@ ALL: Final = (
     MISSING,
     EXPERT_TOKENS,
     EXPERT_DROPS,
+    TABLE_SERVERS,
+    TABLE_BYTES,
+    *TABLE_SERVER_METRICS,
 )
 
 
@@ -326,6 +378,23 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
         ],
     )
     yield from _expert_families(job, snapshot.get(EXPERTS, {}))
+    yield from _table_families(snapshot.get("table_servers", ()))
+
+
+def _table_families(entries: Iterable[Snapshot]) -> Iterator[Family]:
+    """Yield the metrics of table servers, or nothing if there are none."""
+    # Until a lease expires, a replacement may share an address with its predecessor.
+    servers = {server["address"]: server for server in entries}
+    if not servers:
+        return
+    yield _family(TABLE_SERVERS, [({}, TABLE_SERVERS.read(servers))])
+    tables: Counter[str] = Counter()
+    for server in servers.values():
+        tables.update(TABLE_BYTES.read(server))
+    yield _family(TABLE_BYTES, [({"table": name}, size) for name, size in tables.items()])
+    for metric in TABLE_SERVER_METRICS:
+        found = [({"address": address}, metric.read(server)) for address, server in servers.items()]
+        yield _family(metric, found)
 
 
 def _expert_families(job: Mapping[str, str], layers: Snapshot) -> Iterator[Family]:

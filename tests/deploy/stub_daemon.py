@@ -15,7 +15,7 @@ from pathlib import Path
 
 
 def main(role: str, arguments: list[str]) -> int:
-    how = os.environ.get(f"STUB_{role.upper()}", "stay")
+    how = os.environ.get(f"STUB_{role.upper().replace('-', '_')}", "stay")
     folder = Path(os.environ["STUB_FOLDER"])
     assert "--once" not in arguments, "a script may call init again after shutdown"
     if how == "busy":

@@ -41,6 +41,7 @@ if __name__ == "__main__":
         grace=float(grace),
         min_workers=int(os.environ.get("STUB_LEAST", "0")),
         max_restarts=int(os.environ.get("STUB_RESTARTS", "0")),
+        table_servers=int(os.environ.get("STUB_TABLES", "0")),
         start_timeout=3.0,
         verbose="STUB_VERBOSE" in os.environ,
         daemon=(sys.executable, str(STUB)),

@@ -21,6 +21,7 @@ from gradsum.scheduler.monitoring.exposition import Family, Sample, render
 
 from .cast import Cast, hello
 from .house import House
+from .table_reports import entries, report
 
 DASHBOARD = Path(__file__).parents[2] / "deploy" / "files" / "grafana" / "dashboard.json"
 WORKER = {
@@ -231,7 +232,8 @@ def test_heartbeats_have_room_for_their_figures() -> None:
 def queries() -> Iterator[str]:
     """Every query of the dashboard."""
     dashboard = json.loads(DASHBOARD.read_text())
-    for panel in dashboard["panels"]:
+    collapsed = [panel for row in dashboard["panels"] for panel in row.get("panels", ())]
+    for panel in (*dashboard["panels"], *collapsed):
         yield from (target["expr"] for target in panel.get("targets", ()))
     yield from (
         each["query"]["query"]
@@ -243,7 +245,8 @@ def queries() -> Iterator[str]:
 def test_the_dashboard_asks_for_metrics_and_labels_that_exist(cast: Cast) -> None:
     labels: dict[str, set[str]] = {}
     beat(cast, b"w0", WORKER | {"experts": (1, {"mlp": (0, 1, 2)})})
-    for name, *pairs in scrape(*JobView(cast.core).snapshots(1000)):
+    (snapshot,) = JobView(cast.core).snapshots(1000)
+    for name, *pairs in scrape(snapshot | {"table_servers": entries(report(0))}):
         labels.setdefault(name, set()).update(pair.partition("=")[0] for pair in pairs)
     asked = list(queries())
     assert len(asked) > 20

@@ -301,7 +301,7 @@ def _table_server_options(parser: argparse.ArgumentParser) -> None:
         "--port-file", type=typed, metavar="FILE", help="write the address to FILE as HOST:PORT"
     )
     network = ("coordinator", "bind", "advertise", "port_range", "keys", "insecure", "encrypt")
-    add_settings(parser, (*network, "io_threads", "heartbeat", "connect_timeout", *LOGGING))
+    add_settings(parser, (*network, "checksum", *LIVENESS, *LOGGING))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:
