@@ -20,13 +20,14 @@ from gradsum.errors import UsageError
 from gradsum.integers import require_int
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.settings.table import Settings
-from gradsum.worker.calls import broadcast, join_call, pushpull
+from gradsum.worker.calls import broadcast, join_call, pushpull, sparse_pushpull
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.sharded import clip_grad
+from gradsum.worker.training.sparse.clipping import expose_values
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 
@@ -129,6 +130,8 @@ def push_pull(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> torch.Tensor: ...
 
 
@@ -140,6 +143,8 @@ def push_pull(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> list[torch.Tensor]: ...
 
 
@@ -150,6 +155,8 @@ def push_pull(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> Any:
     """Return the mean of a tensor over all ranks, or the sum with ``average=False``.
 
@@ -163,6 +170,9 @@ def push_pull(
         priority: Larger values are sent first. By default the tensor precedes all gradients.
         compression: A cast such as ``Compression.fp16``, or a string such as "int8" or
             "topk:0.01+ef".
+        sparse_gradients: If True, tensors may be sparse COO tensors with one sparse dimension, such
+            as the gradient of an embedding. Only the rows in use are sent. A result is sparse and
+            coalesced, unless any rank passes a dense tensor.
 
     Returns:
         A new tensor, or a list of new tensors.
@@ -172,7 +182,7 @@ def push_pull(
         MismatchError: If ranks disagree about the tensor.
         StallTimeout: If a rank does not make the call within ``stall_timeout``.
     """
-    return _run(tensor, average, name, priority, compression, inplace=False)
+    return _run(tensor, average, name, priority, compression, sparse_gradients, inplace=False)
 
 
 def push_pull_inplace(
@@ -182,9 +192,11 @@ def push_pull_inplace(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> Any:
     """Like ``push_pull``, but overwrite the given tensors with the result, and return them."""
-    return _run(tensor, average, name, priority, compression, inplace=True)
+    return _run(tensor, average, name, priority, compression, sparse_gradients, inplace=True)
 
 
 def push_pull_async(
@@ -194,12 +206,14 @@ def push_pull_async(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> PushPullHandle:
     """Start a ``push_pull`` and return a handle for ``poll`` and ``synchronize``.
 
     Do not modify the tensor before ``synchronize(handle)`` returns.
     """
-    return _start(tensor, average, name, priority, compression, inplace=False)
+    return _start(tensor, average, name, priority, compression, sparse_gradients, inplace=False)
 
 
 def push_pull_async_inplace(
@@ -209,12 +223,14 @@ def push_pull_async_inplace(
     version: int = 0,
     priority: int | None = None,
     compression: Compressor | str = Compression.none,
+    *,
+    sparse_gradients: bool = False,
 ) -> PushPullHandle:
     """Start a ``push_pull_inplace`` and return a handle for ``poll`` and ``synchronize``.
 
     Neither read nor modify the tensor before ``synchronize(handle)`` returns.
     """
-    return _start(tensor, average, name, priority, compression, inplace=True)
+    return _start(tensor, average, name, priority, compression, sparse_gradients, inplace=True)
 
 
 @untraced
@@ -224,20 +240,23 @@ def _run(
     name: str | None,
     priority: int | None,
     compression: Compressor | str,
+    sparse: bool,
     *,
     inplace: bool,
 ) -> Any:
     """Run a blocking push_pull, on the fast path if it repeats an earlier one."""
     repeated = default.get().repeated.get(name)
     plain = compression in (Compression.none, "none")
-    if repeated is not None and plain and not profiler._is_profiler_enabled:
+    if repeated is not None and plain and not sparse and not profiler._is_profiler_enabled:
         order = (
             pushpull.HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")
         )
         result = repeated.run(tensor, average, order, inplace)
         if result is not None:
             return result
-    return _start(tensor, average, name, priority, compression, inplace=inplace, waits=True).wait()
+    return _start(
+        tensor, average, name, priority, compression, sparse, inplace=inplace, waits=True
+    ).wait()
 
 
 @untraced
@@ -247,11 +266,13 @@ def _start(
     name: str | None,
     priority: int | None,
     compression: Compressor | str,
+    sparse: bool,
     *,
     inplace: bool,
     waits: bool = False,
 ) -> PushPullHandle:
-    return pushpull.start(
+    start = sparse_pushpull.start if sparse else pushpull.start
+    return start(
         default.get(),
         tensor,
         name=name,
@@ -406,8 +427,9 @@ def clip_grad_norm_(
     Returns:
         The total norm before clipping.
     """
+    client = default.get()
     return clip_grad.clip_grad_norm_(
-        default.get(), parameters, max_norm, norm_type, error_if_nonfinite, foreach
+        client, expose_values(client, parameters), max_norm, norm_type, error_if_nonfinite, foreach
     )
 
 

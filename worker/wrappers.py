@@ -16,6 +16,7 @@ from gradsum.worker.training.ddp.byteps_ddp import Parallel
 from gradsum.worker.training.elastic.state import State as _State
 from gradsum.worker.training.local_sgd.frontends import LocalSteps, wrap_stale
 from gradsum.worker.training.optimizer.distributed import Distributed, wrap
+from gradsum.worker.training.sparse import option as sparse
 
 
 def DistributedOptimizer(
@@ -28,6 +29,7 @@ def DistributedOptimizer(
     cross_barrier: bool = False,
     slack: int | None = 0,
     window: int = 1,
+    sparse_gradients: bool = False,
 ) -> Distributed:
     """Make ``optimizer.step()`` use gradients averaged over all ranks.
 
@@ -52,6 +54,9 @@ def DistributedOptimizer(
         slack: The staleness bound: how many rounds a rank may run ahead of the slowest one. None
             means unbounded.
         window: The number of local steps in each round.
+        sparse_gradients: If True, the gradients of the embeddings in ``model`` that have
+            ``sparse=True`` stay sparse, and only the rows in use are sent, without compression.
+            Otherwise they are converted to dense tensors. Requires ``model``.
 
     Returns:
         The same optimizer, modified in place.
@@ -63,6 +68,8 @@ def DistributedOptimizer(
     ahead = None if slack is None else require_int(slack, "slack", 0)
     steps = require_int(window, "window", 1)
     if ahead != 0 or steps > 1:
+        if sparse_gradients:
+            sparse.refuse(f"local steps (slack={ahead}, window={steps})")
         if cross_barrier:
             raise UsageError(
                 f"cross_barrier=True cannot be combined with slack={ahead} and window={steps}",
@@ -88,6 +95,7 @@ def DistributedOptimizer(
         backward_passes_per_step,
         model=model,
         cross_barrier=cross_barrier,
+        sparse_gradients=sparse_gradients,
     )
 
 

@@ -437,6 +437,15 @@ def poll(handle: Handle) -> bool:
     return handle.poll()
 
 
+def sparse_allreduce_async(
+    tensor: torch.Tensor, name: str, op: ReduceOp = Average, process_set: None = None
+) -> Callable[[], torch.Tensor]:
+    """Start reducing a sparse tensor, and return a function that waits for the sparse result."""
+    _refuse_process_set(process_set)
+    handle = api.push_pull_async(tensor, _means(None, op), name, sparse_gradients=True)
+    return lambda: api.synchronize(handle)
+
+
 @untraced
 def synchronize(handle: Handle) -> Any:
     """Block until the asynchronous collective behind ``handle`` completes, and return its
@@ -459,10 +468,13 @@ def DistributedOptimizer(
     groups: Any = None,
     sparse_as_dense: bool = False,
     process_set: None = None,
+    *,
+    model: torch.nn.Module | None = None,
+    sparse_gradients: bool = False,
 ) -> Distributed:
     """Make ``optimizer.step()`` use gradients reduced over all ranks, and return the optimizer.
 
-    See ``gradsum.DistributedOptimizer`` for the first four arguments.
+    See ``gradsum.DistributedOptimizer`` for the first four and the last two arguments.
 
     Args:
         op: ``Average`` or ``Sum``.
@@ -470,7 +482,7 @@ def DistributedOptimizer(
             fits its dtype never overflows.
         num_groups: Ignored; small gradients are always packed.
         groups: Ignored, like ``num_groups``.
-        sparse_as_dense: Ignored; gradients are always converted to dense tensors.
+        sparse_as_dense: Ignored; gradients are made dense unless ``sparse_gradients`` is set.
         process_set: Only the global process set is supported.
     """
     _refuse_process_set(process_set)
@@ -481,7 +493,9 @@ def DistributedOptimizer(
         named_parameters,
         chosen,
         backward_passes_per_step,
+        model=model,
         average=_means(None, op),
+        sparse_gradients=sparse_gradients,
     )
 
 

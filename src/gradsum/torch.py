@@ -25,12 +25,15 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
 from gradsum.worker.training.backend import process_group
 from gradsum.worker.training.ddp import ddp_hook, fsdp_hook
+from gradsum.worker.training.sparse import option as sparse
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 Model = TypeVar("Model", bound=Module)
 
 
-def attach(model: Model, compression: Compressor | str | None = None) -> Model:
+def attach(
+    model: Model, compression: Compressor | str | None = None, *, sparse_gradients: bool = False
+) -> Model:
     """Reduce a model's gradients through the service.
 
     Call it once, before the first backward pass. If a sum fails, the backward pass raises its error
@@ -45,6 +48,8 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
     Args:
         model: A DistributedDataParallel or ``fully_shard`` model.
         compression: See ``DistributedOptimizer``. With FSDP, use MixedPrecisionPolicy instead.
+        sparse_gradients: If True, only the rows in use of embeddings with ``sparse=True`` are sent,
+            without compression. Otherwise each table is summed as a dense tensor.
 
     Returns:
         The same model.
@@ -56,6 +61,8 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
     """
     require_compressor(compression)
     shards = fsdp_hook.is_fsdp_module(model)
+    if shards and sparse_gradients:
+        sparse.refuse("fully_shard()")
     wrapped = shards or isinstance(model, DistributedDataParallel)
     if not wrapped and not api.alone():  # init() might wait for workers that were never started
         raise TypeError(
@@ -68,7 +75,7 @@ def attach(model: Model, compression: Compressor | str | None = None) -> Model:
     if isinstance(model, DistributedDataParallel):
         client = default.get()
         chosen = resolve_compression(client, compression, client.session.settings.compression)
-        ddp_hook.attach(client, model, chosen)
+        ddp_hook.attach(client, model, chosen, sparse_gradients)
     if not shards:
         return model
     if compression is not None:

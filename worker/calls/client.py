@@ -50,6 +50,7 @@ class Client:
         self.fusions: dict[tuple[str | None, Any], Any] = {}  # of lists, by name and compression
         self.repeated: dict[str | None, RepeatedSum] = {}  # by the name of the call
         self.pools: dict[str, Any] = {}  # the MemoryReservation of each pool of names
+        self.sparse_sums: dict[str, Any] = {}  # the RowSums of each sparse push_pull name
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.exchange: Any = None
@@ -125,6 +126,11 @@ class Client:
             optimizer.flush()
         for steps in list(self.outer.values()):
             steps.finish()
+
+    def settle_sparse_sums(self) -> None:
+        """Wait for all sparse push_pull calls, whose stages need the same contributing ranks."""
+        for sums in list(self.sparse_sums.values()):
+            sums.settle()
 
     def _flush_pipelines(self) -> None:
         for policy in list(self.wave_policies.values()):

@@ -43,6 +43,7 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
             hint="set GRADSUM_LOCAL=relay, or off, for all workers; or give all ranks the same "
             "number of batches and omit join()",
         )
+    client.settle_sparse_sums()
     optimizers = client.optimizers()
     for optimizer in optimizers:
         optimizer.flush()

@@ -31,6 +31,7 @@ KINDS: Final = (
     "residuals",
     "running",
     "sharded",
+    "sparse",
     "staged",
     "together",
     "training",

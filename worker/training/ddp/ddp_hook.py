@@ -33,7 +33,9 @@ from gradsum.worker.tensors.parameter_names import plain_name
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.wire_bytes import SUMMABLE, spec_of
 from gradsum.worker.training.ddp.coded_buckets import CodedBuckets
+from gradsum.worker.training.ddp.sparse_buckets import SparseBuckets
 from gradsum.worker.training.hierarchical.two_level_sums import begin_sum, sums_by_machine
+from gradsum.worker.training.sparse import option as sparse
 
 _MAX_NAME_CHARS = 48
 """Characters of a parameter's name to include in a bucket's name, which has limited length."""
@@ -47,10 +49,15 @@ class BucketSums:
     """The DDP communication hook of one model, and its state."""
 
     def __init__(
-        self, client: Client, model: DistributedDataParallel, compressor: Compressor
+        self,
+        client: Client,
+        model: DistributedDataParallel,
+        compressor: Compressor,
+        sparse_gradients: bool = False,
     ) -> None:
         self._client = client
         self._compressor = compressor
+        self._sparse = SparseBuckets(client) if sparse_gradients else None
         self._group = client.session.next_group("ddp")
         self._staging: defaultdict[int, Staging] = defaultdict(Staging)  # torch rebuilds buckets
         self._last_index: int | None = None
@@ -80,6 +87,11 @@ class BucketSums:
         if session.settings.nan_guard:
             self._require_finite(bucket)
         given = bucket.buffer()
+        if given.is_sparse:
+            table = self._name(bucket.parameters()[0])
+            if self._sparse is not None:
+                return self._sparse.average(f"{self._group}/{table}", given, -bucket.index())
+            sparse.hint_dense_conversion(self._client, table, given)
         sums, finish = self._begin_sums(bucket, given.to_dense())
         if bucket.is_last():
             self._collect()
@@ -122,7 +134,9 @@ class BucketSums:
         return self._names.get(id(parameter), "?")
 
     def _require_finite(self, bucket: GradBucket) -> None:
-        for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
+        given = bucket.buffer()
+        gradients = [given.coalesce().values()] if given.is_sparse else bucket.gradients()
+        for parameter, gradient in zip(bucket.parameters(), gradients, strict=True):
             if not torch.isfinite(gradient).all():
                 name = self._name(parameter)
                 raise UsageError(
@@ -147,11 +161,18 @@ def _name_bucket(names: Sequence[str]) -> str:
     return f"{first}..{last} ({len(names)}) {whole}"
 
 
-def attach(client: Client, model: DistributedDataParallel, compressor: Compressor) -> None:
+def attach(
+    client: Client,
+    model: DistributedDataParallel,
+    compressor: Compressor,
+    sparse_gradients: bool = False,
+) -> None:
     """Register the hook, so that the service sums the gradients of ``model``."""
     client.session.check()
     _require_attachable(client, model)
-    hook = BucketSums(client, model, compressor).hook
+    if sparse_gradients:
+        sparse.require_supported_job(client)
+    hook = BucketSums(client, model, compressor, sparse_gradients).hook
     model.register_comm_hook(None, hook)
     attached_hooks[model] = hook
     client.parallel_models.add(model)

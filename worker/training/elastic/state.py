@@ -249,6 +249,7 @@ class State:
         """
         client, session = self._client, self._client.session
         client.apply_delayed_steps()
+        client.settle_sparse_sums()
         begins = self._fence < 0
         joins = begins and session.outside
         if joins:

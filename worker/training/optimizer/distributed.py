@@ -35,6 +35,7 @@ from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group,
 from gradsum.worker.training.optimizer.gradients import Gradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder, Readers
 from gradsum.worker.training.sharded.patches import mark_split
+from gradsum.worker.training.sparse import option as sparse
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
 from gradsum.worker.training.steps.tracker import observe_scalers, parameters_of, run_step
@@ -327,6 +328,7 @@ def wrap(
     model: torch.nn.Module | None = None,
     cross_barrier: bool = False,
     average: bool = True,
+    sparse_gradients: bool = False,
 ) -> Distributed:
     """Wrap ``optimizer`` in place so that it averages gradients. Blocks until all ranks call it.
 
@@ -344,6 +346,11 @@ def wrap(
         )
     require_wrappable(optimizer)
     refuse_pipelined(optimizer, "DistributedOptimizer")
+    if sparse_gradients:
+        if cross_barrier:
+            sparse.refuse("cross_barrier=True")
+        sparse.require_supported_job(client)
+        sparse.require_sparse_optimizer(optimizer, model)
     if any(find_holders(parameters_of(optimizer))):
         mark_split(client)
     client.apply_delayed_steps()  # another optimizer of these parameters may have delayed steps
@@ -359,7 +366,17 @@ def wrap(
         order = ForwardOrder(model)
     groups = optimizer.param_groups
     state = CompressionState(client.session, compressor, optimizer=optimizer)
-    gradients = Gradients(client, naming, compressor, passes, order, groups, state, average=average)
+    gradients = Gradients(
+        client,
+        naming,
+        compressor,
+        passes,
+        order,
+        groups,
+        state,
+        average=average,
+        sparse_model=model if sparse_gradients else None,
+    )
     gradients.track_parameters(groups)
     observe_scalers("unscale_", "step")
     patched = optimizer.__dict__.pop("step", None)

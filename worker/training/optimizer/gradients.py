@@ -28,6 +28,7 @@ import torch
 from gradsum.errors import StallTimeout, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
+from gradsum.worker.calls.row_sums import header_spec
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
@@ -40,7 +41,9 @@ from gradsum.worker.training.optimizer.gradient_pushes import Pushes
 from gradsum.worker.training.optimizer.gradient_scale import GradientScale, will_accumulate
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder
 from gradsum.worker.training.optimizer.parameters import UNREGISTERED, GradientRound, Tracked
+from gradsum.worker.training.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.training.optimizer.window import FirstWindow, Window
+from gradsum.worker.training.sparse import option as sparse
 
 
 class Gradients:
@@ -61,11 +64,13 @@ class Gradients:
         *,
         average: bool = True,
         by_machine: bool = True,
+        sparse_model: torch.nn.Module | None = None,
     ) -> None:
         """Prepare to reduce the gradients of ``groups``; ``track_parameters`` registers them.
 
         With ``average=False``, gradients are summed instead of averaged. With
-        ``by_machine=False``, they are never summed within the machine first.
+        ``by_machine=False``, they are never summed within the machine first. The gradients of
+        the sparse embeddings in ``sparse_model`` stay sparse.
         """
         self._client = client
         self._session = client.session
@@ -86,9 +91,15 @@ class Gradients:
         self._average = average
         self._compression = compression
         shared = self._tracked, self._overlapping, average, compression
-        self._pushes = (
-            pushes_for(client, groups, *shared) if by_machine else Pushes(self._session, *shared)
-        )
+        self._sparse_model = sparse_model
+        self._pushes: Pushes
+        if sparse_model is not None:
+            sparse.require_supported_job(client)
+            self._pushes = SparsePushes(client, *shared)
+        elif by_machine:
+            self._pushes = pushes_for(client, groups, *shared)
+        else:
+            self._pushes = Pushes(self._session, *shared)
         client.gradient_owners.add(self)
         self._order = order
         self._discards = DiscardCheck(self._session, self.group)
@@ -116,6 +127,7 @@ class Gradients:
             groups,
             self._compression,
             average=self._average,
+            sparse_model=self._sparse_model,
         )
         found.track_parameters(groups)
         return found
@@ -161,20 +173,26 @@ class Gradients:
                 hint="build and split it again, then call gradsum.load_checkpoint()",
             )
         new: dict[str, Tracked] = {}
+        tables = set() if self._sparse_model is None else sparse.find_tables(self._sparse_model)
         labels = {tracked.segment.name for tracked in self._tracked}
         for (name, parameter), holders in zip(fresh, records, strict=True):
             if name in self._index:
                 self._replace(self._tracked[self._index[name]], parameter)
             elif holders is None or self._session.rank in holders.ranks:
                 labels.add(label := make_unique(holders.label, labels) if holders else name)
-                new[name] = self._create_tracked(label, parameter, holders)
+                new[name] = self._create_tracked(label, parameter, holders, parameter in tables)
             self._records[name] = parameter, self._records.get(name, (None, holders))[1]
         common = [tracked for tracked in new.values() if tracked.holders is None]
         shared = [t for t in new.values() if t.holders and _has_replicas(t.parameter, t.holders)]
         keys = []
         if common or not self._tracked:
             count = sum(tracked.holders is None for tracked in self._tracked)
-            specs = [self._pushes.registered(tracked.parameter, tracked.spec) for tracked in common]
+            specs = [
+                header_spec(tracked.spec.name, tracked.spec.first)
+                if tracked.sparse
+                else self._pushes.registered(tracked.parameter, tracked.spec)
+                for tracked in common
+            ]
             keys += self._session.register(specs, f"{self.group}+{count}" if count else self.group)
         if shared:
             keys += self._session.register([tracked.spec for tracked in shared])
@@ -188,14 +206,19 @@ class Gradients:
         self._link_overlapping({id(parameter) for _, parameter in fresh})
 
     def _create_tracked(
-        self, name: str, parameter: torch.Tensor, holders: Holders | None
+        self, name: str, parameter: torch.Tensor, holders: Holders | None, is_table: bool
     ) -> Tracked:
+        if is_table and holders:
+            sparse.refuse("a model that is split over the ranks")
         ranks = holders.ranks if holders and holders.ranks != self._session.ranks else ()
-        wire = self._wire(parameter) if not holders or _has_replicas(parameter, holders) else None
+        compressible = not is_table and (not holders or _has_replicas(parameter, holders))
+        wire = self._wire(parameter) if compressible else None
         policy = Policy(pack=self.group, ranks=ranks)
         spec = spec_of(f"{self.group}/{name}", parameter, policy, self._window.version, wire)
         tracked = Tracked(parameter, spec, UNREGISTERED)
         tracked.holders = holders
+        tracked.sparse = is_table
+        tracked.on_densify = partial(sparse.hint_dense_conversion, self._client)
         self._attach_scale(tracked)
         return tracked
 

@@ -39,6 +39,10 @@ class Tracked:
         self.scale: GradientScale | None = None
         self.step_pending = False
         """Whether ``cross_barrier`` has delayed an update of this parameter."""
+        self.sparse = False
+        """Whether a sparse gradient stays sparse."""
+        self.on_densify: Callable[[str, torch.Tensor], None] | None = None
+        """Called with the name and the gradient before a sparse gradient is made dense."""
         self.staging = Staging()
         self.coder = coder_of(spec)
         self.hooks: list[Any] = []
@@ -99,6 +103,8 @@ class Tracked:
                 tensor=self.spec.name,
             )
         if grad.layout != torch.strided:
+            if self.on_densify is not None:
+                self.on_densify(self.segment.name, grad)
             grad = grad.to_dense()
             self.parameter.grad = grad
         elif not grad.is_contiguous() and is_expanded(grad):  # assigned manually, and not writable
@@ -124,7 +130,9 @@ class Tracked:
 
     def require_finite(self, rank: int) -> None:
         """Raise NonFinite if the gradient holds an infinity or a NaN."""
-        grad = self.dense_grad()
+        grad = self.parameter.grad
+        stays_sparse = self.sparse and grad is not None and grad.is_sparse
+        grad = grad.coalesce().values() if grad is not None and stays_sparse else self.dense_grad()
         bad = int((~torch.isfinite(grad)).sum())
         if bad:
             raise NonFinite(

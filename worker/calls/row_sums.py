@@ -1,0 +1,325 @@
+"""Sums row-sparse tensors over all ranks, at a cost that follows the rows in use.
+
+A sparse sum consists of three ordinary sums, so servers, relays and recovery need nothing new:
+
+1. The *header* bounds the ranks and their numbers of rows, and tells whether any tensor is dense.
+2. The *indices*: each rank writes its own into its slot of a buffer, or marks them in a mask over
+   the table if that is smaller. All ranks compute the same sorted union from the sum.
+3. The *values*: a block with the rows of the union, or the whole table if that is no larger.
+
+All ranks receive the same sums (S3), and derive every size and position from them alone. A rank
+pushes to a stage only after the previous one is complete with its own contribution. So a lost rank
+can leave rows of zeros in the union, but cannot shift any row.
+
+The later stages run on a thread of their own, so ranks may wait for sums in different orders. It
+uses only host memory and no torch kernels.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import Final, NamedTuple
+
+import numpy as np
+import torch
+
+from gradsum.errors import GradsumError, StallTimeout, UsageError
+from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.worker.calls.client import Client, MemoryReservation
+from gradsum.worker.calls.entry import Entry
+from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
+from gradsum.worker.calls.row_layout import HEADER_LENGTH, Array, Header, split_rows
+from gradsum.worker.interfaces import Handle
+from gradsum.worker.tensors.profiler import profiled
+from gradsum.worker.tensors.sinks import ArraySink, TensorSink
+from gradsum.worker.tensors.wire_bytes import host_copy, spec_of, wire_bytes
+
+SMALL_TABLE_BYTES: Final = 64 << 10
+"""Tables up to this size are sent whole, which saves waiting for the indices."""
+_STAGES: Final = 3
+
+
+class Rows(NamedTuple):
+    """A tensor on the host: ascending, distinct row indices, and the values of these rows.
+
+    ``indices`` is None for a dense tensor.
+    """
+
+    indices: Array | None
+    values: torch.Tensor
+
+
+def header_spec(name: str, first: int = 1) -> TensorSpec:
+    """Return the spec under which the headers of the sparse tensor ``name`` are summed."""
+    return TensorSpec(name, "int32", "int32", (HEADER_LENGTH,), Policy(), first)
+
+
+def extract_rows(tensor: torch.Tensor, name: str, rank: int) -> Rows:
+    """Add up the duplicate rows of a dense or row-sparse tensor, and move it to the host.
+
+    Raises:
+        UsageError: If an index is outside of the tensor.
+    """
+    tensor = tensor.detach()
+    if not tensor.is_sparse:
+        return Rows(None, host_copy(tensor))
+    tensor = tensor.coalesce()
+    indices = tensor._indices()[0].cpu().numpy().copy()
+    if (indices[1:] <= indices[:-1]).any():  # wrongly marked as coalesced
+        return extract_rows(tensor.clone()._coalesced_(False), name, rank)
+    for index in (indices[0], indices[-1]) if indices.size else ():
+        if not 0 <= index < len(tensor):
+            raise UsageError(
+                f"sparse tensor {name!r} on rank {rank} has the row index {index}, but only "
+                f"{len(tensor)} rows",
+                tensor=name,
+                peer=f"rank {rank}",
+                hint="create it with check_invariants=True to find the cause",
+            )
+    return Rows(indices, host_copy(tensor._values()))
+
+
+class RowSum:
+    """One pending sparse sum."""
+
+    def __init__(self, name: str, shape: torch.Size, timeout: float) -> None:
+        self.name = name
+        self.future: Future[Rows | None] = Future()
+        self._shape = shape
+        self._timeout = timeout
+
+    @profiled("gradsum::wait")
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for the sum, and return whether any rank contributed. Raises if it failed."""
+        limit = self._timeout if timeout is None else timeout
+        if not self.future.done() and not wait([self.future], limit).done:
+            raise StallTimeout(
+                f"the sum of the sparse tensor {self.name!r} is not complete after {limit:g} s",
+                tensor=self.name,
+                hint="all ranks must make the same call; gradsum status shows the missing ones",
+            )
+        if isinstance(error := self.future.exception(), GradsumError):
+            raise error.renew()
+        return self.future.result() is not None
+
+    def result(self, device: torch.device) -> torch.Tensor:
+        """Return the sum after ``wait``: coalesced, or dense if any rank's tensor was dense."""
+        rows = self.future.result(0)
+        if rows is None:
+            raise UsageError(f"no rank has contributed to {self.name!r}", tensor=self.name)
+        if rows.indices is None:
+            return rows.values.to(device)
+        return torch.sparse_coo_tensor(
+            torch.from_numpy(rows.indices[None]),
+            rows.values,
+            self._shape,
+            device=device,
+            is_coalesced=True,
+            check_invariants=False,
+        )
+
+
+class RowSums:
+    """The successive sums of one sparse tensor name. They run one after the other."""
+
+    def __init__(self, client: Client, name: str, like: torch.Tensor) -> None:
+        """Register the shape and dtype of ``like``, so that ranks that differ get an error."""
+        self._client = weakref.proxy(client)
+        self._session = client.session
+        self._name = name
+        self._shape = like.shape
+        self._dtype = like.dtype
+        self._rows = like.shape[0] if like.dim() else 1
+        self._row_bytes = math.prod(like.shape[1:]) * like.element_size()
+        empty = torch.empty((0, *like.shape), dtype=like.dtype, device="cpu")
+        self.spec = spec_of(f"{name}/shape", empty, Policy())
+        client.enter([self.spec])
+        self._pool = MemoryReservation(client, name)
+        self._lock = threading.Lock()
+        self._previous: Future[None] | None = None
+        self._pending = 0
+
+    @profiled("gradsum::push")
+    def start(
+        self, header: Entry, own: Rows | None, *, average: bool, priority: int, waits: bool = False
+    ) -> RowSum:
+        """Start the next sum.
+
+        Args:
+            header: The entry of ``header_spec``.
+            own: This rank's contribution, if any. Its values must not change until the sum is done.
+            average: Whether to divide by the number of ranks.
+            priority: Of the values; smaller is earlier.
+            waits: Whether to run all stages on the calling thread.
+        """
+        session = self._session
+        counts = np.zeros(HEADER_LENGTH, np.int32)
+        if own is not None:
+            rows = 0 if own.indices is None else len(own.indices)
+            counts = Header(own.indices is None, session.rank + 1, rows).encode()
+        source = None if own is None else counts.data.cast("B")
+        ended: Future[None] = Future()
+        with self._lock:
+            handle = header.submit(session, source, ArraySink(counts, False), HIGHEST_PRIORITY)
+            previous, self._previous = self._previous, ended
+            self._pending += 1
+            timeout = (self._pending * _STAGES + 1) * session.settings.stall_timeout
+        started = RowSum(self._name, self._shape, timeout)
+
+        def finish() -> Rows | None:
+            # After a failure this rank's versions may be out of step, so later sums fail as well.
+            if previous is not None:
+                previous.result(timeout)
+            if not handle.wait().present:
+                return None
+            return self._sum_rows(Header.decode(counts), own, average, priority)
+
+        arguments = finish, started.future, ended
+        if waits or session.alone:
+            self._run(*arguments)
+        else:
+            threading.Thread(
+                target=self._run, args=arguments, name="gradsum-rows", daemon=True
+            ).start()
+        return started
+
+    def settle(self) -> None:
+        """Wait until all stages of the sums that have been started are complete."""
+        if self._previous is not None:
+            limit = (self._pending * _STAGES + 1) * self._session.settings.stall_timeout
+            self._previous.result(limit)
+
+    def _run(
+        self, finish: Callable[[], Rows | None], result: Future[Rows | None], ended: Future[None]
+    ) -> None:
+        try:
+            rows = finish()
+        except BaseException as error:  # also the SystemExit of a job that has ended
+            ended.set_exception(error)
+            result.set_exception(error)
+            return
+        with self._lock:
+            self._pending -= 1
+        ended.set_result(None)
+        result.set_result(rows)
+
+    def _sum_rows(self, most: Header, own: Rows | None, average: bool, priority: int) -> Rows:
+        """Run the stages that follow the header."""
+        nothing = np.empty(0, np.int64)
+        if most.dense:
+            return Rows(None, self._start_table(own, average, priority)())
+        if not most.rows or not most.slots:
+            return Rows(nothing, self._view_values(np.empty((0, self._row_bytes), np.uint8)))
+        indices = nothing if own is None or own.indices is None else own.indices
+        await_union = self._start_union(most, indices)
+        if self._rows * self._row_bytes <= SMALL_TABLE_BYTES:
+            await_table = self._start_table(own, average, priority)
+            return self._select(await_union(), await_table())
+        union = await_union()
+        sizes = split_rows(len(union), self._row_bytes)
+        if sum(sizes) >= self._rows:
+            return self._select(union, self._start_table(own, average, priority)())
+        block = np.zeros((sum(sizes), self._row_bytes), np.uint8)
+        if own is not None and indices.size:
+            block[np.searchsorted(union, indices)] = self._view_bytes(own.values)
+        values = self._view_values(block)
+        if union.size:
+            source = values if indices.size else None
+            _wait_all(self._start_parts("rows", source, values, sizes, average, priority))
+        return Rows(union, values[: len(union)])
+
+    def _start_union(self, most: Header, indices: Array) -> Callable[[], Array]:
+        """Start to exchange the indices, and return a function that waits for their union."""
+        index_type = np.dtype(np.int32 if self._rows < 2**31 else np.int64)
+        mask_type = np.dtype(np.uint8 if most.slots < 2**8 else np.int32)
+        sizes = split_rows(most.slots * most.rows, index_type.itemsize)
+        masked = self._rows * mask_type.itemsize <= sum(sizes) * index_type.itemsize
+        if masked:
+            kind, sizes, buffer = (
+                f"mask {mask_type}",
+                (self._rows,),
+                np.zeros(self._rows, mask_type),
+            )
+            buffer[indices] = 1
+        else:
+            kind, buffer = "indices", np.zeros(sum(sizes), index_type)
+            start = self._session.rank * most.rows
+            buffer[start : start + len(indices)] = indices + 1  # 0 is an empty place
+        target = torch.from_numpy(buffer)
+        source = target if indices.size else None
+        handles = self._start_parts(kind, source, target, sizes, False, HIGHEST_PRIORITY)
+
+        def await_union() -> Array:
+            _wait_all(handles)
+            if masked:
+                return np.flatnonzero(buffer)
+            ordered = np.sort(buffer)
+            return ordered[np.diff(ordered, prepend=0) != 0].astype(np.int64) - 1
+
+        return await_union
+
+    def _start_table(
+        self, own: Rows | None, average: bool, priority: int
+    ) -> Callable[[], torch.Tensor]:
+        """Start to sum the whole table, and return a function that waits for it."""
+        table = np.zeros((self._rows, self._row_bytes), np.uint8)
+        target = self._view_values(table)
+        source = None if own is None or not own.values.numel() else target
+        if own is not None and source is not None:
+            if own.indices is None:
+                source = own.values.view(target.shape)
+            else:
+                table[own.indices] = self._view_bytes(own.values)
+        handles = self._start_parts("table", source, target, (self._rows,), average, priority)
+
+        def await_table() -> torch.Tensor:
+            _wait_all(handles)
+            return target.view(self._shape)
+
+        return await_table
+
+    def _start_parts(
+        self,
+        kind: str,
+        source: torch.Tensor | None,
+        target: torch.Tensor,
+        sizes: tuple[int, ...],
+        average: bool,
+        priority: int,
+    ) -> list[Handle]:
+        """Start one sum for each of the consecutive row ranges that have these ``sizes``."""
+        handles, start = [], 0
+        for part, size in enumerate(sizes):
+            rows = slice(start, start + size)
+            start += size
+            spec = spec_of(f"{self._name}/{kind} {size}.{part}", target[rows], Policy())
+            memory = None if source is None else wire_bytes(source[rows])
+            sink = TensorSink(target[rows], spec.wire, average)
+            handles.append(self._pool.enter(spec).submit(self._session, memory, sink, priority))
+            self._pool.track(spec, handles[-1])
+        return handles
+
+    def _select(self, union: Array, table: torch.Tensor) -> Rows:
+        if len(union) == self._rows:
+            return Rows(union, table)
+        return Rows(union, self._view_values(self._view_bytes(table)[union]))
+
+    def _view_bytes(self, values: torch.Tensor) -> Array:
+        """View rows as bytes, since numpy lacks some of torch's dtypes."""
+        return np.frombuffer(wire_bytes(values), np.uint8).reshape(len(values), self._row_bytes)
+
+    def _view_values(self, rows: Array) -> torch.Tensor:
+        shape = (len(rows), *self._shape[1:])
+        if not rows.size:
+            return torch.empty(shape, dtype=self._dtype, device="cpu")
+        return torch.from_numpy(rows).view(self._dtype).view(shape)
+
+
+def _wait_all(handles: list[Handle]) -> None:
+    for handle in handles:
+        handle.wait()

@@ -1,0 +1,1 @@
+"""Sparse gradients of embedding tables that every rank holds."""
