@@ -240,12 +240,12 @@ def _service(context: CheckContext) -> Iterator[Finding]:
     if status["missing"]:
         yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
     for server in status["servers"]:
-        yield _server(f"server {server['index']}", server, address, context)
+        yield _server(server, address, context)
     for relay in status.get("relays", ()):
         yield _relay(relay, context)
     tables, wanted = status.get("table_servers", ()), context.settings.table_servers
     for server in tables:
-        yield _server(f"table server {server['address']}", server, address, context)
+        yield _server(server, address, context)
     if len(tables) < wanted:
         hint = f"start more with: gradsum table-server --coordinator {address}"
         yield Finding("table servers", WARN, f"{len(tables)} of {wanted} are registered", hint)
@@ -263,8 +263,9 @@ def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
     return Finding(name, OK, f"{what} on host {relay['host']}; {heard}")
 
 
-def _server(name: str, server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
+def _server(server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
     """Check a server or table server by its heartbeat and by connecting to it."""
+    name = f"server {server['index']}" if "index" in server else f"table server {server['address']}"
     where = parse_address(server["address"], name)
     heard = f"heard by the coordinator {server['age']:.1f} s ago"
     if not server.get("connected", True) or server["age"] > context.settings.suspect:

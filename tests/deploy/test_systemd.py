@@ -20,6 +20,7 @@ COORDINATOR, SERVER = "gradsum-coordinator.service", "gradsum-server@.service"
 def test_the_units_name_settings_that_exist() -> None:
     known = {option.variable for option in options()} | {"WORKERS", "SERVERS"}
     assert service_unit.environment("", Path()).keys() <= known
+    assert service_unit.values("gradsum-table-server@.service", "Type") == ["notify"]
     for unit in (COORDINATOR, SERVER):
         assert service_unit.values(unit, "Type") == ["notify"]
         assert service_unit.values(unit, "Environment") == ["GRADSUM_FLIGHT=%L/gradsum"]
