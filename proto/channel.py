@@ -26,7 +26,7 @@ from gradsum.proto.data import (
 )
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE, PROTOCOL
 from gradsum.proto.peer import Accept, Envelope, encode_envelope
-from gradsum.proto.sealing import Checksum, Cipher, Protection, SpentBuffers, make_proof
+from gradsum.proto.sealing import Protection, SpentBuffers, make_proof, make_protection
 
 HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
 """The fixed part of a data frame: Header fields, credit grant, sequence number, body form and mask
@@ -188,6 +188,4 @@ class Channel:
 
 
 def _protection(accept: Accept, secret: bytes, spent: SpentBuffers | None) -> Protection | None:
-    if accept.encrypt:
-        return Cipher(secret, spent)
-    return Checksum() if accept.checksum else None
+    return make_protection(secret, accept.encrypt, accept.checksum, spent)

@@ -130,3 +130,12 @@ class Checksum:
         if self.seal(head[:-4], body)[0] != head:
             raise CorruptFrame("a data frame has a wrong checksum")
         return head[:-4], body
+
+
+def make_protection(
+    secret: bytes, encrypt: bool, checksum: bool, spent: SpentBuffers | None = None
+) -> Protection | None:
+    """Return the protection of one direction, or None if its messages are sent as they are."""
+    if encrypt:
+        return Cipher(secret, spent)
+    return Checksum() if checksum else None

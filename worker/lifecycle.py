@@ -59,7 +59,9 @@ def _rejoin() -> None:
 def suspend() -> None:
     """Leave the job temporarily. Wrapped optimizers can be used again after ``resume``."""
     default.get().require_unsplit(
-        "suspend()", "call gradsum.save_checkpoint(), then split a new model in the next job"
+        "suspend()",
+        "call gradsum.save_checkpoint(), then split a new model in the next job",
+        "save and close() the table, then create and load it in the next job",
     )
     default.suspended = default.get()
     api.shutdown()

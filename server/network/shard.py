@@ -68,11 +68,17 @@ LINGER: Final = 500  # milliseconds to flush pending messages on close
 
 
 class Listeners:
-    """The ``data`` and ``control`` sockets that workers connect to, and their addresses."""
+    """The ``data`` and ``control`` sockets that workers connect to, and their addresses.
 
-    def __init__(self, settings: Settings, context: Context, keys: Keys | None) -> None:
+    With ``watch``, ``take_closed`` reports closed connections even if there are no keys.
+    """
+
+    def __init__(
+        self, settings: Settings, context: Context, keys: Keys | None, *, watch: bool = False
+    ) -> None:
+        self._watch = watch
         self._authenticator = None if keys is None else _authenticator(context, keys)
-        self._disconnects: list[Disconnects] = []  # with keys: they report refusals
+        self._disconnects: dict[Any, Disconnects] = {}  # by socket; they report refusals
         self.guard = PortGuard()  # idle without keys, when anyone may join
         self.data_context = new_context(settings.io_threads)  # a context has one authenticator
         self.gate = TicketGate(self.data_context)
@@ -118,11 +124,12 @@ class Listeners:
             tickets=limit == DATA_LIMIT,
         )
         if self._authenticator is not None:
+            self.guard.addresses.add((address.host, address.port))
+        if self._authenticator is not None or self._watch:
             from gradsum.proto.transport.disconnects import Disconnects
 
-            self.guard.addresses.add((address.host, address.port))
             authenticator = self._authenticator if limit == CONTROL_LIMIT else None
-            self._disconnects.append(Disconnects(router, authenticator, self._watch_connection))
+            self._disconnects[router] = Disconnects(router, authenticator, self._watch_connection)
         return router, address
 
     def _watch_connection(self, descriptor: int) -> None:
@@ -130,20 +137,28 @@ class Listeners:
 
     def register(self, poller: Poller) -> None:
         """Add the sockets that authenticate and monitor connections to ``poller``."""
-        for sock in (self.gate.socket, *(each.monitor for each in self._disconnects)):
+        for sock in (self.gate.socket, *(each.monitor for each in self._disconnects.values())):
             poller.register(sock)
 
     def take_refusals(self, events: Collection[Any]) -> None:
         """Log failed authentications, and watch new connections for handshakes that never
         complete.
         """
-        for disconnects in self._disconnects:
+        for disconnects in self._disconnects.values():
             if disconnects.monitor in events:
                 disconnects.take()
 
+    def note(self, router: Any, frame: Any, route: bytes) -> None:
+        """Watch the connection on which ``frame`` arrived, for ``take_closed``."""
+        self._disconnects[router].note(frame, route)
+
+    def take_closed(self) -> list[tuple[Any, bytes]]:
+        """Do what ``take_refusals`` does, and return the socket and route of closed connections."""
+        return [(sock, route) for sock, each in self._disconnects.items() for route in each.take()]
+
     def close(self) -> None:
         """Close all sockets."""
-        for disconnects in self._disconnects:
+        for disconnects in self._disconnects.values():
             disconnects.close()
         self.guard.close()
         self.data.close(LINGER)

@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from gradsum.worker.checkpoints import load_checkpoint as load_checkpoint
     from gradsum.worker.checkpoints import load_pretrained as load_pretrained
     from gradsum.worker.checkpoints import save_checkpoint as save_checkpoint
+    from gradsum.worker.hosted_tables import HostedEmbedding as HostedEmbedding
+    from gradsum.worker.hosted_tables import HostedEmbeddingBag as HostedEmbeddingBag
     from gradsum.worker.lifecycle import resume as resume
     from gradsum.worker.lifecycle import run as run
     from gradsum.worker.lifecycle import suspend as suspend
@@ -80,6 +82,7 @@ _DEFINING_MODULES: Final = dict.fromkeys(_API, "gradsum.worker.api") | {
     **dict.fromkeys(_CHECKPOINTS, "gradsum.worker.checkpoints"),
     **dict.fromkeys(_LIFECYCLE, "gradsum.worker.lifecycle"),
     **dict.fromkeys(("AutoFreeze", "Pipeline"), "gradsum.worker.block_wrappers"),
+    **dict.fromkeys(("HostedEmbedding", "HostedEmbeddingBag"), "gradsum.worker.hosted_tables"),
     "Compression": "gradsum.worker.tensors.compression",
     "ElasticSampler": "gradsum.worker.training.elastic.sampler",
     "FeatureCache": "gradsum.worker.training.freezing.feature_cache",

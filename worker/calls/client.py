@@ -25,6 +25,7 @@ from gradsum.worker.calls.aliasing import OpenMemory
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.repeated_sum import RepeatedSum
 from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.tensors.anchors import refuse_tables
 from gradsum.worker.tensors.holders import find_holders
 
 
@@ -55,6 +56,8 @@ class Client:
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.exchange: Any = None
         """The Exchange, once ``open_exchange`` has been called."""
+        self.tables: Any = None
+        """The JobTables, once a hosted table has been created."""
         self.closing: weakref.WeakSet[Any] = weakref.WeakSet()
         """Objects to ``close`` before this process leaves the job, or to ``abort`` if it failed."""
         self.outer: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
@@ -90,8 +93,9 @@ class Client:
         mine = self.session.size > 1 and any(find_holders(tensors))
         return (mine or self.split) and any(self.session.gather("split tensors", mine).values())
 
-    def require_unsplit(self, feature: str, hint: str) -> None:
-        """Raise UsageError if the job has a split model."""
+    def require_unsplit(self, feature: str, hint: str, table_hint: str) -> None:
+        """Raise UsageError if the job has a split model or a hosted table."""
+        refuse_tables(self.tables.open.values() if self.tables else (), feature, table_hint)
         if self.split:
             raise UsageError(
                 f"{feature} does not support a model that is split over the ranks", hint=hint

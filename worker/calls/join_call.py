@@ -35,7 +35,9 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     """
     client.session.check()
     client.require_unsplit(
-        "join()", "the other ranks need this rank's part: give all ranks the same number of batches"
+        "join()",
+        "the other ranks need this rank's part: give all ranks the same number of batches",
+        "give all ranks the same number of batches, which may be empty",
     )
     if client.machines is not None:
         raise UsageError(

@@ -16,6 +16,7 @@ from gradsum.proto.codings.names import parse
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import entries, require_same, require_same_settings
+from gradsum.worker.tensors.anchors import find_tables, refuse_tables
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames, plain_name
 from gradsum.worker.tensors.wire_bytes import require_dense
@@ -232,11 +233,14 @@ def _create_group(
     client: Client, call: str, settings: str, parameters: Named, tensors: Named
 ) -> ReplicaGroup:
     """Check that all ranks make the same call, and find this rank's replicas."""
+    hint = "use DistributedOptimizer without slack and window"
+    tables = find_tables(tensor for _, tensor in tensors)
+    refuse_tables(tables, f"{call} with local steps ({settings})", hint)
     if client.is_split(tensor for _, tensor in tensors):
         raise UsageError(
             f"{call} with local steps ({settings}) does not support a model that is split over the "
             "ranks, which cannot step independently",
-            hint="use DistributedOptimizer without slack and window",
+            hint=hint,
         )
     for name, tensor in tensors:
         require_dense(to_local(tensor), name)

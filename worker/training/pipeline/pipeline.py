@@ -26,6 +26,7 @@ from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import format_by_rank
 from gradsum.worker.exchange import open_exchange
+from gradsum.worker.tensors.anchors import find_tables, refuse_tables
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import Holders, refuse_split, set_holders
 from gradsum.worker.training.optimizer.distributed import Distributed, wrap
@@ -550,6 +551,7 @@ def _check_model(model: nn.Module, pretrained: object) -> None:
             hint="pass the plain model",
         )
     refuse_split(model.parameters(), "Pipeline", "pass a whole model, without sharded experts")
+    refuse_tables(find_tables(model.parameters()), "Pipeline", "use DistributedOptimizer or DDP")
     refuse_pipelined(model, "a second Pipeline")
     for name, module in model.named_modules():
         if hasattr(module, "global_batch") and hasattr(module, "experts"):

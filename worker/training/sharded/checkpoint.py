@@ -29,7 +29,12 @@ from gradsum.worker.training.elastic.checkpoint import Stateful, get_rng_state, 
 from gradsum.worker.training.elastic.state import State
 from gradsum.worker.training.sharded import storage
 from gradsum.worker.training.sharded.optimizer_state import NamedOptimizer, adapt_scheduler_state
-from gradsum.worker.training.sharded.state_dict import Entry, list_entries, unwrap_model
+from gradsum.worker.training.sharded.state_dict import (
+    Entry,
+    list_entries,
+    list_hosted_tables,
+    unwrap_model,
+)
 from gradsum.worker.training.sharded.storage import Item, Key, Reader, is_dense
 from gradsum.worker.training.steps.tracker import announce_load
 
@@ -53,6 +58,8 @@ def save_checkpoint(client: Client | None, directory: Path, parts: dict[str, Any
     try:
         offsets = run(write)
         _require_ranks(ids, offsets)
+        for table in checkpointer.tables:
+            table.save(storage.get_table_path(directory, ids[root], table.name))
     except BaseException:
         with contextlib.suppress(OSError):
             path.unlink()
@@ -79,6 +86,8 @@ def load_checkpoint(
     checkpointer.notify_listeners()
     exact = all(run(lambda: checkpointer.has_same_split(sorted(ids))).values())
     checkpointer.require_all_used(list(run(lambda: checkpointer.prepare_load(exact)).values()))
+    for table in checkpointer.tables:
+        table.load(storage.get_table_path(directory, str(ids[min(ids)]), table.name))
     run(lambda: checkpointer.load(exact))
     return checkpointer.values
 
@@ -121,6 +130,8 @@ class _Checkpointer:
         self._extras = {n: p for n, p in parts.items() if not isinstance(p, Module | Optimizer)}
         self._resharded = [part for name, part in parts.items() if name not in self._extras]
         self._models = {n: list_entries(p) for n, p in parts.items() if isinstance(p, Module)}
+        found = (table for name in self._models for _, table in list_hosted_tables(parts[name]))
+        self.tables = list(dict.fromkeys(found))
 
     def _list_held(self) -> Iterator[tuple[list[Key], Entry]]:
         for part, entries in self._models.items():

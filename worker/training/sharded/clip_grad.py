@@ -1,4 +1,4 @@
-"""Clips gradients by the norm of the whole model, which may be split over the ranks."""
+"""Clips gradients by the norm of the whole model, which may be split, sparse or hosted."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torch.linalg import vector_norm
 
 from gradsum.worker.calls.allgather import gather_floats
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.anchors import find_tables, list_tables
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.training.steps.tracker import parameters_of
@@ -33,16 +34,29 @@ def clip_grad_norm_(
     order = float(norm_type)
     _synchronize(client, parameters)
     total = _compute_split_norm(client, parameters, order) if client.split else None
+    tables = find_tables(parameters)
+    if total is None and (
+        tables or any(p.grad is not None and p.grad.is_sparse for p in parameters)
+    ):
+        partial, is_double = _compute_partial_norm(parameters, [True] * len(parameters), order)
+        total = torch.tensor(
+            partial, dtype=torch.float64 if is_double else torch.float32, device="cpu"
+        )
     if total is None:
         clip = torch.nn.utils.clip_grad.clip_grad_norm_  # this name is not patched
         return clip(parameters, max_norm, order, error_if_nonfinite, foreach)
+    if tables:
+        norms = [float(total), *(table.compute_norm(order) for table in tables)]
+        total = vector_norm(total.new_tensor(norms), order)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(f"the total norm of order {order} of the gradients is non-finite")
     factor = float((float(max_norm) / (total + 1e-6)).clamp(max=1.0))
     grads = [to_local(p.grad) for p in parameters if p.grad is not None]
     if factor != 1:
-        for group in _group_tensors(grads):
+        for group in _group_tensors([g._values() if g.is_sparse else g for g in grads]):
             torch._foreach_mul_(group, factor)
+        for table in tables:
+            table.multiply(factor)
     return total.to(grads[0].device) if grads else total
 
 
@@ -59,8 +73,10 @@ def redirect_clipping(
     All ranks make such a call, even those without a split parameter. Calls for fewer parameters,
     such as one for each local expert, need not correspond across ranks.
     """
-    if clients := list(list_clients()):
+    if (clients := list(list_clients())) or list_tables():
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        for table in find_tables(parameters):
+            return clip_grad_norm_(table.client, parameters, *args, **kwargs)
         given = set(parameters)
         for client in clients:
             wholes = [set(model.parameters()) for model in client.parallel_models]
@@ -87,22 +103,9 @@ def _compute_split_norm(client: Client, parameters: list[Tensor], order: float) 
     Each gradient is counted by its lowest holder, and all ranks combine the same partial norms.
     """
     session, records = client.session, find_holders(parameters)
-    norms = [torch.tensor([math.inf if order < 0 else 0.0], device="cpu")]  # the neutral element
-    grads = []
-    for parameter, holders in zip(parameters, records, strict=True):
-        counted = session.rank == (holders or session).ranks[0]
-        if (grad := parameter.grad) is None or not grad.numel():
-            continue
-        if hasattr(grad, "placements"):  # the norm of a DTensor is a collective call
-            norm = vector_norm(grad, order).full_tensor()
-            norms += [norm.reshape(1)] if counted else []
-        elif counted:
-            grads.append(grad.coalesce().values() if grad.is_sparse else grad)
-    for group in _group_tensors(grads):
-        dtype = torch.promote_types(group[0].dtype, torch.float32)
-        norms.append(torch.stack(torch._foreach_norm(group, order, dtype=dtype)))
-    partial = float(vector_norm(torch.cat([norm.cpu().double() for norm in norms]), order))
-    mine = [partial, any(records), any(norm.dtype == torch.float64 for norm in norms)]
+    counts = [session.rank == (holders or session).ranks[0] for holders in records]
+    partial, is_double = _compute_partial_norm(parameters, counts, order)
+    mine = [partial, any(records), is_double]
     partials, split, double = gather_floats(client, mine, "clip_grad_norm_").unbind(1)
     if not split.any():
         return None
@@ -110,6 +113,28 @@ def _compute_split_norm(client: Client, parameters: list[Tensor], order: float) 
         raise ValueError("norm_type=0 counts tensors, so it depends on how the model is split")
     total: Tensor = vector_norm(partials, order)
     return total if double.any() else total.float()
+
+
+def _compute_partial_norm(
+    parameters: list[Tensor], counts: list[bool], order: float
+) -> tuple[float, bool]:
+    """Return the norm of the counted parameters' gradients, and whether any is float64."""
+    norms = [torch.tensor([math.inf if order < 0 else 0.0], device="cpu")]  # the neutral element
+    grads = []
+    for parameter, counted in zip(parameters, counts, strict=True):
+        if (grad := parameter.grad) is None or not grad.numel():
+            continue
+        if hasattr(grad, "placements"):  # the norm of a DTensor is a collective call
+            norm = vector_norm(grad, order).full_tensor()
+            norms += [norm.reshape(1)] if counted else []
+        elif counted:
+            grads += [grad.coalesce().values() if grad.is_sparse else grad]
+    grads = [grad for grad in grads if grad.numel()]
+    for group in _group_tensors(grads):
+        dtype = torch.promote_types(group[0].dtype, torch.float32)
+        norms.append(torch.stack(torch._foreach_norm(group, order, dtype=dtype)))
+    partial = float(vector_norm(torch.cat([norm.cpu().double() for norm in norms]), order))
+    return partial, any(norm.dtype == torch.float64 for norm in norms)
 
 
 def _group_tensors(tensors: list[Tensor]) -> Iterable[list[Tensor]]:

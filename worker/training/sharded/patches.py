@@ -21,6 +21,7 @@ from torch.nn.utils import clip_grad
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.anchors import list_tables, refuse_tables
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import refuse_split
 from gradsum.worker.training.ddp import split_ddp
@@ -68,12 +69,17 @@ def _patch_trainer(module: Any) -> None:
     patch_trainer(_find_client, module)
 
 
-def _patch_torch() -> None:
-    wrap_once(GradScaler, "_unscale_grads_", partial(unscale_and_agree, _list_clients))
-    wrap_once(torch.optim.Optimizer, "add_param_group", _check_param_group)
+def patch_clipping() -> None:
+    """Make torch's gradient clipping cover split parameters and hosted tables, or refuse them."""
     wrap_once(torch.nn.utils, "clip_grad_norm_", partial(redirect_clipping, _list_clients))
     # Scripts may have imported clip_grad_norm_ by name, so patch a function that it calls.
     wrap_once(clip_grad, "_group_tensors_by_device_and_dtype", _refuse_local_norm)
+
+
+def _patch_torch() -> None:
+    wrap_once(GradScaler, "_unscale_grads_", partial(unscale_and_agree, _list_clients))
+    wrap_once(torch.optim.Optimizer, "add_param_group", _check_param_group)
+    patch_clipping()
     if not torch.distributed.is_available():
         return
     wrap_once(DistributedDataParallel, "__init__", partial(split_ddp.init_ddp, _find_client))
@@ -90,8 +96,13 @@ def _patch_torch() -> None:
 def _refuse_local_norm(original: Callable[..., Any], lists: Any, *args: Any, **kwargs: Any) -> Any:
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     caller = next((each.f_code.co_name for each in frames if each.f_globals is vars(clip_grad)), "")
+    grads = set(map(id, lists[0]))
+    refuse_tables(
+        [table for table in list_tables() if id(table.anchor.grad) in grads],
+        "clip_grad_value_, get_total_norm, or clip_grad_norm_ if it is imported by name,",
+        "call gradsum.clip_grad_norm_ on all ranks, or leave the table's anchor out",
+    )
     if "clip_grad_norm_" in caller or "get_total_norm" in caller:
-        grads = set(map(id, lists[0]))
         owners = [owner for client in _list_clients() for owner in list(client.gradient_owners)]
         refuse_split(
             [p for owner in owners for p in owner.list_split() if id(p.grad) in grads],

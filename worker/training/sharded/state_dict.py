@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.exchange import open_exchange
+from gradsum.worker.tensors.anchors import Anchored
 from gradsum.worker.tensors.holders import Holders, get_holders
 from gradsum.worker.tensors.parameter_names import plain_name
 from gradsum.worker.tensors.wire_bytes import dtype_name
@@ -82,6 +83,12 @@ def list_entries(model: Module) -> list[Entry]:
     return list(entries.values())
 
 
+def list_hosted_tables(model: Module) -> list[tuple[str, Any]]:
+    """Return the hosted tables of a model, with the prefix of their keys in its state dict."""
+    named = unwrap_model(model).named_modules(remove_duplicate=False)
+    return [(plain_name(n and f"{n}."), m) for n, m in named if isinstance(m, Anchored)]
+
+
 def gather_state_dict(client: Client | None, model: Module, rank0_only: bool) -> dict[str, Any]:
     """Return a CPU copy of the unsplit model's state dict; see ``gradsum.full_state_dict``."""
     rank, group, what = 0, None, "full_state_dict()"
@@ -131,6 +138,12 @@ def gather_state_dict(client: Client | None, model: Module, rank0_only: bool) ->
         elif names[0] not in result:
             raise _describe_gap(repr(names[0]))
     ordered: Any = OrderedDict((name, result[name]) for name in own | result)
+    weights: dict[Module, torch.Tensor] = {}
+    for prefix, table in list_hosted_tables(model):
+        del ordered[f"{prefix}anchor"], ordered[f"{prefix}step"]
+        if table not in weights:
+            weights[table] = table.fetch_weight().to(table.anchor.dtype)
+        ordered[f"{prefix}weight"] = weights[table]
     ordered._metadata = {
         plain_name(f"{name}.")[:-1]: {"version": module._version}
         for name, module in unwrap_model(model).named_modules()

@@ -10,6 +10,8 @@ from __future__ import annotations
 import io
 import os
 import pickle  # noqa: TID251  (DCP's metadata is a pickle; only its own classes are loaded)
+import re
+import zlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -57,6 +59,13 @@ def is_dense(value: object) -> bool:
 def get_data_path(directory: Path, save_id: str, rank: int | str) -> Path:
     """Return the path of a rank's data file."""
     return directory / f"gradsum-{save_id}-{rank}.distcp"
+
+
+def get_table_path(directory: Path, save_id: str, name: str) -> Path:
+    """Return the path of a hosted table's file. A suffix tells unusual names apart."""
+    plain = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
+    suffix = "" if plain == name else f"-{zlib.crc32(name.encode()):08x}"
+    return directory / f"gradsum-{save_id}-{plain}{suffix}.npz"
 
 
 def write_items(path: Path, items: Iterable[Item], required: list[Key]) -> int:
@@ -122,6 +131,9 @@ def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
         os.close(descriptor)
     for path in set(directory.glob(get_data_path(directory, "*", "*").name)) - files.keys():
         path.unlink(missing_ok=True)
+    for path in directory.glob(f"gradsum-{'[0-9a-f]' * len(save_id)}-*.npz"):
+        if not path.name.startswith(f"gradsum-{save_id}-"):
+            path.unlink(missing_ok=True)
 
 
 def _build_metadata(files: Mapping[Path, int]) -> dcp.Metadata:

@@ -173,6 +173,13 @@ class StepTracker:
         optimizer = self.optimizer
         return optimizer is not None and _record_of(optimizer).find_unscaler() is not None
 
+    def read_unscaled_scale(self) -> torch.Tensor | None:
+        """Return the loss scale if ``unscale_`` has been called for any followed optimizer."""
+        for optimizer, record in list(_records.items()):
+            if (scaler := record.find_unscaler()) and self.follows(optimizer):
+                return _read_scale(scaler)
+        return None
+
     def bind_scaler(self, scaler: GradScaler | None) -> None:
         """Associate ``scaler`` with this tracker, and ignore the other active GradScalers."""
         self._foreign_scalers.update(_alive(_active_scalers))

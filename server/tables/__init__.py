@@ -1,0 +1,1 @@
+"""The table server, which hosts embedding tables and their optimizer state."""

@@ -1,0 +1,100 @@
+"""Hosted tables with real table servers and keys."""
+
+import random
+import signal
+import sys
+import time
+
+import numpy as np
+import pytest
+import torch
+
+from gradsum.proto.transport.keys import generate
+from tests.e2e.daemons import QUICK, START, Daemons
+from tests.worker.tables import train_plain
+
+WORKER = [sys.executable, "-m", "tests.e2e.tables_worker"]
+
+
+@pytest.fixture
+def daemons(tmp_path, repository):
+    generate(tmp_path / "keys")
+    found = Daemons(tmp_path, PYTHONPATH=str(repository), GRADSUM_KEYS=str(tmp_path / "keys"))
+    yield found
+    found.close()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Sparse invariant")
+@pytest.mark.parametrize(
+    ("ways", "env"),
+    [
+        (["optimizer", "attach"], {}),
+        pytest.param(["ddp", "backend", "gradsum_ddp", "compiled"], {}, marks=pytest.mark.long),
+        pytest.param(["optimizer"], {"GRADSUM_LOCAL": "relay"}, marks=pytest.mark.long),
+        pytest.param(
+            ["optimizer"], {"GRADSUM_ENCRYPT": "0", "GRADSUM_CHECKSUM": "1"}, marks=pytest.mark.long
+        ),
+    ],
+)
+def test_each_way_equals_one_process(daemons, tmp_path, ways, env):
+    launch = "launch", "--standalone", "--nproc-per-node", "2", "--table-servers", "2", "--"
+    job = daemons.gradsum("job", *launch, *WORKER, str(tmp_path), *ways, **env)
+    assert job.wait(2 * START) == 0, job.err
+    assert "with local steps (" in job.out and "hosted tables such as 'local'" in job.out
+    for way in ways:
+        initial, found = torch.load(tmp_path / f"{way}.pt", weights_only=True)
+        torch.testing.assert_close(found, train_plain(initial, 2, 8, "adagrad"), rtol=0, atol=1e-12)
+
+
+def endure(daemons, name, steps, disturb):
+    """Return the number of steps and the table's arrays after a job with replicas=2."""
+    path, place = daemons.folder / f"{name}.npz", {"GRADSUM_COORDINATOR": daemons.address}
+    env = place | QUICK | {"WORLD_SIZE": "2", "GRADSUM_TABLE_SERVERS": "2"}
+    words = [*WORKER, "endure", str(path), str(steps)]
+    workers = [daemons.spawn(name, words, RANK=str(rank), **env) for rank in range(2)]
+    disturb(workers[0])
+    (daemons.folder / "stop").touch()
+    for worker in workers:
+        assert worker.wait(4 * START) == 0, worker.err
+    with np.load(path) as arrays:
+        return int(workers[0].out), dict(arrays)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(("kills", "number"), [(100, signal.SIGKILL), (2, signal.SIGSTOP)])
+def test_lost_servers_change_no_bit(daemons, kills, number):
+    def start_server():
+        return daemons.gradsum("table", "table-server", "--coordinator", daemons.address, **QUICK)
+
+    daemons.start(2, 1)
+    servers, dice = [start_server(), start_server()], random.Random(0)
+
+    def disturb(worker):
+        for count in range(kills):
+            worker.says(f"whole {count}.", START)
+            time.sleep(dice.uniform(0, 0.05))
+            servers.pop(dice.randrange(2)).popen.send_signal(number)
+            servers.append(start_server())
+        worker.says(f"whole {kills}.", START)
+
+    steps, found = endure(daemons, "disturbed", 0, disturb)
+    _, expected = endure(daemons, "undisturbed", steps, lambda _: None)
+    assert expected["step"] == steps > kills
+    np.testing.assert_equal(found, expected)
+
+
+@pytest.mark.long
+def test_the_loss_of_the_only_copy_is_named(daemons, tmp_path):
+    daemons.start(2, 1)
+    servers = [daemons.gradsum("t", "table-server", "--coordinator", daemons.address) for _ in "ab"]
+    env = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2", "GRADSUM_TABLE_SERVERS": "2"}
+    words = [*WORKER, "endure", str(tmp_path / "none.npz"), "0"]
+    workers = [daemons.spawn("w", words, RANK=str(rank), **env) for rank in range(2)]
+    workers[0].says("whole 0.", START)
+    for server in servers:
+        server.popen.kill()
+    for worker in workers:
+        assert worker.wait(START) != 0
+        assert "no server is left with some rows of table 'items'" in worker.err

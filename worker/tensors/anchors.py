@@ -1,0 +1,48 @@
+"""Records which parameters stand for hosted tables, whose rows are not in the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import torch
+
+from gradsum.errors import UsageError
+
+_tables: Final[dict[int, Any]] = {}
+"""Each open table's TableGradient, which keeps the anchor alive, by the ID of that anchor."""
+
+
+class Anchored(torch.nn.Module):
+    """The base class of the modules that have an anchor."""
+
+
+def register(anchor: torch.Tensor, table: Any) -> None:
+    """Record that ``anchor`` stands for ``table``."""
+    _tables[id(anchor)] = table
+
+
+def unregister(anchor: torch.Tensor) -> None:
+    """Forget an anchor, if it is registered."""
+    _tables.pop(id(anchor), None)
+
+
+def list_tables() -> list[Any]:
+    """Return the open tables of this process."""
+    return list(_tables.values())
+
+
+def find_tables(tensors: Iterable[torch.Tensor]) -> list[Any]:
+    """Return the tables whose anchors are among ``tensors``, in that order."""
+    found = (_tables.get(id(tensor)) for tensor in tensors) if _tables else ()
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def refuse_tables(tables: Iterable[Any], feature: str, hint: str) -> None:
+    """Raise UsageError, naming ``feature``, if there is any table."""
+    for table in tables:
+        raise UsageError(
+            f"{feature} does not support hosted tables such as {table.name!r}",
+            tensor=table.name,
+            hint=hint,
+        )

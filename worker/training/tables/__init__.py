@@ -1,0 +1,1 @@
+"""Embedding tables whose rows and optimizer state are hosted on table servers."""
