@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.combinations import pipelines
+from tests.combinations import pipelines, tables
 from tests.combinations.cases import CASES, COMPRESSIONS
 from tests.combinations.practices import PRACTICES
 from tests.combinations.ways import WAYS
@@ -29,6 +29,8 @@ def render_page():
     for axis, titles in ROWS.items():
         for value, title in titles.items():
             rows.append([title, *(describe_cell(way, axis, value) for way in COLUMNS)])
+    refused = (*tables.REFUSED, "pipeline")
+    rows.append(["hosted tables", *("refused" if way in refused else "yes" for way in COLUMNS)])
     lines = [f"| {' | '.join(row)} |\n" for row in rows]
     lines.insert(1, "|---" * len(rows[0]) + "|\n")
     before, after = re.split(r"(?m)^\| with \|.*\n(?:\|.*\n)*", PAGE.read_text("utf-8"))

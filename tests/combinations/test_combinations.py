@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.combinations import pipelines
+from tests.combinations import pipelines, tables
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -85,6 +85,18 @@ def test_pipeline(case, play):
     for result in play(pipelines.make_scenario(case)):  # the workers compare the weights
         assert bool(result["refusal"]) == bool(case.refusals), result
         assert all(text in result["refusal"] for text in case.refusals), result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(c, marks=[] if c in tables.QUICK else pytest.mark.long) for c in tables.CASES],
+)
+def test_hosted_table(case, play):
+    for result in play(tables.make_scenario(case)):  # the workers compare the rows
+        is_refused = case.split("-")[1] in tables.REFUSED
+        assert ("does not support hosted tables" in result["refusal"]) == is_refused, result
+        assert bool(result["refusal"]) == is_refused, result
 
 
 def test_the_quick_cases_cover_every_pair():

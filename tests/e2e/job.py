@@ -45,6 +45,7 @@ class Service(NamedTuple):
     relay: int = 0  # shards of the relay that the workers push to
     keys: bool = False
     elastic: bool = False
+    table_servers: int = 0
 
 
 SERVICES: Mapping[str, Service] = MappingProxyType(
@@ -75,6 +76,7 @@ SERVICES: Mapping[str, Service] = MappingProxyType(
             relay=int(local == "relay"),
             keys=True,
             elastic=elastic,
+            table_servers=int(not elastic),
         )
         for name, local in {"keys": "off", "keys group": "group", "keys relay": "relay"}.items()
         for elastic in (False, True)
@@ -190,6 +192,8 @@ class Daemons:
             self._run(f"server {name} {ranks} {index}", words, settings).child.pid
             for index in range(service.servers)
         ]
+        for index in range(service.table_servers):
+            self._run(f"tables {name} {ranks} {index}", ["table-server", *words[1:]], settings)
         if service.relay:
             self._run(
                 f"relay {name} {ranks}", [*words, "--relay", f"--shards={service.relay}"], settings

@@ -102,14 +102,14 @@ def test_initial_values_depend_only_on_name_and_seed():
         assert not World(1).run(1, lambda c, other=other: work(c, **other))[0].eq(one).any()
 
 
-def run_habits(model, optimizer, ranks, habit):
+def run_habits(model, optimizer, ranks, habit, device="cpu"):
     """Train on the batches of ``ranks``, with accumulation and a scheduler."""
-    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled="scaler" in habit)
+    scaler = torch.amp.GradScaler(device, init_scale=8.0, enabled="scaler" in habit)
     scheduler, norms = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5), []
 
     def backward(step):
         for rank, part in itertools.product(ranks, range(3 if "accumulate" in habit else 1)):
-            ids = draw_ids(rank, 10 * step + part)
+            ids = draw_ids(rank, 10 * step + part).to(device)
             loss = (
                 checkpoint(model, ids, use_reentrant=False) if "recompute" in habit else model(ids)
             )
