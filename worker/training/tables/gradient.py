@@ -86,8 +86,8 @@ class TableGradient(StepListener):
         anchors.unregister(self.anchor)
         self.anchor, requires_grad = anchor, anchor.requires_grad
         anchor.requires_grad_(True)
-        anchor.register_hook(self._discard_if_cleared)  # type: ignore[no-untyped-call]
-        anchor.register_post_accumulate_grad_hook(self._accumulate)  # type: ignore[no-untyped-call]
+        anchor.register_hook(self._discard_if_cleared)
+        anchor.register_post_accumulate_grad_hook(self._accumulate)
         anchor.requires_grad_(requires_grad)
         self._tracker.add_parameters([anchor])
         anchors.register(anchor, self)
@@ -101,8 +101,8 @@ class TableGradient(StepListener):
 
     def attach(self, ids: Tensor, rows: Tensor) -> Tensor:
         """Return ``rows``, whose gradient will be added to that of the rows ``ids``."""
-        attached: Tensor = _Attach.apply(self.anchor, (ids, rows), self._arriving)
-        return attached
+        apply: Callable[..., Tensor] = _Attach.apply
+        return apply(self.anchor, (ids, rows), self._arriving)
 
     def _discard_if_cleared(self, _: object = None) -> None:
         if self.anchor.grad is None:

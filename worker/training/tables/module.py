@@ -77,7 +77,8 @@ class HostedTable(Anchored):
         dtype: torch.dtype | None = None,
     ) -> None:
         super().__init__()
-        if not isinstance(name, str) or not 0 < len(name.encode()) <= MAX_NAME // 2:
+        is_text = isinstance(name, str)
+        if not is_text or not 0 < len(name.encode()) <= MAX_NAME // 2:
             raise ValueError(f"name must be a string of 1 to {MAX_NAME // 2} bytes, got {name!r}")
         kind = str(optimizer).lower().replace("sparseadam", "sparse_adam")
         if kind not in FIELDS:
@@ -141,7 +142,7 @@ class HostedTable(Anchored):
         """
         self._table.prefetch(self._find_unique(input)[0].numpy())
 
-    def _find_unique(self, input: Tensor) -> tuple[Tensor, Tensor]:
+    def _find_unique(self, input: object) -> tuple[Tensor, Tensor]:
         """Return the sorted distinct ids on the CPU, and the index of each input among them."""
         if not isinstance(input, Tensor) or input.dtype not in (torch.int32, torch.int64):
             found = input.dtype if isinstance(input, Tensor) else type(input).__name__
@@ -229,7 +230,7 @@ class HostedTable(Anchored):
             return torch.from_numpy(np.lib.format.read_array(archive.open("weight.npy")))
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
-        super()._save_to_state_dict(destination, prefix, keep_vars)  # type: ignore[no-untyped-call]
+        super()._save_to_state_dict(destination, prefix, keep_vars)
         destination[f"{prefix}step"] = torch.tensor(self._table.updates, device=self.anchor.device)
         self._exported_at = self._steps
 
@@ -240,7 +241,7 @@ class HostedTable(Anchored):
             state_dict[f"{prefix}anchor"] = self.anchor
         if (step := state_dict.pop(f"{prefix}step", None)) is not None:
             self._loaded_step = int(step)
-        super()._load_from_state_dict(state_dict, prefix, *args)  # type: ignore[no-untyped-call]
+        super()._load_from_state_dict(state_dict, prefix, *args)
 
     def _warn_if_unsaved(self) -> None:
         exported, self._exported_at = self._exported_at, None
