@@ -92,6 +92,10 @@ class Job:
         self._ranks[0].send("read_status")
         return dict(self._receive(self._ranks[0]))
 
+    def read_peak_memory(self) -> int:
+        """Return the most bytes that a rank has used for a table and its steps, or else 0."""
+        return max(self._call_ranks("read_peak_memory")) if self.spec.workload == "table" else 0
+
     def read_slice_bytes(self) -> int:
         """Return the slice size in use, or 0 for Gloo."""
         if self.spec.system != "gradsum":

@@ -15,9 +15,12 @@ class Spec:
 
     nbytes: int = 0  # of one rank's tensors; a real model has its own size
     system: Literal["gradsum", "gloo", "floor"] = "gradsum"
-    workload: Literal["sum", "gradients", "model", "profile"] = "sum"
+    workload: Literal["sum", "gradients", "model", "profile", "table"] = "sum"
     model: str = ""
     compute: float = 0.0  # seconds of computation in a step of a profile
+    ids: int = 0  # that each rank looks up in a step of a table
+    zipf: float = 0.0  # the exponent of their distribution; 0 is uniform
+    attached: bool = False  # whether a table is trained with attach()
     dtype: str = "float32"
     tensors: int = 1
     workers: int = 2

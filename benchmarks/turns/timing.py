@@ -24,6 +24,7 @@ class Timing(NamedTuple):
     nbytes: int
     slice_bytes: int
     median: Round
+    peak_memory: int = 0
 
     @property
     def seconds(self) -> float:
@@ -75,6 +76,7 @@ def time_in_turns(
                 job.nbytes,
                 job.read_slice_bytes(),
                 Round(*map(median, zip(*each, strict=True))),
+                job.read_peak_memory(),
             )
             for job, each in rounds.items()
         }

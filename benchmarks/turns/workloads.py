@@ -164,9 +164,13 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
     torch.set_num_threads(1)
     if spec.system == "gradsum":
         api.init()
-    elif spec.system == "gloo":
+    if spec.system == "gloo" or spec.attached:
         store = (folder / "store").as_uri()
         dist.init_process_group("gloo", store, training.LIMIT, spec.workers, rank)
+    if spec.workload == "table":
+        from benchmarks.turns.table import TableStep  # older checkouts lack what it imports
+
+        return TableStep(spec, rank)
     if spec.workload == "model":
         return ModelStep(spec)
     return ProfileSteps(spec, rank) if spec.workload == "profile" else Sum(spec, rank)

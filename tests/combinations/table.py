@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tests.combinations import pipelines, tables
+from tests.combinations import pipelines, sparse, tables
 from tests.combinations.cases import CASES, COMPRESSIONS
 from tests.combinations.practices import PRACTICES
 from tests.combinations.ways import WAYS
@@ -31,6 +31,7 @@ def render_page():
             rows.append([title, *(describe_cell(way, axis, value) for way in COLUMNS)])
     refused = (*tables.REFUSED, "pipeline")
     rows.append(["hosted tables", *("refused" if way in refused else "yes" for way in COLUMNS)])
+    rows.append(["`sparse_gradients=True`", *map(sparse.describe_cell, COLUMNS)])
     lines = [f"| {' | '.join(row)} |\n" for row in rows]
     lines.insert(1, "|---" * len(rows[0]) + "|\n")
     before, after = re.split(r"(?m)^\| with \|.*\n(?:\|.*\n)*", PAGE.read_text("utf-8"))

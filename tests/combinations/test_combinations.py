@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from tests.combinations import pipelines, tables
+from tests.combinations import pipelines, sparse, tables
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -97,6 +97,20 @@ def test_hosted_table(case, play):
         is_refused = case.split("-")[1] in tables.REFUSED
         assert ("does not support hosted tables" in result["refusal"]) == is_refused, result
         assert bool(result["refusal"]) == is_refused, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c.topology == "direct" else pytest.mark.long)
+        for c in sparse.CASES
+    ],
+)
+def test_sparse_gradients(case, play):
+    for result in play(sparse.make_scenario(case)):  # the workers compare the weights
+        assert bool(result["refusal"]) == bool(case.refusals), result
+        assert not case.refusals or any(text in result["refusal"] for text in case.refusals), result
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -15,10 +15,12 @@ from gradsum.proto.limits import MAX_RANKS
 
 Array: TypeAlias = np.ndarray[Any, Any]
 
-MIN_STEP_BYTES: Final = 4 << 10
+MIN_STEP_BYTES: Final = 1 << 10
 """The smallest difference between two buffer sizes."""
-MAX_PADDING_BYTES: Final = 16 << 10
-"""Padding above this costs more than a second sum for the last rows."""
+MAX_PADDING_BYTES: Final = 2 << 10
+"""With more padding than this, the last rows get a buffer of their own."""
+MIN_PART_BYTES: Final = 256 << 10
+"""Smaller parts of a block cost more CPU time than they save on the links."""
 MAX_ROWS: Final = 1 << 40
 """More rows than one rank can hold in a gradient."""
 
@@ -34,7 +36,7 @@ def class_size(number: int) -> int:
     return number if number < 16 else (8 + number % 8) << (number // 8 - 1)
 
 
-_FIRST_RANK_CLASS: Final = 1
+_FIRST_RANK_CLASS: Final = 2
 _FIRST_ROW_CLASS: Final = _FIRST_RANK_CLASS + find_class(MAX_RANKS) + 1
 HEADER_LENGTH: Final = _FIRST_ROW_CLASS + find_class(MAX_ROWS) + 1
 
@@ -44,18 +46,20 @@ class Header(NamedTuple):
 
     Attributes:
         dense: Whether the tensor is dense.
+        remote: Whether the rows cross a network.
         slots: One more than the rank.
         rows: The number of distinct rows.
     """
 
     dense: bool
+    remote: bool
     slots: int
     rows: int
 
     def encode(self) -> Array:
         """Return one-hot vectors of the size classes, whose sum over ranks shows the largest."""
         counts = np.zeros(HEADER_LENGTH, np.int32)
-        counts[0] = self.dense
+        counts[:_FIRST_RANK_CLASS] = self.dense, self.remote
         counts[_FIRST_RANK_CLASS + find_class(self.slots)] = 1
         counts[_FIRST_ROW_CLASS + find_class(self.rows)] = 1
         return counts
@@ -67,21 +71,60 @@ class Header(NamedTuple):
             class_size(int(part.nonzero()[0].max(initial=0)))
             for part in (counts[_FIRST_RANK_CLASS:_FIRST_ROW_CLASS], counts[_FIRST_ROW_CLASS:])
         )
-        return cls(bool(counts[0]), slots, rows)
+        return cls(bool(counts[0]), bool(counts[1]), slots, rows)
 
 
 def split_rows(count: int, row_bytes: int) -> tuple[int, ...]:
     """Return the rows of one or two buffers that together hold ``count`` rows.
 
-    The padding is at most MAX_PADDING_BYTES, or 1/64 of the rows.
+    The padding is at most MAX_PADDING_BYTES, or 1/128 of the rows.
     """
     least = 1 << ((MIN_STEP_BYTES - 1) // max(row_bytes, 1)).bit_length()
     step = max(1 << max(count.bit_length() - 4, 0), least)
     whole = _round_up(count, step)
-    tail = _round_up(count % step, max(step // 8, 1))
+    tail = _round_up(count % step, max(step // 16, least))
     if (whole - count) * row_bytes <= MAX_PADDING_BYTES or tail == step:
         return (whole,)
     return whole - step, tail
+
+
+def spread_rows(sizes: tuple[int, ...], row_bytes: int) -> tuple[int, ...]:
+    """Cut the first buffer of ``split_rows`` into at most eight parts, for as many servers."""
+    least = 1 << ((MIN_PART_BYTES - 1) // max(row_bytes, 1)).bit_length()
+    part = max(1 << max(sizes[0].bit_length() - 3, 0), least)
+    count, rest = divmod(sizes[0], part)
+    return tuple(size for size in (*[part] * count, rest, *sizes[1:]) if size)
+
+
+class Union(NamedTuple):
+    """The rows that any rank has used.
+
+    Attributes:
+        indices: In ascending order.
+        places: The position of each row in the block of values, or None for the same order.
+    """
+
+    indices: Array
+    places: Array | None = None
+
+
+def merge_slots(slots: Array, width: int, *, grouped: bool) -> Union:
+    """Return the union of the ranks' slots, which hold ``width`` indices plus 1, or zeros.
+
+    With ``grouped``, the block has the rows of several ranks first, then those of each single rank.
+    A rank then has nothing to push for most parts of the block.
+    """
+    if not grouped:
+        ordered = np.sort(slots)
+        return Union(ordered[np.diff(ordered, prepend=0) != 0].astype(np.int64) - 1)
+    order = np.argsort(slots)
+    ordered = slots[order]
+    firsts = np.flatnonzero(np.diff(ordered, prepend=0))
+    shared = np.diff(firsts, append=len(slots)) > 1
+    groups = np.where(shared, 0, order[firsts] // width + 1).astype(np.uint16)
+    places = np.empty(len(firsts), np.int64)
+    places[np.argsort(groups, kind="stable")] = np.arange(len(firsts))
+    return Union(ordered[firsts].astype(np.int64) - 1, places)
 
 
 def _round_up(count: int, step: int) -> int:

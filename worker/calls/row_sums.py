@@ -5,7 +5,8 @@ A sparse sum consists of three ordinary sums, so servers, relays and recovery ne
 1. The *header* bounds the ranks and their numbers of rows, and tells whether any tensor is dense.
 2. The *indices*: each rank writes its own into its slot of a buffer, or marks them in a mask over
    the table if that is smaller. All ranks compute the same sorted union from the sum.
-3. The *values*: a block with the rows of the union, or the whole table if that is no larger.
+3. The *values*: a block with the rows of the union, or the whole table if that is no larger. Over a
+   network the block is cut into parts, which spreads it over the servers.
 
 All ranks receive the same sums (S3), and derive every size and position from them alone. A rank
 pushes to a stage only after the previous one is complete with its own contribution. So a lost rank
@@ -30,13 +31,24 @@ import torch
 from gradsum.errors import GradsumError, StallTimeout, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.worker.calls.client import Client, MemoryReservation
+from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
-from gradsum.worker.calls.row_layout import HEADER_LENGTH, Array, Header, split_rows
+from gradsum.worker.calls.row_layout import (
+    HEADER_LENGTH,
+    Array,
+    Header,
+    Union,
+    class_size,
+    find_class,
+    merge_slots,
+    split_rows,
+    spread_rows,
+)
 from gradsum.worker.interfaces import Handle
+from gradsum.worker.tensors.host_buffers import block_size
 from gradsum.worker.tensors.profiler import profiled
-from gradsum.worker.tensors.sinks import ArraySink, TensorSink
+from gradsum.worker.tensors.sinks import ArraySink, Discard, TensorSink
 from gradsum.worker.tensors.wire_bytes import host_copy, spec_of, wire_bytes
 
 SMALL_TABLE_BYTES: Final = 64 << 10
@@ -138,8 +150,9 @@ class RowSums:
         self._row_bytes = math.prod(like.shape[1:]) * like.element_size()
         empty = torch.empty((0, *like.shape), dtype=like.dtype, device="cpu")
         self.spec = spec_of(f"{name}/shape", empty, Policy())
-        client.enter([self.spec])
-        self._pool = MemoryReservation(client, name)
+        (self._shape_entry,) = client.enter([self.spec])
+        self._entries: dict[str, Entry] = {}
+        self._reserved = 0
         self._lock = threading.Lock()
         self._previous: Future[None] | None = None
         self._pending = 0
@@ -161,10 +174,15 @@ class RowSums:
         counts = np.zeros(HEADER_LENGTH, np.int32)
         if own is not None:
             rows = 0 if own.indices is None else len(own.indices)
-            counts = Header(own.indices is None, session.rank + 1, rows).encode()
+            remote = session.relayed or "tcp" in session.transports().values()
+            counts = Header(own.indices is None, remote, session.rank + 1, rows).encode()
         source = None if own is None else counts.data.cast("B")
         ended: Future[None] = Future()
         with self._lock:
+            checks = []
+            if self._previous is None and not session.begun(self._shape_entry.key):
+                # A mismatch fails only the operations on the name that differs (I1).
+                checks.append(self._shape_entry.submit(session, None, Discard(), HIGHEST_PRIORITY))
             handle = header.submit(session, source, ArraySink(counts, False), HIGHEST_PRIORITY)
             previous, self._previous = self._previous, ended
             self._pending += 1
@@ -175,6 +193,7 @@ class RowSums:
             # After a failure this rank's versions may be out of step, so later sums fail as well.
             if previous is not None:
                 previous.result(timeout)
+            _wait_all(checks)
             if not handle.wait().present:
                 return None
             return self._sum_rows(Header.decode(counts), own, average, priority)
@@ -210,30 +229,42 @@ class RowSums:
 
     def _sum_rows(self, most: Header, own: Rows | None, average: bool, priority: int) -> Rows:
         """Run the stages that follow the header."""
-        nothing = np.empty(0, np.int64)
         if most.dense:
             return Rows(None, self._start_table(own, average, priority)())
         if not most.rows or not most.slots:
-            return Rows(nothing, self._view_values(np.empty((0, self._row_bytes), np.uint8)))
-        indices = nothing if own is None or own.indices is None else own.indices
+            return self._no_rows()
+        indices = np.empty(0, np.int64) if own is None or own.indices is None else own.indices
         await_union = self._start_union(most, indices)
         if self._rows * self._row_bytes <= SMALL_TABLE_BYTES:
             await_table = self._start_table(own, average, priority)
-            return self._select(await_union(), await_table())
-        union = await_union()
+            return self._select(await_union().indices, await_table())
+        union, places = await_union()
+        if not union.size:  # only a lost rank had rows
+            return self._no_rows()
         sizes = split_rows(len(union), self._row_bytes)
         if sum(sizes) >= self._rows:
             return self._select(union, self._start_table(own, average, priority)())
-        block = np.zeros((sum(sizes), self._row_bytes), np.uint8)
-        if own is not None and indices.size:
-            block[np.searchsorted(union, indices)] = self._view_bytes(own.values)
-        values = self._view_values(block)
-        if union.size:
-            source = values if indices.size else None
-            _wait_all(self._start_parts("rows", source, values, sizes, average, priority))
-        return Rows(union, values[: len(union)])
+        if most.remote:
+            sizes = spread_rows(sizes, self._row_bytes)
+        mine = np.searchsorted(union, indices)
+        mine = mine if places is None else places[mine]
+        block = self._allocate_block(sum(sizes))
+        if own is not None and mine.size:
+            block[mine] = self._view_bytes(own.values)
+        source = values = self._view_values(block)
+        if places is None and self._session.sharing:  # results do not stay in shared memory
+            block = np.empty_like(block)
+            values = self._view_values(block)
+        _wait_all(self._start_parts("rows", source, values, sizes, average, priority, mine))
+        if places is None:
+            return Rows(union, values[: len(union)])
+        return Rows(union, self._view_values(block.take(places, 0)))
 
-    def _start_union(self, most: Header, indices: Array) -> Callable[[], Array]:
+    def _no_rows(self) -> Rows:
+        values = self._view_values(np.empty((0, self._row_bytes), np.uint8))
+        return Rows(np.empty(0, np.int64), values)
+
+    def _start_union(self, most: Header, indices: Array) -> Callable[[], Union]:
         """Start to exchange the indices, and return a function that waits for their union."""
         index_type = np.dtype(np.int32 if self._rows < 2**31 else np.int64)
         mask_type = np.dtype(np.uint8 if most.slots < 2**8 else np.int32)
@@ -254,12 +285,11 @@ class RowSums:
         source = target if indices.size else None
         handles = self._start_parts(kind, source, target, sizes, False, HIGHEST_PRIORITY)
 
-        def await_union() -> Array:
+        def await_union() -> Union:
             _wait_all(handles)
             if masked:
-                return np.flatnonzero(buffer)
-            ordered = np.sort(buffer)
-            return ordered[np.diff(ordered, prepend=0) != 0].astype(np.int64) - 1
+                return Union(np.flatnonzero(buffer))
+            return merge_slots(buffer, most.rows, grouped=most.remote)
 
         return await_union
 
@@ -291,18 +321,54 @@ class RowSums:
         sizes: tuple[int, ...],
         average: bool,
         priority: int,
+        used: Array | None = None,
     ) -> list[Handle]:
-        """Start one sum for each of the consecutive row ranges that have these ``sizes``."""
+        """Start one sum for each of the consecutive row ranges that have these ``sizes``.
+
+        This rank is ABSENT without a ``source``, and in ranges without any of the ``used`` rows.
+        """
         handles, start = [], 0
-        for part, size in enumerate(sizes):
+        for entry, size in zip(self._enter(kind, target, sizes), sizes, strict=True):
             rows = slice(start, start + size)
             start += size
-            spec = spec_of(f"{self._name}/{kind} {size}.{part}", target[rows], Policy())
-            memory = None if source is None else wire_bytes(source[rows])
-            sink = TensorSink(target[rows], spec.wire, average)
-            handles.append(self._pool.enter(spec).submit(self._session, memory, sink, priority))
-            self._pool.track(spec, handles[-1])
+            piece, memory = target[rows], None
+            if source is not None and (
+                used is None or ((rows.start <= used) & (used < rows.stop)).any()
+            ):
+                memory = wire_bytes(source[rows])
+            elif used is not None:  # no sum is written if only a lost rank had rows here
+                self._view_bytes(piece).fill(0)
+            sink = TensorSink(piece, entry.spec.wire, average)
+            handles.append(entry.submit(self._session, memory, sink, priority))
         return handles
+
+    def _enter(self, kind: str, target: torch.Tensor, sizes: tuple[int, ...]) -> list[Entry]:
+        """Return the entries of a buffer's parts, and register the new ones in one request.
+
+        The names share one reservation of the servers' memory, since one stage runs at a time.
+        """
+        names = [f"{self._name}/{kind} {n}.{sizes[:i].count(n)}" for i, n in enumerate(sizes)]
+        grows = target.nbytes > self._reserved
+        if grows or not all(name in self._entries for name in names):
+            specs = [
+                spec_of(name, target[:n], Policy()) for name, n in zip(names, sizes, strict=True)
+            ]
+            self._reserved = max(self._reserved, class_size(find_class(target.nbytes)))
+            pool = self._name, self._reserved * specs[0].held // max(specs[0].nbytes, 1)
+            if all(name in self._entries for name in names):
+                self._session.register(specs, "", pool)
+            self._entries.update(zip(names, self._client.enter(specs, pool), strict=True))
+        return [self._entries[name] for name in names]
+
+    def _allocate_block(self, rows: int) -> Array:
+        """Return rows of zeros, in shared memory if that saves a copy for a server."""
+        if not self._session.sharing:
+            return np.zeros((rows, self._row_bytes), np.uint8)
+        nbytes = rows * self._row_bytes
+        memory = self._session.buffer(block_size(nbytes))  # it is reused only for equal sizes
+        block = np.frombuffer(memory, np.uint8, nbytes).reshape(rows, self._row_bytes)
+        block.fill(0)
+        return block
 
     def _select(self, union: Array, table: torch.Tensor) -> Rows:
         if len(union) == self._rows:

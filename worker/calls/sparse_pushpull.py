@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -80,7 +80,7 @@ def start(
             hint="omit it, or pass a dense tensor without sparse_gradients",
         )
     many = isinstance(tensors, list | tuple)
-    given = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
+    given: list[Any] = list(tensors) if isinstance(tensors, list | tuple) else [tensors]
     names = [f"{name}.{i}" for i in range(len(given))] if many else [name]
     for each, tensor in zip(names, given, strict=True):
         _require_rows(tensor, each)
@@ -108,7 +108,7 @@ def start(
     return SparseHandle(parts, many, inplace)
 
 
-def _require_rows(tensor: torch.Tensor, name: str) -> None:
+def _require_rows(tensor: object, name: str) -> None:
     if not isinstance(tensor, torch.Tensor) or not tensor.is_sparse:
         require_dense(tensor, name)
     elif tensor.sparse_dim() != 1:
