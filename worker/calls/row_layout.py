@@ -19,7 +19,7 @@ MIN_STEP_BYTES: Final = 1 << 10
 """The smallest difference between two buffer sizes."""
 MAX_PADDING_BYTES: Final = 2 << 10
 """With more padding than this, the last rows get a buffer of their own."""
-MIN_PART_BYTES: Final = 256 << 10
+MIN_PART_BYTES: Final = 512 << 10
 """Smaller parts of a block cost more CPU time than they save on the links."""
 MAX_ROWS: Final = 1 << 40
 """More rows than one rank can hold in a gradient."""
