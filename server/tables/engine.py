@@ -47,6 +47,11 @@ from gradsum.proto.tables import (
 )
 from gradsum.server.tables.storage import Storage, measure_shards, sum_rows
 
+_AVERAGE_HINT = (
+    "wrap the optimizer of the table's anchor in DistributedOptimizer, or the model in DDP, so "
+    "that GradScaler skips the same steps on all ranks"
+)
+
 Gradient = list[tuple[Positions, Values]]
 
 
@@ -127,7 +132,8 @@ class TableEngine:
             self._handlers[type(message)](*self._peers[peer], message, body)
         except GradsumError as error:
             self._reject(peer, message.req, error)
-            self.disconnect(peer)
+            if not isinstance(error, Refused):  # a lack of memory does not affect the held shards
+                self.disconnect(peer)
 
     def disconnect(self, peer: bytes) -> None:
         """Forget a connection, and reject the requests that can no longer complete."""
@@ -319,7 +325,7 @@ def _find_mismatch(name: str, messages: Sequence[Reduce]) -> MismatchError | Non
     """Compare each rank's request with that of rank 0, allowing for different rounding."""
     checks = (
         ("order", "the norm's order (0 is a step)", "clip and step alike on all ranks"),
-        ("skipped", "the number of skipped steps", "use DistributedOptimizer or DDP"),
+        ("skipped", "the number of skipped steps", _AVERAGE_HINT),
         ("lr", "the step size", "use the same learning rate on all ranks"),
         ("scale", "the gradient's scale", "use the same loss scale and clipping on all ranks"),
     )

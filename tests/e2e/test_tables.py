@@ -47,6 +47,15 @@ def test_each_way_equals_one_process(daemons, tmp_path, ways, env):
         torch.testing.assert_close(found, train_plain(initial, 2, 8, "adagrad"), rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
+def test_the_trainer_and_zero_equal_a_plain_embedding(daemons, tmp_path):
+    launch = "launch", "--standalone", "--nproc-per-node", "2", "--table-servers", "2", "--"
+    worker = sys.executable, "-m", "tests.e2e.tables_trainer_worker", str(tmp_path)
+    job = daemons.gradsum("job", *launch, *worker)
+    assert job.wait(3 * START) == 0, job.err
+    assert "does not include the rows" not in job.err
+
+
 def endure(daemons, name, steps, disturb):
     """Return the number of steps and the table's arrays after a job with replicas=2."""
     path, place = daemons.folder / f"{name}.npz", {"GRADSUM_COORDINATOR": daemons.address}

@@ -65,7 +65,7 @@ def test_an_invalid_request_is_rejected(engine, message, body, text):
     ((peer, reply, _),) = call(engine, b"bad", message, body)
     assert (peer, type(reply), reply.req) == (b"bad", Rejected, 2)
     assert (text or "needs 6,144 more bytes") in reply.message
-    assert engine.list_tables() == {"job/items": 6144}
+    assert engine.list_tables() == {"job/items": 6144 if text else 12288}
 
 
 def test_mutated_requests_raise_only_protocol_errors(engine):

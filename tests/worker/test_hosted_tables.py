@@ -184,13 +184,39 @@ def test_zeroing_a_module_in_place_discards_the_gradient():
     World(1).run(1, work)
 
 
+def test_maximize_is_followed_and_a_missing_zero_grad_is_reported(caplog):
+    def work(client):
+        table = make_table(client, std=0)
+        optimizer = torch.optim.SGD(table.parameters(), 1, maximize=True)
+        for step in range(3):
+            assert not caplog.text
+            table(torch.tensor([1])).sum().backward()
+            optimizer.step()
+            if step == 0:
+                table.anchor.grad.zero_()
+        assert table.fetch_weight()[1].eq(3).all()
+
+    World(1).run(1, work)
+    assert "even though zero_grad() was not called" in caplog.text
+
+
+def test_an_unused_prefetch_expires():
+    def work(client):
+        table = make_table(client)
+        table.prefetch(torch.tensor([1]))
+        optimizer = torch.optim.SGD(table.parameters(), 1)
+        return [optimizer.step() or len(table._table._prefetches) for _ in range(10)]
+
+    assert World(1).run(1, work) == [[1] * 8 + [0] * 2]
+
+
 def test_a_frozen_table_does_not_change_or_count_steps():
     def work(client):
         model, optimizer = build(client, optimizer="sparse_adam")
         initial = model.table.requires_grad_(False).fetch_weight()
         train(client, model, optimizer, range(3))
         assert torch.equal(model.table.fetch_weight(), initial)
-        return int(model.state_dict()["table.step"])
+        return int(model.state_dict()["table.version"][0])
 
     assert World(2).run(2, work) == [0, 0]
 
@@ -256,14 +282,29 @@ def test_a_plain_state_dict_is_uploaded_and_a_hosted_one_needs_its_rows(tmp_path
         train(client, model, optimizer, range(1))
         assert not caplog.text
         model.load_state_dict(state)
-        with pytest.raises(MismatchError, match="from step 2 of table 'items'.* at step 3"):
-            model(draw_ids(0, 0))
+        model.load_state_dict(model.state_dict())
+        for use in lambda: model(draw_ids(0, 0)), lambda: export(client, model):
+            with pytest.raises(MismatchError, match="from step 2 of table 'items'.* at step 3"):
+                use()
         model.table.load(tmp_path / "items.npz")
         train(client, model, optimizer, range(1))
         model.state_dict()
 
     World(2).run(2, work)
     assert "state_dict() does not include the rows of table 'items'" in caplog.text
+
+
+def test_a_state_dict_needs_the_pretrained_rows_of_a_frozen_table():
+    def work(client):
+        first, second = make_table(client), make_table(client, name="again")
+        first.load(weight := torch.ones(ROWS, DIM))
+        second.load_state_dict(first.state_dict())
+        with pytest.raises(MismatchError, match="the table has other rows"):
+            second(torch.tensor([1]))
+        second.load(weight)
+        assert second(torch.tensor([1])).eq(1).all()
+
+    World(1).run(1, work)
 
 
 @pytest.mark.parametrize(
@@ -318,7 +359,7 @@ def test_the_stored_format_still_opens(repository):
         table.load(repository / "tests/samples/hosted_table.npz")
         table(torch.tensor([2])).sum().backward()
         torch.optim.SGD(table.parameters(), 0).step()
-        return table.fetch_weight()[:, 0].tolist(), int(table.state_dict()["step"])
+        return table.fetch_weight()[:, 0].tolist(), int(table.state_dict()["version"][0])
 
     assert World(2).run(1, work) == [(pytest.approx([0, 4, 8 - 0.5 / 2]), 8)]
 
@@ -394,11 +435,9 @@ def test_ranks_that_step_differently_are_named(cause):
         rank = client.session.rank
         table = make_table(client, lr=1 + rank * (cause == "step size"))
         optimizer, scaler = torch.optim.SGD(table.parameters(), 1), torch.amp.GradScaler("cpu")
-        for factor in [math.inf] * rank * (cause != "step size") + [1]:
-            optimizer.zero_grad()
-            scaler.scale(table(torch.tensor([1])).sum() * factor).backward()
-            scaler.step(optimizer)
-            scaler.update()
+        factor = math.inf if rank and cause != "step size" else 1
+        scaler.scale(table(torch.tensor([1])).sum() * factor).backward()
+        scaler.step(optimizer)
         with pytest.raises(MismatchError, match=f"'items', the {cause} is . on rank 0, but"):
             table.fetch_weight()
 

@@ -147,6 +147,37 @@ def test_a_silent_server_is_dropped_after_the_lease(expected, caplog):
     assert "table server s1:1 was lost: it has not answered for 0.2 s" in caplog.text
 
 
+def test_a_server_that_one_rank_cannot_reach_is_dropped_by_all(expected):
+    world = World(2)
+
+    def cut(message):
+        for wire in list(world.wires.values()):
+            if wire.server == "s1" and wire.up and getattr(wire.up[0][0], "rank", 0) == 1:
+                world.cut(wire)
+
+    world.before_delivery = cut
+    assert_close(train(world), expected, rtol=0, atol=0)
+
+
+def test_tables_that_compete_for_memory_stay_where_they_fit(monkeypatch):
+    monkeypatch.setattr(creation, "search_partitions", lambda _, counts: counts[0])
+    world = World(2, memory=3 * 2560 * 36)
+    idle = world.list_servers()
+    world.list_servers = lambda: idle  # the reports are out of date
+
+    def work(client):
+        tables = [make_table(client, name=n, rows=2560, partitions="auto", std=0) for n in "abcde"]
+        optimizer = torch.optim.SGD([table.anchor for table in tables], 1)
+        for _ in range(6):
+            sum(table(torch.arange(4)).sum() for table in tables).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        assert all(table.fetch_weight()[:4].eq(-6).all() for table in tables)
+        return {table.partitions for table in tables}
+
+    assert world.run(2, work) == [{1, 2}] * 2
+
+
 def test_losing_both_replicas_is_an_error():
     world = World(2)
     with pytest.raises(PeerLost, match="table 'items'.*s[01]:1 was lost.*s[01]:1 was lost"):

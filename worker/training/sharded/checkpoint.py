@@ -86,10 +86,24 @@ def load_checkpoint(
     checkpointer.notify_listeners()
     exact = all(run(lambda: checkpointer.has_same_split(sorted(ids))).values())
     checkpointer.require_all_used(list(run(lambda: checkpointer.prepare_load(exact)).values()))
-    for table in checkpointer.tables:
-        table.load(storage.get_table_path(directory, str(ids[min(ids)]), table.name))
+    save_id = str(ids[min(ids)])
+    paths = {t: storage.get_table_path(directory, save_id, t.name) for t in checkpointer.tables}
+    if paths:
+        run(lambda: _require_tables(paths))
+    for table, path in paths.items():
+        table.load(path)
     run(lambda: checkpointer.load(exact))
     return checkpointer.values
+
+
+def _require_tables(paths: dict[Any, Path]) -> None:
+    for table, path in paths.items():
+        if not path.exists():
+            raise MismatchError(
+                f"the checkpoint has no rows for table {table.name!r}: {path} is missing",
+                tensor=table.name,
+                hint="give the table the name that it had when it was saved",
+            )
 
 
 def _run_on_all_ranks(client: Client | None, what: str, call: Callable[[], Any]) -> dict[int, Any]:

@@ -11,6 +11,7 @@ import torch
 from torch.nn import Module
 
 from gradsum.errors import UsageError
+from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.holders import get_holders
 from gradsum.worker.training.steps import distributed_checkpoint
 from gradsum.worker.training.steps.import_hooks import patch_on_import
@@ -39,8 +40,13 @@ def guard_state_dicts(model: Module, rank: int) -> None:
                 module._register_load_state_dict_pre_hook(hook, with_module=True)
     observe_state_dicts()
     distributed_checkpoint.install()
-    patch_on_import("transformers.modeling_utils", _patch_transformers)
+    guard_save_pretrained()
     patch_on_import("safetensors.torch", _patch_safetensors)
+
+
+def guard_save_pretrained() -> None:
+    """Make transformers refuse to save a model that this rank has only a part of."""
+    patch_on_import("transformers.modeling_utils", _patch_transformers)
 
 
 def is_split(model: Module) -> bool:
@@ -113,11 +119,13 @@ def _format_rows(rows: tuple[int, int, int]) -> str:
 
 
 def _save_pretrained(original: Callable[..., Any], model: Module, *args: Any, **kwargs: Any) -> Any:
-    if is_split(model) and not getattr(model, "_hf_peft_config_loaded", False):
+    is_partial = is_split(model) or find_tables(model.parameters())
+    if is_partial and not getattr(model, "_hf_peft_config_loaded", False):
         given = inspect.signature(original).bind(model, *args, **kwargs).arguments.get("state_dict")
         if not given or find_split_state(given):
             raise UsageError(
-                "save_pretrained() would save only this rank's part of a split model",
+                "save_pretrained() would save only this rank's part of a split model, and no "
+                "rows of a hosted table",
                 hint="call weights = gradsum.full_state_dict(model) on all ranks, then "
                 "model.save_pretrained(directory, state_dict=weights) on rank 0",
             )

@@ -27,6 +27,7 @@ from gradsum.worker.tensors.holders import refuse_split
 from gradsum.worker.training.ddp import split_ddp
 from gradsum.worker.training.sharded.clip_grad import redirect_clipping
 from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
+from gradsum.worker.training.sharded.guards import guard_save_pretrained
 from gradsum.worker.training.sharded.optimizers import check_optimizer
 from gradsum.worker.training.steps.import_hooks import patch_on_import
 from gradsum.worker.training.steps.patching import wrap_once
@@ -62,14 +63,25 @@ def _find_client() -> Client | None:
     return next((client for client in _list_clients() if _clients[client] is thread), None)
 
 
+def _find_trainer_client() -> Client | None:
+    return _find_client() or next((table.client for table in list_tables()), None)
+
+
 def _patch_trainer(module: Any) -> None:
     # This imports torch.distributed.checkpoint, which is slow and absent from some builds.
     from gradsum.worker.training.sharded.trainer import patch_trainer
 
-    patch_trainer(_find_client, module)
+    patch_trainer(_find_trainer_client, module)
 
 
-def patch_clipping() -> None:
+def mark_hosted() -> None:
+    """Adapt clipping and Hugging Face checkpoints to models with hosted tables."""
+    _patch_clipping()
+    guard_save_pretrained()
+    patch_on_import("transformers.trainer", _patch_trainer)
+
+
+def _patch_clipping() -> None:
     """Make torch's gradient clipping cover split parameters and hosted tables, or refuse them."""
     wrap_once(torch.nn.utils, "clip_grad_norm_", partial(redirect_clipping, _list_clients))
     # Scripts may have imported clip_grad_norm_ by name, so patch a function that it calls.
@@ -79,7 +91,7 @@ def patch_clipping() -> None:
 def _patch_torch() -> None:
     wrap_once(GradScaler, "_unscale_grads_", partial(unscale_and_agree, _list_clients))
     wrap_once(torch.optim.Optimizer, "add_param_group", _check_param_group)
-    patch_clipping()
+    _patch_clipping()
     if not torch.distributed.is_available():
         return
     wrap_once(DistributedDataParallel, "__init__", partial(split_ddp.init_ddp, _find_client))

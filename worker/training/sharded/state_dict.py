@@ -140,7 +140,7 @@ def gather_state_dict(client: Client | None, model: Module, rank0_only: bool) ->
     ordered: Any = OrderedDict((name, result[name]) for name in own | result)
     weights: dict[Module, torch.Tensor] = {}
     for prefix, table in list_hosted_tables(model):
-        del ordered[f"{prefix}anchor"], ordered[f"{prefix}step"]
+        del ordered[f"{prefix}anchor"], ordered[f"{prefix}version"]
         if table not in weights:
             weights[table] = table.fetch_weight().to(table.anchor.dtype)
         ordered[f"{prefix}weight"] = weights[table]

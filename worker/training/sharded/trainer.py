@@ -1,4 +1,4 @@
-"""Saves and resumes split models in the Hugging Face Trainer, which writes only rank 0's state.
+"""Saves and resumes split models and hosted tables in the Hugging Face Trainer.
 
 A checkpoint has the usual files of the whole model, and a subdirectory from ``save_checkpoint``
 with the weights, optimizer and scheduler. Trainer's own loader is not used for the weights: it
@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.training.sharded.checkpoint import load_checkpoint, save_checkpoint
 from gradsum.worker.training.sharded.guards import is_split
 from gradsum.worker.training.sharded.state_dict import gather_state_dict
@@ -35,8 +36,10 @@ def patch_trainer(find_client: _FindClient, module: Any) -> None:
 
 
 def _saves_split_state(trainer: Any) -> bool:
-    """Return whether the model is split. PEFT models save only their replicated adapters."""
-    return is_split(trainer.model) and not getattr(trainer.model, "peft_config", None)
+    """Return whether the model is split or hosted. PEFT models save only their adapters."""
+    if getattr(trainer.model, "peft_config", None):
+        return any(table.anchor.requires_grad for table in find_tables(trainer.model.parameters()))
+    return is_split(trainer.model) or bool(find_tables(trainer.model.parameters()))
 
 
 def _get_parts(trainer: Any) -> dict[str, Any]:
@@ -58,7 +61,10 @@ def _save_model(
         original(trainer, output_dir, _internal_call)
         return
     args = trainer.args
-    weights = gather_state_dict(find_client(), trainer.model, rank0_only=not args.should_save)
+    if _internal_call and not args.push_to_hub and not is_split(trainer.model):
+        weights = trainer.model.state_dict()  # the tables are in the subdirectory, and may be huge
+    else:
+        weights = gather_state_dict(find_client(), trainer.model, rank0_only=not args.should_save)
     if args.should_save:
         trainer._save(output_dir or args.output_dir, state_dict=weights)
     if args.push_to_hub and not _internal_call:
@@ -90,7 +96,7 @@ def _load(client: Client | None, trainer: Any, checkpoint: str, parts: dict[str,
         raise UsageError(
             f"Trainer cannot load {checkpoint} into a split model: {directory} does not exist",
             hint="use a shared file system. If an unsplit model saved the checkpoint, load its "
-            "weights before shard(), and train without resume_from_checkpoint",
+            "weights before shard() or into the tables, and train without resume_from_checkpoint",
         )
     return False
 

@@ -23,7 +23,10 @@ _log = logging.getLogger("gradsum.worker")
 
 @dataclass(eq=False)
 class Call:
-    """A request. It is done with a ``reply``, or without one if its server was lost."""
+    """A request. It is done with a ``reply``, or without one if its server was lost.
+
+    The reply to Open is Rejected if the server lacks the memory.
+    """
 
     server: str
     is_done: bool = False
@@ -121,11 +124,11 @@ class Calls:
                 continue
             if isinstance(message, Pong):
                 self._missing.update(message.missing)
-            elif not isinstance(message, Rejected):
+            elif not isinstance(message, Rejected) or (message.kind == "Refused" and message.req):
                 if call := self._pending.pop(message.req, None):
                     call.is_done, call.reply, call.body = True, message, body
             elif message.kind in _LOSSES:
-                self.lose(server, "; ".join(filter(None, (message.message, message.hint))))
+                self.lose(server, describe_rejection(message))
             else:
                 address = self.addresses[server]
                 text = f"table server {address}: {message.message}"
@@ -137,6 +140,11 @@ class Calls:
         addresses = ", ".join(sorted(self.addresses[server] for server in servers))
         cause = f", which waits for rank {format_ranges(self._missing)}" if self._missing else ""
         return f"table {self._table!r} waits for table server {addresses}{cause}"
+
+
+def describe_rejection(message: Rejected) -> str:
+    """Return why a server has rejected a request, with its remedy."""
+    return "; ".join(filter(None, (message.message, message.hint)))
 
 
 def find_error_class(name: str) -> type[GradsumError]:

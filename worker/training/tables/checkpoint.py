@@ -1,7 +1,7 @@
 """Streams a hosted table to and from a ``.npz`` file on rank 0.
 
 The file has one array for the weight and for each part of the optimizer state, in row order, and
-the scalar ``step``. It does not depend on the servers, and ``numpy.load`` reads it.
+the scalars ``step`` and ``origin``. It does not depend on the servers, and ``numpy.load`` reads it.
 """
 
 from __future__ import annotations
@@ -57,8 +57,9 @@ def _write(table: Table, path: Path) -> Work:
     try:
         with temporary.open("wb") as file, table.settle() as replicas:
             with zipfile.ZipFile(file, "w") as archive:
-                with archive.open("step.npy", "w") as member:
-                    npy.write_array(member, np.array(table.updates, np.int64))
+                for name, value in ("step", table.updates), ("origin", table.origin):
+                    with archive.open(f"{name}.npy", "w") as member:
+                        npy.write_array(member, np.array(value, np.int64))
                 for array in spec.fields:
                     with archive.open(f"{array}.npy", "w", force_zip64=True) as member:
                         header = {"descr": descr, "fortran_order": False, "shape": shape}
@@ -110,7 +111,7 @@ def _check_shape(spec: TableSpec, shape: tuple[int, ...], source: object) -> Non
 
 
 def _verify(spec: TableSpec, path: Path) -> Work:
-    """Read the whole file, which checks its checksums. Return its step and its usable arrays."""
+    """Read the whole file, which checks its checksums. Return its step, origin and arrays."""
     with open_archive(path) as archive:
         stored = {name.removesuffix(".npy") for name in archive.namelist()}
         arrays = spec.fields if stored.issuperset(spec.fields) else ("weight",)
@@ -124,21 +125,26 @@ def _verify(spec: TableSpec, path: Path) -> Work:
                     yield
                 if missing:
                     raise ValueError(f"{array} has the wrong size")
-        step = int(npy.read_array(archive.open("step.npy"))) if "step" in stored else 0
+        step, origin = (
+            int(npy.read_array(archive.open(f"{name}.npy"))) if name in stored else None
+            for name in ("step", "origin")
+        )
     if arrays != spec.fields and step:
         text = "table %r: %s has no state for %s, so its optimizer starts afresh"
         _log.warning(text, spec.name, path, spec.optimizer)
-    return step if arrays == spec.fields else 0, arrays
+    return (step or 0, origin, arrays) if arrays == spec.fields else (0, None, arrays)
 
 
 def load_table(table: Table, path: Path) -> None:
     """Overwrite the table from rank 0's file, if all of it is intact. All ranks must call this."""
     spec, what = table.spec, f"loading table {table.spec.name}"
-    step, arrays = run_on_root(table.session, what, _verify(spec, path))
+    step, origin, arrays = run_on_root(table.session, what, _verify(spec, path))
 
     def work() -> Work:
         with open_archive(path) as archive:
-            yield from _overwrite(table, {each: _stream(archive, each, spec) for each in arrays})
+            sources = {array: _stream(archive, array, spec) for array in arrays}
+            checksum = yield from _overwrite(table, sources)
+        return checksum if origin is None else origin
 
     _replace(table, step, work())
 
@@ -164,13 +170,14 @@ def _replace(table: Table, step: int, work: Work) -> None:
     what = f"loading table {table.spec.name}"
     with table.settle(updates=step):
         table.session.gather(what, None)  # no rank may still read the old rows
-        run_on_root(table.session, what, work)
+        table.origin = run_on_root(table.session, what, work)
     # Rank 0 may have lost a server meanwhile, which the other ranks must not read from.
     table.reshard()
 
 
 def _overwrite(table: Table, sources: Mapping[str, Callable[[slice], Values]]) -> Work:
-    spec, replicas = table.spec, table.placement.replicas
+    """Store all arrays, and return the checksum of the weight."""
+    spec, replicas, checksum = table.spec, table.placement.replicas, 0
     for array in spec.fields:
         for rows, positions in _list_chunks(spec):
             if array in sources:
@@ -178,5 +185,7 @@ def _overwrite(table: Table, sources: Mapping[str, Callable[[slice], Values]]) -
             else:
                 shape = len(positions), spec.dim
                 values = np.full(shape, spec.initial_accumulator_value, spec.dtype)
+            checksum = zlib.crc32(values.data, checksum) if array == "weight" else checksum
             replicas.store(positions, array, values)
             yield
+    return checksum

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from gradsum.errors import MismatchError, UsageError
+from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.proto.control import TableServerReport
 from gradsum.proto.tables import TableSpec
 from gradsum.scheduler.plan.table_placement import (
@@ -67,7 +67,6 @@ def _open(
     table = Table(session, Placement(session, network, spec, key, slots, replicas))
     try:
         table.placement.create()
-        session.gather("HostedEmbedding", None)  # a table without connections would be freed
     except BaseException:
         table.close(wait=False)
         raise
@@ -135,8 +134,15 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
     if len(candidates) < 2:
         return
 
+    failed: list[int] = []
+
     def measure(count: int) -> float:
-        probe = _open(session, network, scratch, f"{key}/{count}", slots[:count], copies)
+        try:
+            probe = _open(session, network, scratch, f"{key}/{count}", slots[:count], copies)
+        except PeerLost:  # on all ranks, for example because another job has taken the memory
+            session.check()
+            failed.append(count)
+            return 1.0
         generator, times = np.random.default_rng(session.rank), []
         try:
             for _ in range(_PROBE_STEPS):
@@ -152,10 +158,10 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
             _log.debug("table %r: %d partitions take %.2f ms", spec.name, count, seconds * 1e3)
         return seconds
 
-    if (best := search_partitions(measure, candidates)) < len(slots):
+    if (best := search_partitions(measure, candidates)) < len(slots) and not failed:
         placement.resize(slots[:best])
     if session.rank == 0:
-        _log.info("table %r: %d of %d partitions are the fastest", spec.name, best, len(slots))
+        _log.info("table %r uses %d of %d servers", spec.name, len(placement.slots), len(slots))
 
 
 def _list_candidates(network: TableNetwork, table: Table, scratch: TableSpec) -> Work:

@@ -21,7 +21,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.tensors import anchors
 from gradsum.worker.tensors.dynamo import untraced
-from gradsum.worker.training.sharded.patches import patch_clipping
+from gradsum.worker.training.sharded.patches import mark_hosted
 from gradsum.worker.training.steps.patching import find_inner_optimizers, wrap_once
 from gradsum.worker.training.steps.tracker import Step, StepListener, StepTracker, parameters_of
 from gradsum.worker.training.tables.table import Gradient, Table
@@ -54,7 +54,7 @@ class TableGradient(StepListener):
 
     Args:
         get_lr: Returns the table's learning rate, or None to use that of the anchor's group.
-        after_step: Called after each update with the number of rows that this rank has pushed.
+        after_step: Called with the optimizer after each update.
     """
 
     state_name = "hosted_table"
@@ -64,7 +64,7 @@ class TableGradient(StepListener):
         client: Client,
         table: Table,
         get_lr: Callable[[], float | None],
-        after_step: Callable[[int], None],
+        after_step: Callable[[Optimizer], None],
     ) -> None:
         self.client, self.name = client, table.spec.name
         self._table, self._get_lr, self._after_step = table, get_lr, after_step
@@ -75,9 +75,11 @@ class TableGradient(StepListener):
         self._factor = 1.0  # from clipping
         self._passes = 0  # before the first step
         self._stepping: Optimizer | None = None  # the outermost one
-        self._is_applied = False
+        self._is_applied = self._has_warned = False
+        self._skipping: Optimizer | None = None  # a wrapper around it will report the same skip
+        self._consumed: int | None = None  # the version of the anchor's gradient, until it is reset
         self._tracker = StepTracker(self, None)
-        patch_clipping()
+        mark_hosted()
         wrap_once(Optimizer, "zero_grad", _zero_grad)
         wrap_once(Module, "zero_grad", _zero_grad)
 
@@ -107,6 +109,10 @@ class TableGradient(StepListener):
     def _discard_if_cleared(self, _: object = None) -> None:
         if self.anchor.grad is None:
             self.discard()
+        elif self._consumed == self.anchor.grad._version and not self._has_warned:
+            self._has_warned = True
+            text = "a step resets the gradient of table %r, even though zero_grad() was not called"
+            _log.warning(text, self.name)
 
     def _accumulate(self, _: Tensor) -> None:
         """Keep the parts of this backward pass. ``torch.autograd.grad`` does not get here."""
@@ -125,12 +131,12 @@ class TableGradient(StepListener):
 
     @property
     def is_pending(self) -> bool:
-        """Whether there is a gradient that no step has used."""
-        return bool(self._parts)
+        """Whether ``zero_grad()`` has anything to reset."""
+        return bool(self._parts) or self._consumed is not None
 
     def discard(self) -> None:
         """Forget the accumulated gradient."""
-        self._parts, self._merged, self._factor = [], None, 1.0
+        self._parts, self._merged, self._factor, self._consumed = [], None, 1.0, None
 
     def _merge_parts(self) -> None:
         if len(self._parts) > 1:
@@ -172,7 +178,10 @@ class TableGradient(StepListener):
         self._factor *= factor
 
     def begin_step(self, step: Step) -> None:
-        outer = self._stepping
+        outer, inner = self._stepping, self._skipping
+        self._skipping = step.optimizer if step.skipped else None
+        if inner is not None and step.skipped and inner in find_inner_optimizers(step.optimizer):
+            return
         if outer is None or step.optimizer not in find_inner_optimizers(outer):
             self._stepping, self._is_applied = step.optimizer, not step.has_closure
             if self._is_applied:  # overlaps with the sums of the dense gradients
@@ -183,6 +192,7 @@ class TableGradient(StepListener):
             self._stepping = None
             if not self._is_applied:
                 self._apply(step)
+            self._consumed = None if self.anchor.grad is None else self.anchor.grad._version
 
     def _apply(self, step: Step) -> None:
         self._passes = _WARN_AFTER
@@ -190,16 +200,15 @@ class TableGradient(StepListener):
         if step.skipped:
             self._table.skip_step()
         else:
-            gradient, lr = self._get_gradient(), self._find_lr(step.optimizer)
-            self._table.step(gradient, self._compute_scale(step.loss_scale), lr)
-            self._after_step(len(gradient.ids) if gradient else 0)
+            groups = step.optimizer.param_groups
+            group = next((g for g in groups if any(p is self.anchor for p in g["params"])), {})
+            scale = self._compute_scale(step.loss_scale) * (-1 if group.get("maximize") else 1)
+            self._table.step(self._get_gradient(), scale, self._find_lr(group))
+            self._after_step(step.optimizer)
         self.discard()
 
-    def _find_lr(self, optimizer: Optimizer) -> float:
-        lr: Any = self._get_lr()
-        for group in optimizer.param_groups if lr is None else ():
-            if any(each is self.anchor for each in group["params"]):
-                lr = group.get("lr")
+    def _find_lr(self, group: dict[str, Any]) -> float:
+        lr = group.get("lr") if self._get_lr() is None else self._get_lr()
         if lr is None or not 0 <= float(lr) < math.inf:
             raise UsageError(
                 f"the learning rate of table {self.name!r} is {lr}",

@@ -113,8 +113,8 @@ class HostedTable(Anchored):
         self._gradient = TableGradient(client, self._table, lambda: self.lr, self._after_step)
         self._gradient.follow(self.anchor)
         tables.open[name] = self
-        self._steps = 0
-        self._loaded_step: int | None = None  # of a state dict, until the rows are checked
+        self._steps = self._most_rows = 0
+        self._loaded: list[int] | None = None  # a state dict's version, until the rows match it
         self._exported_at: int | None = None  # the step of the last state_dict()
         self._saved_at, self._has_warned = 0, False
 
@@ -160,8 +160,10 @@ class HostedTable(Anchored):
     @untraced
     def _look_up(self, input: Tensor) -> tuple[Tensor, Tensor, int | None]:
         """Return the indices, weight and ``padding_idx`` of an embedding of only the used rows."""
-        self._check_state()
+        self._check_anchor()
+        self._check_version()
         ids, inverse = self._find_unique(input)
+        self._most_rows = max(self._most_rows, len(ids))
         rows = torch.from_numpy(self._table.look_up(ids.numpy())).to(self.anchor.device)
         if self.anchor.requires_grad and torch.is_grad_enabled():
             rows = self._gradient.attach(ids, rows)
@@ -169,25 +171,35 @@ class HostedTable(Anchored):
         padding = int(matches[0]) if len(matches) else None
         return inverse.to(rows.device), rows.to(self.anchor.dtype), padding
 
-    def _check_state(self) -> None:
+    def _check_anchor(self) -> None:
         if getattr(self, "_is_fsdp_managed_module", False):
             refuse_tables([self], "FSDP", "use DistributedOptimizer or DDP")
         if self.anchor is not self._gradient.anchor:
             self._gradient.follow(self.anchor)
-        if self._loaded_step is not None and self._loaded_step != self._table.updates:
+
+    def _get_version(self) -> list[int]:
+        return [self._table.updates, self._table.origin]
+
+    def _check_version(self) -> None:
+        if self._loaded is not None and self._loaded != (own := self._get_version()):
+            found = f"is at step {own[0]}" if own[1] == self._loaded[1] else "has other rows"
             raise MismatchError(
-                f"the model's state dict is from step {self._loaded_step} of table {self.name!r}, "
-                f"but the table is at step {self._table.updates}: a state dict has no rows",
+                f"the model's state dict is from step {self._loaded[0]} of table {self.name!r}, "
+                f"but the table {found}: a state dict has no rows",
                 tensor=self.name,
                 hint="also call the table's load(), or use gradsum.load_checkpoint()",
             )
-        self._loaded_step = None
+        self._loaded = None
 
-    def _after_step(self, rows: int) -> None:
+    def _after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        is_default = self.lr is None and self._table.spec.optimizer == "sgd"
+        if is_default and not self._steps and "betas" in optimizer.defaults:
+            text = "table %r uses SGD with the learning rate of %s; pass optimizer= or lr="
+            _log.warning(text, self.name, type(optimizer).__name__)
         self._warn_if_unsaved()
         self._steps += 1
         if self._steps == _TUNE_AT and self._is_tuned:
-            tune_partitions(self._table, self._tables.network, rows)
+            tune_partitions(self._table, self._tables.network, self._most_rows)
 
     # -- checkpoints --------------------------------------------------------------------------
 
@@ -196,6 +208,7 @@ class HostedTable(Anchored):
 
         All ranks must call this.
         """
+        self._check_version()
         checkpoint.save_table(self._table, Path(path).expanduser())
         self._saved_at = self._steps
 
@@ -210,13 +223,13 @@ class HostedTable(Anchored):
             checkpoint.load_weight(
                 self._table, shape, lambda at: weight[at].to("cpu", dtype).numpy()
             )
-            self._loaded_step = None
         else:
             checkpoint.load_table(self._table, Path(source).expanduser())
         self._saved_at = self._steps
 
     def fetch_weight(self) -> Tensor:
         """Return a CPU copy of all rows. Other ranks need not call this."""
+        self._check_version()
         self._saved_at = self._steps
         return torch.from_numpy(checkpoint.read_array(self._table))
 
@@ -231,16 +244,18 @@ class HostedTable(Anchored):
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        destination[f"{prefix}step"] = torch.tensor(self._table.updates, device=self.anchor.device)
+        version = self._loaded or self._get_version()
+        destination[f"{prefix}version"] = torch.tensor(version, device=self.anchor.device)
         self._exported_at = self._steps
 
     def _load_from_state_dict(self, state_dict: Any, prefix: str, *args: Any) -> None:
-        """Upload the ``weight`` of an ``nn.Embedding``, or note the step the rows must have."""
+        """Upload the ``weight`` of an ``nn.Embedding``, or note the rows' required version."""
         if (weight := state_dict.pop(f"{prefix}weight", None)) is not None:
             self.load(weight)
+            self._loaded = None
             state_dict[f"{prefix}anchor"] = self.anchor
-        if (step := state_dict.pop(f"{prefix}step", None)) is not None:
-            self._loaded_step = int(step)
+        if (version := state_dict.pop(f"{prefix}version", None)) is not None:
+            self._loaded = version.tolist()
         super()._load_from_state_dict(state_dict, prefix, *args)
 
     def _warn_if_unsaved(self) -> None:

@@ -35,6 +35,7 @@ class Read:
     positions: Positions
     array: str
     version: int = -1
+    refreshes: int = 0
     parts: list[tuple[Index, Call, bool]] = field(default_factory=list)
 
 
@@ -68,6 +69,9 @@ class Replicas:
 
     def _describe_loss(self, servers: Sequence[str]) -> PeerLost:
         addresses = [self.calls.addresses[each] for each in servers]
+        if (reason := self.calls.lost[servers[-1]]).startswith("it waits for rank"):
+            text = f"table {self.spec.name!r} cannot step on table server {addresses[-1]}: {reason}"
+            return PeerLost(text, peer=addresses[-1], tensor=self.spec.name)
         reasons = (
             f"table server {address} was lost: {self.calls.lost[each]}"
             for each, address in zip(servers, addresses, strict=True)

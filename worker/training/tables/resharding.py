@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from gradsum.proto.tables import SHARDS, Drop, Open, TableSpec
+from gradsum.proto.tables import SHARDS, Drop, Open, Rejected, TableSpec
 from gradsum.scheduler.plan.table_placement import (
     Server,
     choose_holders,
@@ -24,7 +24,7 @@ from gradsum.scheduler.plan.table_placement import (
 )
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.table_connections import TableNetwork
-from gradsum.worker.training.tables.calls import Calls
+from gradsum.worker.training.tables.calls import Calls, describe_rejection
 from gradsum.worker.training.tables.replicas import Replicas, Routes, make_routes
 
 MOVE_BYTES = 256 << 20
@@ -70,12 +70,21 @@ class Placement:
 
     def create(self) -> None:
         """Create the table with its initial values."""
-        self._open(make_routes(self.replicas.holders), initialize=True)
-        self.replicas.route()
+        self._open_or_lose(make_routes(self.replicas.holders), initialize=True)
+        self._agree_on_losses([])  # a server cannot miss a rank that has never reached it
 
     def resize(self, slots: Sequence[Server]) -> None:
-        """Start moving the table to other slots. All ranks must pass the same ones."""
-        self.slots, self._is_moving = list(slots), True
+        """Start moving the table to some of its slots, if they can reserve the memory for that."""
+        routes = make_routes(
+            [each for each in list_targets(slots, self.copies, shard) if each not in held]
+            for shard, held in enumerate(self.replicas.holders)
+        )
+        refused = self._open(routes, initialize=False)
+        if not any(self._session.gather(f"table {self._spec.name}", bool(refused)).values()):
+            self.slots, self._is_moving = list(slots), True
+            return
+        for server, mask in routes.items():
+            self._calls.start(server, Drop, tuple(np.flatnonzero(mask).tolist()))
 
     def wants_reshard(self) -> bool:
         """Return whether this rank knows of a reason to call ``reshard``."""
@@ -85,6 +94,7 @@ class Placement:
 
     def _find_spares(self) -> list[Server]:
         now, used = time.monotonic(), {server.id for server in self.slots if server}
+        used |= self._calls.connected
         reports = [
             report
             for report in self._network.poll_servers()
@@ -104,7 +114,7 @@ class Placement:
         before, after = self.replicas.holders, self._plan_moves()
         added = [[s for s in new if s not in old] for old, new in zip(before, after, strict=True)]
         if routes := make_routes(added):
-            self._open(routes, initialize=False)
+            self._open_or_lose(routes, initialize=False)
             self._copy([shard for shard, servers in enumerate(added) if servers], routes)
         # The former holders stay until all ranks know which of the new ones have survived.
         self.replicas.assign([(*new, *old) for new, old in zip(after, before, strict=True)])
@@ -145,8 +155,13 @@ class Placement:
             budget -= added * self._spec.shard_bytes
         return planned
 
-    def _open(self, routes: Routes, *, initialize: bool) -> None:
-        session, spec = self._session, self._spec
+    def _open_or_lose(self, routes: Routes, *, initialize: bool) -> None:
+        for server, reason in self._open(routes, initialize=initialize).items():
+            self._calls.lose(server, reason)
+
+    def _open(self, routes: Routes, *, initialize: bool) -> dict[str, str]:
+        """Add shards to servers. Return the reason of each that has refused."""
+        session, spec, calls = self._session, self._spec, []
         # A server that rejoins gets a new key, so that it cannot mistake its old rows for current.
         header = f"{self._key}/{self._generation}", session.settings.job, spec, session.rank
         for server in filter(None, self.slots):
@@ -154,8 +169,10 @@ class Placement:
                 shards = tuple(np.flatnonzero(routes[server.id]).tolist())
                 self._calls.connect(server)
                 fields = *header, session.size, self.replicas.version, shards, initialize
-                self._calls.start(server.id, Open, *fields)
+                calls.append(self._calls.start(server.id, Open, *fields))
         self._calls.wait()
+        refused = (call for call in calls if isinstance(call.reply, Rejected))
+        return {call.server: describe_rejection(call.reply) for call in refused}
 
     def _copy(self, shards: list[int], routes: Routes) -> None:
         """Copy this rank's part of the shards from their holders to the new servers."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
+import zlib
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -19,6 +20,7 @@ from gradsum.worker.training.tables.replicas import Read, Replicas
 from gradsum.worker.training.tables.resharding import Placement
 
 MAX_PREFETCHES: Final = 8
+"""The most prefetches that are kept, and the most steps for which one is kept."""
 
 
 class Gradient(NamedTuple):
@@ -46,6 +48,8 @@ class Table:
         self._kept: Gradient | None = None
         self._updates = self._skipped = 0
         self._error: GradsumError | None = None
+        self.origin = zlib.crc32(repr((*self.spec[:3], self.spec.std, self.spec.seed)).encode())
+        """A checksum of the rows that training started from, or of what determines them."""
 
     @contextlib.contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -118,12 +122,17 @@ class Table:
                 first, second = (1 - beta ** (self._updates + 1) for beta in self.spec.betas)
                 lr *= math.sqrt(second) / first
             self._start_round(gradient, 0.0, lr, scale)
-            for read in self._prefetches.values():
-                self._replicas.request(read)
+            for key, read in list(self._prefetches.items()):
+                read.refreshes += 1
+                if read.refreshes > MAX_PREFETCHES:
+                    del self._prefetches[key]
+                else:
+                    self._replicas.request(read)
 
     def skip_step(self) -> None:
-        """Count a step that GradScaler has skipped. The next round compares the counts."""
+        """Take a step without a gradient, which fails unless all ranks have skipped it."""
         self._skipped += 1
+        self.step(None, 1.0, 0.0)
 
     def compute_norm(self, gradient: Gradient | None, scale: float, order: float) -> float:
         """Return the norm of ``scale`` times the sum of all ranks' gradients."""
