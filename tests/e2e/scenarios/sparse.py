@@ -17,7 +17,7 @@ from torch.optim import SGD, Adagrad, SparseAdam
 import gradsum
 import gradsum.horovod as hvd
 import gradsum.torch
-from gradsum.errors import MismatchError, UsageError
+from gradsum.errors import MismatchError, NonFinite, UsageError
 from gradsum.worker.calls.row_sums import RowSums
 from tests.e2e.scenarios.ddp import gloo
 from tests.e2e.stage import Stage, close, equal, scenario, until
@@ -193,6 +193,31 @@ def sparse_gradients_with_attach(stage: Stage) -> None:
             compare(stage, model, alone, kind.__name__)
 
 
+@scenario(ranks=(2,), long=True)
+def rows_that_are_not_finite_with_attach_and_nan_guard(stage: Stage) -> None:
+    model, scaler = Tables(), torch.amp.GradScaler("cpu", init_scale=256.0)
+    with gloo(stage):
+        ddp = gradsum.torch.attach(DistributedDataParallel(model), sparse_gradients=True)
+        optimizer = SGD(model.parameters(), lr=0.25)
+        for step in range(4):
+            optimizer.zero_grad()
+            factor = math.inf if (stage.rank, step) == (1, 2) else 1.0
+            with model.words.weight.register_hook(lambda grad, factor=factor: grad * factor):
+                scaler.scale(ddp(stage.rank, step, 0, False)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    compare(stage, model, train_alone(everybody(stage), SGD, (0, 1, 3), idle=False))
+    stage.again(nan_guard=True)
+    model = Tables()
+    (optimizer,) = wrap(model)
+    model(stage.rank, 0, 0, False).backward()
+    optimizer.step()
+    assert model.words.weight.grad.is_sparse
+    with pytest.raises(NonFinite, match="words.weight"):
+        (model.words(torch.tensor([1])).sum() * math.inf).backward()
+        optimizer.step()
+
+
 @scenario(ranks=(3,), long=True)
 def sparse_gradients_under_the_join_of_ddp(stage: Stage) -> None:
     ends, model = (2, 5, 3), Tables()
@@ -334,7 +359,7 @@ def sparse_sums_cost_the_lesser_of_rows_and_dense(stage: Stage) -> None:
         assert pulled <= 1.02 * min(as_rows, rows * 4 * width), (share, pulled, as_rows)
 
 
-@scenario(ranks=(2,))
+@scenario(ranks=(2,), long=True)
 def steady_sparse_sums_need_no_coordinator(stage: Stage) -> None:
     session = stage.session
     for repeated in (False, True):
