@@ -1,4 +1,4 @@
-"""Steps of a replicated sparse embedding, beside DDP over Gloo with sparse gradients.
+"""Steps of a sparse embedding, beside DDP over Gloo with sparse gradients.
 
     python -m benchmarks.sparse_gradients local
     python -m benchmarks.sparse_gradients links --mbit 1000 [--zipf 1.1] [--rows N] [--ids N]
@@ -36,6 +36,9 @@ def list_link_jobs(table: Spec) -> dict[str, Spec]:
         "DDP over Gloo": replace(table, system="gloo"),
         "DistributedOptimizer": table,
         "DistributedOptimizer, keys": replace(table, keys=True),
+        "hosted": replace(table, hosted=True),
+        "hosted, prefetch": replace(table, hosted=True, prefetch=True),
+        "hosted, prefetch, keys": replace(table, hosted=True, prefetch=True, keys=True),
     }
 
 

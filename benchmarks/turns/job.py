@@ -128,6 +128,10 @@ class Job:
         self._env["GRADSUM_COORDINATOR"] = self._read_address(coordinator)
         for node in (f"c{number}" for number in range(spec.servers)):
             self._start("servers", node, ["gradsum", "server", "--bind", self._host(node), *common])
+            if spec.hosted:
+                words = ["gradsum", "table-server", "--bind", self._host(node), *common[1:]]
+                self._start("servers", node, words)
+        self._env["GRADSUM_TABLE_SERVERS"] = str(spec.servers * spec.hosted)
 
     def _host(self, node: str) -> str:
         return self._lab.address(node) if self._lab else "127.0.0.1"

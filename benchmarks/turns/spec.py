@@ -21,6 +21,8 @@ class Spec:
     ids: int = 0  # that each rank looks up in a step of a table
     zipf: float = 0.0  # the exponent of their distribution; 0 is uniform
     attached: bool = False  # whether a table is trained with attach()
+    hosted: bool = False  # whether it is on a table server beside each server
+    prefetch: bool = False  # whether its next batch is prefetched
     dtype: str = "float32"
     tensors: int = 1
     workers: int = 2

@@ -168,9 +168,9 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
         store = (folder / "store").as_uri()
         dist.init_process_group("gloo", store, training.LIMIT, spec.workers, rank)
     if spec.workload == "table":
-        from benchmarks.turns.table import TableStep  # older checkouts lack what it imports
+        from benchmarks.turns import table  # older checkouts lack what it imports
 
-        return TableStep(spec, rank)
+        return (table.HostedStep if spec.hosted else table.TableStep)(spec, rank)
     if spec.workload == "model":
         return ModelStep(spec)
     return ProfileSteps(spec, rank) if spec.workload == "profile" else Sum(spec, rank)

@@ -80,8 +80,8 @@ class Calls:
         self._connections.send(server, kind(req, *fields), body)
         return call
 
-    def wait(self, calls: Collection[Call] | None = None) -> None:
-        """Wait until the calls, by default all, are done."""
+    def wait(self, calls: Collection[Call] | None = None, cause: str = "") -> None:
+        """Wait until the calls, by default all, are done. ``cause`` explains a long wait."""
         settings, started = self._session.settings, time.monotonic()
         waiting = list(self._pending.values() if calls is None else calls)
         next_ping, warns_at = started + settings.heartbeat, started + settings.stall_warning
@@ -93,14 +93,15 @@ class Calls:
             servers = {call.server for call in waiting if not call.is_done}
             if servers and now - started > settings.stall_timeout:
                 raise StallTimeout(
-                    f"{self._describe_wait(servers)}, for {now - started:.0f} s",
+                    f"{self._describe_wait(servers, cause)}, for {now - started:.0f} s",
                     peer=self.addresses[min(servers)],
                     tensor=self._table,
                     hint="all ranks must take the same steps; otherwise raise stall_timeout",
                 )
             if servers and now > warns_at:
                 warns_at = 2 * now - started
-                _log.warning("%s, for %.0f s so far", self._describe_wait(servers), now - started)
+                text = self._describe_wait(servers, cause)
+                _log.warning("%s, for %.0f s so far", text, now - started)
             next_ping, self._missing = now + settings.heartbeat, set()
             for server in servers:
                 self._probe(server, now)
@@ -136,10 +137,12 @@ class Calls:
                     text, peer=address, tensor=self._table, hint=message.hint or None
                 )
 
-    def _describe_wait(self, servers: Collection[str]) -> str:
+    def _describe_wait(self, servers: Collection[str], cause: str) -> str:
         addresses = ", ".join(sorted(self.addresses[server] for server in servers))
-        cause = f", which waits for rank {format_ranges(self._missing)}" if self._missing else ""
-        return f"table {self._table!r} waits for table server {addresses}{cause}"
+        cause = f"waits for rank {format_ranges(self._missing)}" if self._missing else cause
+        return f"table {self._table!r} waits for table server {addresses}" + (
+            cause and f", which {cause}"
+        )
 
 
 def describe_rejection(message: Rejected) -> str:

@@ -161,7 +161,9 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
     if (best := search_partitions(measure, candidates)) < len(slots) and not failed:
         placement.resize(slots[:best])
     if session.rank == 0:
-        _log.info("table %r uses %d of %d servers", spec.name, len(placement.slots), len(slots))
+        _log.info(
+            "table %r: partitions=%d, of up to %d", spec.name, len(placement.slots), len(slots)
+        )
 
 
 def _list_candidates(network: TableNetwork, table: Table, scratch: TableSpec) -> Work:

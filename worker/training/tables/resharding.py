@@ -123,7 +123,9 @@ class Placement:
         self._trim()
         self._is_moving = self._plan_moves() != self.replicas.holders
         if routes and self.is_complete:
-            self._log_on_root(logging.INFO, "all rows are on %d table servers", len(self.slots))
+            self._log_on_root(
+                logging.INFO, "all rows are in place (partitions=%d)", len(self.slots)
+            )
 
     def _agree_on_losses(self, spares: list[Server]) -> list[Server]:
         """Remove the servers that any rank has lost. Return the spares of rank 0."""
@@ -170,7 +172,7 @@ class Placement:
                 self._calls.connect(server)
                 fields = *header, session.size, self.replicas.version, shards, initialize
                 calls.append(self._calls.start(server.id, Open, *fields))
-        self._calls.wait()
+        self._calls.wait(cause="is initializing its rows" * initialize)
         refused = (call for call in calls if isinstance(call.reply, Rejected))
         return {call.server: describe_rejection(call.reply) for call in refused}
 
