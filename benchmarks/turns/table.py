@@ -63,7 +63,8 @@ class TableStep(Workload):
         self._evict()
 
     def _read_rows(self) -> torch.Tensor:
-        return self._table.weight.data[self._used]
+        rows: torch.Tensor = self._table.weight.data[self._used]
+        return rows
 
     def _evict(self) -> None:
         """Push the rows that the check has just read out of the caches next to the core."""
