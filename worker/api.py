@@ -27,7 +27,6 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.sharded import clip_grad
-from gradsum.worker.training.sparse.clipping import expose_values
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
 
@@ -422,14 +421,14 @@ def clip_grad_norm_(
         max_norm: The maximum total norm.
         norm_type: The order of the norm, which may be ``"inf"``.
         error_if_nonfinite: Whether to raise RuntimeError if the norm is infinite or NaN.
-        foreach: As in ``torch.nn.utils.clip_grad_norm_``. Ignored for a split model.
+        foreach: As in ``torch.nn.utils.clip_grad_norm_``. Ignored for a split model, and with
+            sparse gradients or hosted tables.
 
     Returns:
         The total norm before clipping.
     """
-    client = default.get()
     return clip_grad.clip_grad_norm_(
-        client, expose_values(client, parameters), max_norm, norm_type, error_if_nonfinite, foreach
+        default.get(), parameters, max_norm, norm_type, error_if_nonfinite, foreach
     )
 
 

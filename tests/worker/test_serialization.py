@@ -134,3 +134,16 @@ def test_crafted_tags_are_refused(raw: Any) -> None:
 
     with pytest.raises(ProtocolError):
         decode(pack(raw))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ids", [[], [3], [3, 1, 3]])
+@pytest.mark.parametrize("coalesce", [False, True])
+def test_sparse_state_arrives_with_the_same_entries(ids: list[int], coalesce: bool) -> None:
+    indices, values = torch.tensor([ids], dtype=torch.int64), torch.rand(len(ids), 2).bfloat16()
+    sent = torch.sparse_coo_tensor(indices, values, (5, 2), check_invariants=True)
+    sent = sent.coalesce() if coalesce else sent
+    (found,) = decode(encode({"state": [sent]}, sparse=True))["state"]
+    assert (found.shape, found.is_coalesced()) == (sent.shape, sent.is_coalesced())
+    assert torch.equal(found._indices(), sent._indices())
+    assert torch.equal(found._values(), sent._values())

@@ -179,16 +179,23 @@ def _name_prefix(*ranks: int) -> str:
 
 
 def value(
-    client: Client, obj: Any, root: int = 0, name: str | None = None, ranks: tuple[int, ...] = ()
+    client: Client,
+    obj: Any,
+    root: int = 0,
+    name: str | None = None,
+    ranks: tuple[int, ...] = (),
+    *,
+    sparse: bool = False,
 ) -> Any:
     """Return the root's ``obj`` on every rank; the argument of other ranks is ignored.
 
-    The root raises TypeError for a type that tensors/serialization.py does not list.
+    The root raises TypeError for a type that tensors/serialization.py does not list, and for
+    a sparse tensor unless ``sparse`` is set.
     """
     client.session.check()
     root = require_rank(client, root)
     is_root = client.session.rank == root
-    data = encode(obj) if is_root else b""
+    data = encode(obj, sparse=sparse) if is_root else b""
     if not ranks:
         require_same_once(client, f"broadcast of the object {name or 'value'!r}", (), root)
     size = torch.tensor(len(data), dtype=torch.int64, device="cpu")
@@ -256,7 +263,7 @@ def _broadcast_state(client: Client, state: Any, root: int, ranks: tuple[int, ..
     is_root = client.session.rank == root
     found: list[torch.Tensor] = []
     structure = _extract_tensors(state, found) if is_root else None
-    structure = value(client, structure, root, "optimizer state", ranks)
+    structure = value(client, structure, root, "optimizer state", ranks, sparse=True)
     if not is_root:
         found = [torch.empty(s, dtype=d, device="cpu") for d, s in _specs(structure)]
     tensors(client, [(f"state/{i}", tensor) for i, tensor in enumerate(found)], root, ranks)
@@ -284,8 +291,8 @@ def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:
 
 
 def _extract_tensors(node: Any, found: list[torch.Tensor]) -> Any:
-    """Replace each tensor in a nested structure by a marker, and append the tensor to ``found``."""
-    if isinstance(node, torch.Tensor):
+    """Replace each dense tensor in a nested structure by a marker, and append it to ``found``."""
+    if isinstance(node, torch.Tensor) and not node.is_sparse:
         found.append(node)
         return ("tensor", dtype_name(node.dtype), tuple(node.shape))
     if isinstance(node, dict):

@@ -23,32 +23,40 @@ _PLAIN: Final = (type(None), bool, float, str, bytes)
 _WIDE: Final = 1 << 63  # msgpack has only 64-bit integers; larger ones are sent as strings
 
 
-def encode(value: Any) -> bytes:
-    """Serialize a value to bytes. Raise TypeError if it contains an unsupported type."""
-    return pack(_tag(value, "obj"))
+def encode(value: Any, *, sparse: bool = False) -> bytes:
+    """Serialize a value to bytes. Raise TypeError if it contains an unsupported type.
+
+    With ``sparse``, COO tensors are supported, such as SGD's momentum of a sparse gradient.
+    """
+    return pack(_tag(value, "obj", sparse))
 
 
 def decode(data: bytes | memoryview) -> Any:
     """Deserialize the result of ``encode``. Raise ProtocolError if the bytes are invalid."""
     try:
         return _untag(unpack(data, limit=max(len(data), 1)))
-    except (TypeError, ValueError, KeyError, AttributeError) as error:
+    except (TypeError, ValueError, KeyError, AttributeError, RuntimeError) as error:
         raise ProtocolError(
             f"the received bytes are not an encoded object: {type(error).__name__}"
         ) from None
 
 
-def _tag(value: Any, path: str) -> Any:
+def _tag(value: Any, path: str, sparse: bool = False) -> Any:
     kind = type(value)
     if kind in _PLAIN:
         return value
     if kind is int:
         return value if -_WIDE <= value < _WIDE else ("int", str(value))
     if kind is list or kind is tuple:
-        return (kind.__name__, [_tag(v, f"{path}[{i}]") for i, v in enumerate(value)])
+        return (kind.__name__, [_tag(v, f"{path}[{i}]", sparse) for i, v in enumerate(value)])
     if isinstance(value, dict) and kind.__name__ in ("dict", "OrderedDict", "Counter"):
         pairs, tag = value.items(), "counter" if kind is Counter else "dict"
-        return (tag, [(_tag(k, f"{path} key"), _tag(v, f"{path}[{k!r}]")) for k, v in pairs])
+        items = [(_tag(k, f"{path} key"), _tag(v, f"{path}[{k!r}]", sparse)) for k, v in pairs]
+        return (tag, items)
+    if sparse and isinstance(value, torch.Tensor) and value.is_sparse:
+        # Coalescing would make the receiver round differently from the sender.
+        parts = _tag(value._indices(), path), _tag(value._values(), path)
+        return ("sparse", *parts, list(value.shape), value.is_coalesced())
     if isinstance(value, torch.Tensor):
         dense = host_copy(require_dense(value, path).detach())
         return ("tensor", dtype_name(dense.dtype), list(dense.shape), bytes(wire_bytes(dense)))
@@ -75,6 +83,12 @@ def _untag(raw: Any) -> Any:
         return found if tag == "dict" else Counter(found)
     if tag == "tensor":
         return _tensor(*rest)
+    if tag == "sparse":
+        indices, values, shape, coalesced = rest
+        tensor = torch.sparse_coo_tensor(
+            _untag(indices), _untag(values), shape, device="cpu", check_invariants=True
+        )
+        return tensor._coalesced_(coalesced)
     if tag not in ("array", "number"):
         raise ValueError(f"the encoded object has an unknown type tag {tag!r}")
     dtype, shape, data = rest

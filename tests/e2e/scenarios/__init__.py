@@ -32,6 +32,7 @@ KINDS: Final = (
     "running",
     "sharded",
     "sparse",
+    "sparse_features",
     "staged",
     "together",
     "training",
@@ -40,7 +41,11 @@ KINDS: Final = (
 EARLY: Final = not hasattr(ProcessGroup, "shutdown")
 """Whether this torch is older than 2.7."""
 
-NOT_EARLY: Final = ("sharded", "hooks_that_a_compiled_model_does_not_call_are_an_error")
+NOT_EARLY: Final = (
+    "sharded",
+    "hooks_that_a_compiled_model_does_not_call_are_an_error",
+    "sparse_gradients_refuse_split_and_sharded_models",
+)
 """What needs a newer one: FSDP2 with hooks; hooks that stay with their module when compiled."""
 
 

@@ -353,7 +353,9 @@ class State:
             alone = {name: steps.state() for name, steps in self._client.outer.items()}
             mine = (session.turns, self._snapshot(), *([alone] if alone else []))
         try:
-            turns, found, *outer = broadcast.value(self._client, mine, root, "state", ranks)
+            turns, found, *outer = broadcast.value(
+                self._client, mine, root, "state", ranks, sparse=True
+            )
         except PeerLost:
             return False
         if session.rank != root:

@@ -33,11 +33,10 @@ def clip_grad_norm_(
     parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
     order = float(norm_type)
     _synchronize(client, parameters)
+    has_sparse = _coalesce_gradients(parameters)
     total = _compute_split_norm(client, parameters, order) if client.split else None
     tables = find_tables(parameters)
-    if total is None and (
-        tables or any(p.grad is not None and p.grad.is_sparse for p in parameters)
-    ):
+    if total is None and (tables or has_sparse):
         partial, is_double = _compute_partial_norm(parameters, [True] * len(parameters), order)
         total = torch.tensor(
             partial, dtype=torch.float64 if is_double else torch.float32, device="cpu"
@@ -53,7 +52,7 @@ def clip_grad_norm_(
     factor = float((float(max_norm) / (total + 1e-6)).clamp(max=1.0))
     grads = [to_local(p.grad) for p in parameters if p.grad is not None]
     if factor != 1:
-        for group in _group_tensors([g._values() if g.is_sparse else g for g in grads]):
+        for group in _group_tensors(list(map(_get_values, grads))):
             torch._foreach_mul_(group, factor)
         for table in tables:
             table.multiply(factor)
@@ -97,6 +96,23 @@ def _synchronize(client: Client, parameters: list[Tensor]) -> None:
             keys -= held
 
 
+def _coalesce_gradients(parameters: list[Tensor]) -> bool:
+    """Coalesce the sparse gradients, and return whether there are any.
+
+    This also separates the values of two tables, to which autograd may have given the same memory.
+    """
+    found = False
+    for parameter in parameters:
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            parameter.grad, found = parameter.grad.coalesce(), True
+    return found
+
+
+def _get_values(grad: Tensor) -> Tensor:
+    """Return the stored elements of a dense or coalesced gradient, without a copy."""
+    return grad.values() if grad.is_sparse else grad
+
+
 def _compute_split_norm(client: Client, parameters: list[Tensor], order: float) -> Tensor | None:
     """Return the total norm, or None if no rank has passed a split parameter.
 
@@ -128,7 +144,7 @@ def _compute_partial_norm(
             norm = vector_norm(grad, order).full_tensor()
             norms += [norm.reshape(1)] if counted else []
         elif counted:
-            grads += [grad.coalesce().values() if grad.is_sparse else grad]
+            grads += [_get_values(grad)]
     grads = [grad for grad in grads if grad.numel()]
     for group in _group_tensors(grads):
         dtype = torch.promote_types(group[0].dtype, torch.float32)

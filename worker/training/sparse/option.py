@@ -10,6 +10,7 @@ from torch import nn
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
+from gradsum.worker.training.ddp.fsdp_hook import is_fsdp_module
 
 HINT_BYTES: Final = 16 << 20
 """The size of a table from which making its gradient dense is worth a hint."""
@@ -47,12 +48,14 @@ def require_supported_job(client: Client) -> None:
 
 
 def require_sparse_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> None:
-    """Raise UsageError if the tables are unknown, or the optimizer would reject their gradients."""
+    """Raise UsageError if the tables are unknown or sharded, or the optimizer would reject them."""
     if model is None:
         raise UsageError(
             "sparse_gradients=True needs the model to find its sparse embeddings",
             hint="pass model=",
         )
+    if any(map(is_fsdp_module, model.modules())):
+        refuse("fully_shard()")
     kind = type(optimizer)
     if kind.__name__ not in _DENSE_ONLY or not kind.__module__.startswith("torch.optim"):
         return
