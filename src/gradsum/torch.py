@@ -25,6 +25,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compressor, require_compressor
 from gradsum.worker.training.backend import process_group
 from gradsum.worker.training.ddp import ddp_hook, fsdp_hook
+from gradsum.worker.training.sharded.patches import mark_sparse
 from gradsum.worker.training.sparse import option as sparse
 from gradsum.worker.training.steps.tracker import observe_state_dicts
 
@@ -76,6 +77,8 @@ def attach(
         client = default.get()
         chosen = resolve_compression(client, compression, client.session.settings.compression)
         ddp_hook.attach(client, model, chosen, sparse_gradients)
+        if sparse_gradients:
+            mark_sparse(client, sparse.find_tables(model))
     if not shards:
         return model
     if compression is not None:

@@ -19,6 +19,7 @@ from gradsum.deploy.commands.status import ask
 from gradsum.errors import UsageError
 from gradsum.proto.transport.keys import keys_of
 from gradsum.worker.tensors.holders import Holders, set_holders
+from tests.e2e.scenarios import sparse
 from tests.e2e.scenarios.ddp import gloo
 from tests.e2e.scenarios.sparse import ROWS, WIDTH, compare, dice, sparse_sum
 from tests.e2e.stage import Stage, close, equal, scenario, until
@@ -147,6 +148,45 @@ def hosted_and_replicated_tables_are_clipped_together(stage: Stage) -> None:
             close(model.head.weight, alone.head.weight)
             with torch.no_grad():
                 close(model.more(torch.arange(ROWS)), alone.more.weight)
+
+
+@scenario(services=("keys",), long=True)
+def the_clipping_of_torch_accepts_sparse_tables(stage: Stage) -> None:
+    """Frameworks call it. With the optimizer, ranks take turns to skip a table."""
+    with gloo(stage):
+        for way in WAYS:
+            model, idle = sparse.Tables(), way == "optimizer"
+            optimizer = SGD(model.parameters(), lr=0.25)
+            forward = distribute(way, model, optimizer)
+            for step in range(5):
+                optimizer.zero_grad()
+                forward(stage.rank, step, 0, idle).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+            ranks = sparse.everybody(stage)
+            compare(stage, model, sparse.train_alone(ranks, SGD, range(5), 1, False, 0.1, idle))
+
+
+@scenario(ranks=(1,), services=("alone",), limit=120.0, long=True)
+def the_trainer_clips_a_sparse_table(stage: Stage) -> None:
+    import transformers
+
+    sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16}
+    config = transformers.LlamaConfig(**sizes, num_hidden_layers=1, num_attention_heads=2)
+    tokens = torch.randint(64, (16, 8), generator=dice(0))
+    data, models = [{"input_ids": row, "labels": row} for row in tokens], []
+    for is_sparse in (True, False):
+        torch.manual_seed(0)
+        model = transformers.LlamaForCausalLM(config)
+        model.get_input_embeddings().sparse = is_sparse
+        optimizer = SGD(model.parameters(), lr=0.5)
+        if is_sparse:
+            distribute("optimizer", model, optimizer)
+        options = {"use_cpu": True, "save_strategy": "no", "report_to": [], "disable_tqdm": True}
+        given = transformers.TrainingArguments(stage.folder, max_grad_norm=0.1, **options)
+        transformers.Trainer(model, given, train_dataset=data, optimizers=(optimizer, None)).train()
+        models.append(model)
+    compare(stage, *models)
 
 
 @scenario(ranks=(1,), services=("keys",), long=True)

@@ -34,7 +34,7 @@ from gradsum.worker.training.compression_state import CompressionState
 from gradsum.worker.training.optimizer.cross_barrier import DelayedSteps, Group, steps_per_parameter
 from gradsum.worker.training.optimizer.gradients import Gradients
 from gradsum.worker.training.optimizer.parameter_usage import ForwardOrder, Readers
-from gradsum.worker.training.sharded.patches import mark_split
+from gradsum.worker.training.sharded.patches import mark_sparse, mark_split
 from gradsum.worker.training.sparse import option as sparse
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
@@ -184,7 +184,12 @@ class Distributed(torch.optim.Optimizer):
     def move(self, client: Client) -> None:
         """Attach the optimizer to the job of ``client``. Called by ``gradsum.resume``."""
         self._gradients = self._gradients.move_to(client, self.__dict__["param_groups"])
+        self._mark_tables(client)
         client.register_optimizer(self)
+
+    def _mark_tables(self, client: Client) -> None:
+        if (model := self._gradients.sparse_model) is not None:
+            mark_sparse(client, sparse.find_tables(model))
 
     def catch_up(self) -> None:
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
@@ -391,6 +396,7 @@ def wrap(
     wrapped._warned_about_barrier = False
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_restore_sparse_gradients)
+    wrapped._mark_tables(client)
     client.register_optimizer(wrapped)
     if given is not optimizer:
         _extend_proxy(given, wrapped)

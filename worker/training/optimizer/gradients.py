@@ -91,7 +91,7 @@ class Gradients:
         self._average = average
         self._compression = compression
         shared = self._tracked, self._overlapping, average, compression
-        self._sparse_model = sparse_model
+        self.sparse_model = sparse_model
         self._pushes: Pushes
         if sparse_model is not None:
             sparse.require_supported_job(client)
@@ -127,7 +127,7 @@ class Gradients:
             groups,
             self._compression,
             average=self._average,
-            sparse_model=self._sparse_model,
+            sparse_model=self.sparse_model,
         )
         found.track_parameters(groups)
         return found
@@ -173,7 +173,7 @@ class Gradients:
                 hint="build and split it again, then call gradsum.load_checkpoint()",
             )
         new: dict[str, Tracked] = {}
-        tables = set() if self._sparse_model is None else sparse.find_tables(self._sparse_model)
+        tables = set() if self.sparse_model is None else sparse.find_tables(self.sparse_model)
         labels = {tracked.segment.name for tracked in self._tracked}
         for (name, parameter), holders in zip(fresh, records, strict=True):
             if name in self._index:

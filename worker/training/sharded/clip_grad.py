@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.linalg import vector_norm
+from torch.utils.weak import WeakIdKeyDictionary
 
 from gradsum.worker.calls.allgather import gather_floats
 from gradsum.worker.calls.client import Client
@@ -18,6 +20,15 @@ from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.training.steps.tracker import parameters_of
 from gradsum.worker.training.steps.weights import to_local
+
+sparse_tables: Any = WeakIdKeyDictionary()
+"""For each weight whose gradient stays sparse, a weak reference to its client."""
+
+
+def add_sparse_tables(client: Client, tables: Iterable[Tensor]) -> None:
+    """Let ``redirect_clipping`` take over the calls that include any of these weights."""
+    for table in tables:
+        sparse_tables[table] = weakref.ref(client)
 
 
 @torch.no_grad()
@@ -72,10 +83,14 @@ def redirect_clipping(
     All ranks make such a call, even those without a split parameter. Calls for fewer parameters,
     such as one for each local expert, need not correspond across ranks.
     """
-    if (clients := list(list_clients())) or list_tables():
+    if (clients := list(list_clients())) or list_tables() or sparse_tables:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         for table in find_tables(parameters):
             return clip_grad_norm_(table.client, parameters, *args, **kwargs)
+        # The weights decide, since a rank may have no sparse gradient in this step.
+        for owner in (sparse_tables[p]() for p in parameters if p in sparse_tables):
+            if owner is not None and not owner.session.closed:
+                return clip_grad_norm_(owner, parameters, *args, **kwargs)
         given = set(parameters)
         for client in clients:
             wholes = [set(model.parameters()) for model in client.parallel_models]

@@ -1,6 +1,7 @@
 """Adapts or refuses the parts of torch that assume a full copy of the model on each rank.
 
-Nothing is patched until a model is split, and other models are not affected.
+Nothing is patched until a model is split or has hosted or sparse tables, and
+other models are not affected.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -25,7 +26,7 @@ from gradsum.worker.tensors.anchors import list_tables, refuse_tables
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import refuse_split
 from gradsum.worker.training.ddp import split_ddp
-from gradsum.worker.training.sharded.clip_grad import redirect_clipping
+from gradsum.worker.training.sharded.clip_grad import add_sparse_tables, redirect_clipping
 from gradsum.worker.training.sharded.grad_scaler import unscale_and_agree
 from gradsum.worker.training.sharded.guards import guard_save_pretrained
 from gradsum.worker.training.sharded.optimizers import check_optimizer
@@ -79,6 +80,12 @@ def mark_hosted() -> None:
     _patch_clipping()
     guard_save_pretrained()
     patch_on_import("transformers.trainer", _patch_trainer)
+
+
+def mark_sparse(client: Client, tables: Iterable[torch.Tensor]) -> None:
+    """Make torch's ``clip_grad_norm_``, which frameworks call, accept these tables' gradients."""
+    add_sparse_tables(client, tables)
+    wrap_once(torch.nn.utils, "clip_grad_norm_", partial(redirect_clipping, _list_clients))
 
 
 def _patch_clipping() -> None:
