@@ -84,6 +84,7 @@ def test_arguments_keep_their_order() -> None:
         "cross_barrier",
         "slack",
         "window",
+        "sparse_gradients",
     ]
     assert list(inspect.signature(api.broadcast_parameters).parameters) == [
         "params",
