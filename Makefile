@@ -14,7 +14,7 @@ FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short lint bytecode wheel clean
+.PHONY: help install demo test test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -30,6 +30,7 @@ help:
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"
 	@echo "make bench      all measurements; those of shaped links need root"
 	@echo "make bench-short  the speed of the data plane against its targets; ARGS= selects rows"
+	@echo "make paper      one plot for each of the seven systems, in build/paper; needs root"
 	@echo "make install    only install, into $(VENV)"
 	@echo "make lint       ruff, mypy, import-linter"
 	@echo "make wheel      build the wheel, install it beside nothing else of ours, and use it"
@@ -75,6 +76,10 @@ bench: $(VENV)/.installed-test
 
 bench-short: $(VENV)/.installed-test
 	$(BIN)/python -m benchmarks short $(ARGS)
+
+paper: $(VENV)/.installed-test
+	@$(PIP) 'matplotlib>=3.8'
+	$(BIN)/python -m benchmarks.paper $(ARGS)
 
 lint: $(VENV)/.installed-test
 	$(BIN)/ruff check --quiet .

@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Iterable
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -29,12 +30,14 @@ from torch.utils.data import DataLoader
 
 import gradsum
 from benchmarks import pipeline as emulated
+from benchmarks.comparison import Comparison
 from gradsum.examples import sentences
 from gradsum.examples.freezing import MODEL
 
 transformers = importlib.import_module("transformers")
 
 MAX_WORDS, TEST_SAMPLES, BATCH_SIZE = 20, 3000, 16
+BLOCKS, MICROBATCHES = 6, 4
 # What the pipeline may adapt after a freeze (None: nothing is frozen), and whether it has a cache.
 PIPELINES = {
     "fixed pipeline": (None, False),
@@ -126,8 +129,16 @@ def summarize(runs: dict[str, list[Run]]) -> None:
         )
 
 
-def train_pipeline(tokenizer: Any, name: str, size: int, epochs: int) -> tuple[list[float], str]:
-    """Train a variant with a constant global batch. Return its epoch times and a description."""
+class PipelineRun(NamedTuple):
+    """The time and the frozen blocks of each epoch, and the rest of a line of the report."""
+
+    times: list[float]
+    frozen: list[int]
+    details: str
+
+
+def train_pipeline(tokenizer: Any, name: str, size: int, epochs: int) -> PipelineRun:
+    """Train a variant with a constant global batch."""
     adapt, has_cache = PIPELINES[name]
     training, _ = split_data(size, seed=0)
 
@@ -140,7 +151,12 @@ def train_pipeline(tokenizer: Any, name: str, size: int, epochs: int) -> tuple[l
     loader = DataLoader(rows, batch_size, sampler=sampler, collate_fn=collate)
     steps, example = len(loader), dict(sentences.encode(tokenizer, training[:batch_size]))
     pipe = gradsum.Pipeline(
-        load_model(0), make_optimizer, example=example, cut=[3], microbatches=4, adapt=adapt or ()
+        load_model(0),
+        make_optimizer,
+        example=example,
+        cut=[BLOCKS // 2],
+        microbatches=MICROBATCHES,
+        adapt=adapt or (),
     )
     times, layouts, starts, ends = [], [], [], []
     with tempfile.TemporaryDirectory() as own:
@@ -167,17 +183,24 @@ def train_pipeline(tokenizer: Any, name: str, size: int, epochs: int) -> tuple[l
             cache.close()
         transition = max(end - begin for begin, end in zip(starts, ends, strict=True))
         transition = max(gradsum.broadcast_object(transition, root_rank=r) for r in range(2))
-    return times, f"{transition:12.2f}{sum(losses) / steps:11.3f}  {layouts}"
+    details = f"{transition:12.2f}{sum(losses) / steps:11.3f}  {layouts}"
+    return PipelineRun(times, [frozen for frozen, _ in layouts], details)
 
 
-def compare_pipelines(tokenizer: Any, size: int, epochs: int) -> None:
+def compare_pipelines(tokenizer: Any, size: int, epochs: int, ends: bool, out: Path | None) -> None:
     """Print each variant's speedup over the whole run, including transitions, and in the end."""
     train_pipeline(tokenizer, "fixed pipeline", 2 * BATCH_SIZE, 1)  # warms up
-    results = {name: train_pipeline(tokenizer, name, size, epochs) for name in PIPELINES}
-    baseline, _ = results["fixed pipeline"]
+    names = ["fixed pipeline", "+ cache"] if ends else PIPELINES
+    results = {name: train_pipeline(tokenizer, name, size, epochs) for name in names}
+    baseline, best = results["fixed pipeline"].times, results["+ cache"]
+    if out and gradsum.rank() == 0:
+        busy = MICROBATCHES / (MICROBATCHES + 1)  # the share of the time outside the bubble
+        limit = sum(t * busy * (1 - n / BLOCKS) for t, n in zip(baseline, best.frozen, strict=True))
+        seconds = {"gradsum": sum(best.times), "fixed pipeline": sum(baseline)}
+        Comparison(seconds, limit).write(out)
     if gradsum.rank() == 0:
         print(f"{'':15} seconds  speedup  4 epochs  last epoch  transition  last loss  layouts")
-        for name, (times, details) in results.items():
+        for name, (times, _, details) in results.items():
             whole, last = sum(baseline) / sum(times), baseline[-1] / times[-1]
             early = sum(baseline[:4]) / sum(times[:4])
             print(f"{name:15}{sum(times):8.1f}{whole:9.2f}{early:10.2f}{last:12.2f}{details}")
@@ -232,6 +255,8 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, help="default: 4 or 10")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--geometric", action="store_true", help="also run the plain schedule")
+    parser.add_argument("--ends", action="store_true", help="only the first and last pipeline")
+    parser.add_argument("--out", type=Path, help="a JSON file for the times of these two")
     args = parser.parse_args()
     torch.set_num_threads(1)
     transformers.logging.set_verbosity_error()
@@ -252,7 +277,9 @@ def main() -> None:
         if args.case == "emulated":
             compare_emulated()
         else:
-            compare_pipelines(tokenizer, args.samples or 384, args.epochs or 10)
+            compare_pipelines(
+                tokenizer, args.samples or 384, args.epochs or 10, args.ends, args.out
+            )
         gradsum.shutdown()
 
 

@@ -17,6 +17,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
@@ -27,6 +28,7 @@ from torch.distributed.fsdp import FSDPModule
 
 import gradsum
 import gradsum.moe
+from benchmarks.comparison import Comparison
 from benchmarks.peers import import_deepspeed, read_cpu_time
 
 transformers = importlib.import_module("transformers")
@@ -36,6 +38,7 @@ Step = Callable[[Tensor], Tensor]
 VOCABULARY, HIDDEN, LAYERS, LENGTH = 1024, 256, 2, 128
 LEARNING_RATE, WARMUP = 0.1, 2
 DROPPING = "DeepSpeed MoE, capacity 1"
+ALONE = "computation alone"  # a model with only one rank's share of the experts
 
 
 class Shape(NamedTuple):
@@ -169,10 +172,16 @@ def build_systems(shape: Shape) -> dict[str, Step]:
                 load_model(directory), expert_parallel=auto
             )
         dist.barrier()
+    share = shape.num_local_experts // gradsum.size()
+    if share >= shape.num_experts_per_tok:
+        config.num_local_experts = share
+        alone = transformers.MixtralForCausalLM(config)
+        nn.init.normal_(alone.get_input_embeddings().weight)
+        systems[ALONE] = make_step(alone, torch.optim.SGD(alone.parameters(), LEARNING_RATE))
     return systems
 
 
-def compare(shape: Shape, steps: int, sequences: int) -> None:
+def compare(shape: Shape, steps: int, sequences: int, out: Path | None) -> None:
     """Train all systems in turns, print their median times, and verify their losses."""
     systems = build_systems(shape)
     pids = [process.pid for process in psutil.Process(os.getppid()).children(recursive=True)]
@@ -200,8 +209,11 @@ def compare(shape: Shape, steps: int, sequences: int) -> None:
             pairs = zip(times, medians["gradsum"], strict=True)
             cells = "".join(f"{1000 * own:8.1f}{own / base:7.2f}" for own, base in pairs)
             print(f"{name:26}{cells}{losses[name]:11.5f}", flush=True)
-    losses.pop(DROPPING, None)
+    losses = {name: loss for name, loss in losses.items() if name not in (DROPPING, ALONE)}
     assert all(abs(loss - losses["gradsum"]) < 1e-4 for loss in losses.values()), losses
+    if out and gradsum.rank() == 0:
+        seconds = {name: wall for name, (wall, _) in medians.items()}
+        Comparison(seconds, seconds.pop(ALONE, 0.0)).write(out)
 
 
 def main() -> None:
@@ -210,13 +222,14 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=list(SHAPES))
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--sequences", type=int, default=4, help="batch size of each rank")
+    parser.add_argument("--out", type=Path, help="a JSON file for the last shape's times")
     args = parser.parse_args()
     torch.set_num_threads(1)
     transformers.logging.disable_progress_bar()
     gradsum.init()
     dist.init_process_group("gloo")
     for name in args.shapes:
-        compare(SHAPES[name], args.steps, args.sequences)
+        compare(SHAPES[name], args.steps, args.sequences, args.out)
     dist.destroy_process_group()
     gradsum.shutdown()
 

@@ -18,6 +18,7 @@ import statistics
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
@@ -27,6 +28,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 import gradsum
+from benchmarks.comparison import Comparison
 from benchmarks.peers import import_deepspeed, read_cpu_time
 from gradsum.examples import char_transformer, digits
 
@@ -47,6 +49,7 @@ class Device(NamedTuple):
 
 # HetPipe's cluster has equal numbers of TITAN RTX, TITAN V, Quadro P4000 and GeForce RTX 2060.
 CLUSTER = (Device(16.3, 24), Device(14.9, 12), Device(5.3, 8), Device(6.5, 6))
+BLOCK_TERAFLOP = 0.008  # of one sample
 MODEL_GIGABYTES = 7  # fits all but the RTX 2060, like HetPipe's ResNet-152
 
 
@@ -186,8 +189,8 @@ def build_ddp(model: nn.Module, shares: Sequence[float]) -> Step:
     return step
 
 
-def compare(systems: dict[str, Step], batches: list[Batch]) -> None:
-    """Train in turns, print median step times relative to the first system, and verify losses."""
+def compare(systems: dict[str, Step], batches: list[Batch]) -> dict[str, float]:
+    """Train in turns, verify the losses, and print and return the median step times."""
     pids = [process.pid for process in psutil.Process(os.getppid()).children(recursive=True)]
     names = list(systems)
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
@@ -212,6 +215,7 @@ def compare(systems: dict[str, Step], batches: list[Batch]) -> None:
         cells = "".join(f"{1000 * own:8.1f}{own / base:7.2f}" for own, base in pairs)
         report(f"{name:30}{cells}{losses[name][0]:12.5f}{losses[name][-1]:11.5f}")
         torch.testing.assert_close(losses[name], losses[first], rtol=0, atol=1e-4)
+    return {name: wall for name, (wall, _) in medians.items()}
 
 
 def compare_equal_stages(steps: int = 9) -> None:
@@ -251,13 +255,13 @@ def compare_cuts(steps: int = 4) -> None:
     compare(systems, batches)
 
 
-def compare_on_mixed_cluster(steps: int = 4) -> None:
+def compare_on_mixed_cluster(steps: int = 4, out: Path | None = None) -> None:
     """Compare pipelines on all devices with three ways to run DDP on those that fit the model."""
     microbatches, replicas = 16, gradsum.size() // len(CLUSTER)
     report(f"Emulated devices: {replicas} each of {CLUSTER}")
     devices = CLUSTER * replicas
     device = devices[gradsum.rank()]
-    seconds = 0.008 / device.tflops
+    seconds = BLOCK_TERAFLOP / device.tflops
     size = microbatches * EMULATED_MICROBATCH
     model = build_classifier(seconds)
     state_bytes = 3 * sum(weight.nbytes for weight in model.parameters())  # with grad and momentum
@@ -278,7 +282,10 @@ def compare_on_mixed_cluster(steps: int = 4) -> None:
         "DDP, batches sized by speed": speeds,
     }.items():
         systems[name] = build_ddp(build_classifier(seconds), shares)
-    compare(systems, draw_digits(size * replicas, steps))
+    times = compare(systems, draw_digits(size * replicas, steps))
+    if out and gradsum.rank() == 0:
+        work = size * replicas * EMULATED_BLOCKS * BLOCK_TERAFLOP
+        Comparison(times, work / sum(each.tflops for each in devices)).write(out)
 
 
 def main() -> None:
@@ -287,16 +294,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("case", choices=cases)
     parser.add_argument("--steps", type=int, help="timed steps of each system")
+    parser.add_argument("--out", type=Path, help="a JSON file for the times of mixed")
     args = parser.parse_args()
+    if args.out and args.case != "mixed":
+        parser.error("--out is only for mixed")
     torch.set_num_threads(1)
     gradsum.init()
     if gradsum.size() % len(CLUSTER) if args.case == "mixed" else gradsum.size() != 2:
         parser.error("equal and slow need 2 ranks, and mixed needs a multiple of 4")
     dist.init_process_group("gloo")
-    if args.steps:
-        cases[args.case](args.steps)
-    else:
-        cases[args.case]()
+    run: Any = cases[args.case]
+    run(**{name: value for name in ("steps", "out") if (value := getattr(args, name))})
     dist.destroy_process_group()
     gradsum.shutdown()
 
