@@ -1,25 +1,28 @@
-"""A Slurm cluster of four virtual nodes on this machine: cpu0 and cpu1, gpu0 and gpu1."""
+"""A Slurm cluster in namespaces: the nodes cpu0 and cpu1, and gpu0 and gpu1 with simulated GPUs.
+
+Slurm uses eth0, which has IPv4; ib0 has only IPv6. As on Debian, cpu0 and gpu0 resolve their own
+names to 127.0.1.1.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-import socket
+import stat
 import subprocess
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from pathlib import Path
 
-from tests.held_port import held_port
+from tests.deploy_real.machines import Machines
 
 NODES = ("cpu0", "cpu1", "gpu0", "gpu1")
+ADDRESSES = {name: f"10.77.0.{n}" for n, name in enumerate(("login", *NODES), 1)}
 IDLE = ["idle"] * len(NODES)
 LIMIT = 150.0
 CONFIGURATION = """
 ClusterName=test
-SlurmctldHost={host}(127.0.0.1)
-SlurmctldPort={ports[0]}
+SlurmctldHost=login
 SlurmUser=root
 SlurmdUser=root
 AuthType=auth/none
@@ -27,7 +30,8 @@ CredType=cred/none
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters=CR_CPU_Memory
+GresTypes=gpu
 SlurmdParameters=config_overrides
 MpiDefault=none
 SchedulerParameters=bf_interval=1
@@ -38,6 +42,8 @@ SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/%n.log
+NodeName=cpu[0-1] CPUs=8 RealMemory=65536
+NodeName=gpu[0-1] CPUs=16 RealMemory=65536 Gres=gpu:4
 PartitionName=cpu Nodes=cpu[0-1] Default=YES MaxTime=10
 PartitionName=gpu Nodes=gpu[0-1] MaxTime=10
 """
@@ -52,19 +58,23 @@ class SlurmCluster:
         self._env = {k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "GRADSUM"))}
         self._env["SLURM_CONF"] = str(self._file)
         (folder / "state").mkdir()
-        host = socket.gethostname()
-        with ExitStack() as held:
-            ports = [held.enter_context(held_port()) for _ in range(len(NODES) + 1)]
-        text = CONFIGURATION.format(host=host, ports=ports, folder=folder)
-        for name, port in zip(NODES, ports[1:], strict=True):
-            text += f"NodeName={name} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=4\n"
-        self._file.write_text(text)
-        daemons = [["slurmctld", "-D"], *(["slurmd", "-D", "-N", name] for name in NODES)]
+        self._file.write_text(CONFIGURATION.format(folder=folder))
+        for index in range(4):  # Slurm only looks at these files; they have the numbers of null
+            os.mknod(folder / f"card{index}", stat.S_IFCHR, os.makedev(1, 3))
+        (folder / "gres.conf").write_text(f"NodeName=gpu[0-1] Name=gpu File={folder}/card[0-3]\n")
+        self.machines = Machines(folder, "eth0", "ib0")
+        for number, (name, address) in enumerate(ADDRESSES.items(), 1):
+            hosts = ADDRESSES | ({name: "127.0.1.1"} if name.endswith("0") else {})
+            self.machines.add(name, {"eth0": address, "ib0": f"fd77::{number}"}, hosts)
+            self.machines.run(name, "ip route add default dev eth0")
         self._daemons = [
             subprocess.Popen(
-                words, env=self._env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                [*self.machines.on(name), "slurmd" if name in NODES else "slurmctld", "-D"],
+                env=self._env,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
             )
-            for words in daemons
+            for name in ADDRESSES
         ]
         try:
             self._until("idle nodes", lambda: self.run("sinfo", "-Nho", "%t").split() == IDLE)
@@ -75,7 +85,7 @@ class SlurmCluster:
     def run(self, *words: str, env: Mapping[str, str] | None = None) -> str:
         """The output of a command, stderr included."""
         done = subprocess.run(
-            words,
+            [*self.machines.on("login"), *words],
             env=self._env | dict(env or {}),
             cwd=self.folder,
             text=True,
@@ -124,3 +134,4 @@ class SlurmCluster:
             daemon.terminate()
         for daemon in self._daemons:
             daemon.wait(LIMIT)
+        self.machines.close()

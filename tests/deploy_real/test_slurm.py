@@ -1,4 +1,4 @@
-"""The batch script, on Slurm itself: four virtual nodes on this machine."""
+"""The batch script, on Slurm itself: four nodes in network namespaces."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.deploy_real.ddp_reports import STOCK_DDP, reports
 from tests.deploy_real.slurm_cluster import SlurmCluster
 
 pytestmark = pytest.mark.deploy
@@ -43,8 +44,38 @@ def trained(said: str) -> bool:
     return equal and re.search(r"workers +2\n", said) is not None
 
 
+def test_stock_ddp_gets_gpus_cores_and_routable_addresses(cluster: SlurmCluster, path: str) -> None:
+    state, said = cluster.job(str(SCRIPT), "python", str(STOCK_DDP), PATH=path)
+    assert state == "COMPLETED", said
+    for rank, report in enumerate(reports(said, 4)):
+        assert report["LOCAL_RANK"] == str(rank % 2)
+        assert report["CUDA_VISIBLE_DEVICES"] == "0,1"
+        assert report["cpus"] == "8"
+        assert report["local"] == "relay"
+        assert report["MASTER_ADDR"] == "10.77.0.4"
+        assert 10_000 <= int(report["MASTER_PORT"]) < 29_500
+        assert report["GRADSUM_COORDINATOR"].startswith("10.77.0.2:")
+
+
+def test_stock_ddp_on_a_chosen_ipv6_network(cluster: SlurmCluster, path: str) -> None:
+    env = {"NETWORK_INTERFACE": "ib0", "WORKERS_PER_NODE": "1", "MASTER_PORT": "4321"}
+    state, said = cluster.job(str(SCRIPT), "python", str(STOCK_DDP), PATH=path, **env)
+    assert state == "COMPLETED", said
+    assert said.count("server ready on [fd77::") == 2, said
+    for report in reports(said, 2):
+        assert (report["MASTER_ADDR"], report["MASTER_PORT"]) == ("fd77::4", "4321")
+        assert report["GRADSUM_COORDINATOR"].startswith("[fd77::2]:")
+
+
+def test_an_unknown_interface(cluster: SlurmCluster, path: str) -> None:
+    state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, NETWORK_INTERFACE="ib7")
+    assert state == "FAILED"
+    assert "node gpu0 has no address on ib7 that other nodes can reach; set NETWORK_INT" in said
+    assert not list(cluster.folder.glob("gradsum-*")), "the keys are removed"
+
+
 def test_servers_on_their_own_nodes(cluster: SlurmCluster, path: str) -> None:
-    state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path)
+    state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, WORKERS_PER_NODE="1")
     assert state == "COMPLETED", said
     assert trained(said), said
     assert "(2 workers, 2 servers expected)" in said
@@ -66,6 +97,20 @@ def test_without_cpu_nodes_each_node_has_a_server_and_workers(
     assert "(2 workers, 1 servers expected)" in said
 
 
+def test_stock_ddp_beside_its_servers(cluster: SlurmCluster, path: str) -> None:
+    """The edit that the header describes: only the line of the GPU nodes remains."""
+    lines = SCRIPT.read_text().splitlines(keepends=True)
+    gone = ("#SBATCH hetjob", "#SBATCH --partition=cpu")
+    plain = cluster.folder / "gpus.sbatch"
+    plain.write_text("".join(line for line in lines if not line.startswith(gone)))
+    words = ("--gpus-per-node=1", str(plain), "python", str(STOCK_DDP))
+    state, said = cluster.job(*words, PATH=path)
+    assert state == "COMPLETED", said
+    assert "(2 workers, 2 servers expected)" in said
+    for report in reports(said, 2):
+        assert (report["CUDA_VISIBLE_DEVICES"], report["cpus"]) == ("0", "8")
+
+
 def test_a_missing_coordinator(cluster: SlurmCluster, path: str) -> None:
     state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, BROKEN="coordinator cpu0")
     assert state == "FAILED"
@@ -74,9 +119,8 @@ def test_a_missing_coordinator(cluster: SlurmCluster, path: str) -> None:
 
 
 def test_a_node_without_its_server(cluster: SlurmCluster, path: str) -> None:
-    state, said = cluster.job(
-        str(SCRIPT), *DIGITS, PATH=path, BROKEN="server cpu1", GRADSUM_START_TIMEOUT="5"
-    )
+    env = {"BROKEN": "server cpu1", "GRADSUM_START_TIMEOUT": "5", "WORKERS_PER_NODE": "1"}
+    state, said = cluster.job(str(SCRIPT), *DIGITS, PATH=path, **env)
     assert state == "FAILED"
     assert "cpu1: task 1: Exited with exit code 1\n" in said
     assert "the job did not start within 5 s: waiting for 1 of 2 servers" in said, said

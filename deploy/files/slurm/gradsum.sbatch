@@ -1,39 +1,68 @@
 #!/bin/bash
 # Trains with gradsum:   sbatch gradsum.sbatch python train.py --epochs 10
 #
-# The first group of nodes runs the coordinator and one server each, the second one the workers.
-# Without free CPU nodes, remove the lines of the first group and "hetjob": each node then runs both.
-# Activate the environment in which gradsum is installed before sbatch. This directory must be shared
-# by the nodes.
+# The first group of nodes runs the coordinator and one server each, the second one a worker for
+# each GPU. Edit the partitions and the resources. Without free CPU nodes, remove the lines of the
+# first group and "hetjob": each node then runs both. Activate the environment in which gradsum is
+# installed before sbatch. This directory must be shared by the nodes.
+#
+# Optional variables:
+#   WORKERS_PER_NODE    default: the GPUs of a node, or 1 without GPUs
+#   NETWORK_INTERFACE   such as ib0; default: the network by which Slurm reaches the nodes
+#   MASTER_PORT         for torch.distributed; default: derived from the job ID
 
 #SBATCH --job-name=gradsum
-#SBATCH --partition=cpu --nodes=2 --ntasks-per-node=1
+#SBATCH --partition=cpu --nodes=2 --ntasks-per-node=1 --cpus-per-task=4 --mem=16G
 #SBATCH hetjob
-#SBATCH --partition=gpu --nodes=2 --ntasks-per-node=1
-
-workers_per_node=${WORKERS_PER_NODE:-1}   # one for each GPU
+#SBATCH --partition=gpu --nodes=2 --ntasks-per-node=1 --cpus-per-task=8 --mem=32G --gpus-per-node=2
 
 set -euo pipefail
 fail() { echo "gradsum.sbatch: $*" >&2; exit 1; }
 (($#)) || fail "nothing to run; sbatch gradsum.sbatch python train.py"
 command -v gradsum >/dev/null || fail "no gradsum in PATH; activate its environment before sbatch"
 
+# srun does not inherit --cpus-per-task in all versions of Slurm.
 if [ "${SLURM_HET_SIZE:-1}" = 1 ]; then
-    servers=(--overlap) workers=(--overlap)
-    cpu_nodes=$SLURM_JOB_NODELIST server_count=$SLURM_JOB_NUM_NODES worker_nodes=$SLURM_JOB_NUM_NODES
+    servers=(--overlap --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}") workers=("${servers[@]}")
+    cpu_nodes=$SLURM_JOB_NODELIST server_count=$SLURM_JOB_NUM_NODES
+    gpu_nodes=$SLURM_JOB_NODELIST worker_nodes=$SLURM_JOB_NUM_NODES
 else
-    servers=(--overlap --het-group=0) workers=(--het-group=1)
-    cpu_nodes=$SLURM_JOB_NODELIST_HET_GROUP_0
-    server_count=$SLURM_JOB_NUM_NODES_HET_GROUP_0 worker_nodes=$SLURM_JOB_NUM_NODES_HET_GROUP_1
+    servers=(--overlap --het-group=0 --cpus-per-task="${SLURM_CPUS_PER_TASK_HET_GROUP_0:-1}")
+    workers=(--het-group=1 --cpus-per-task="${SLURM_CPUS_PER_TASK_HET_GROUP_1:-1}")
+    cpu_nodes=$SLURM_JOB_NODELIST_HET_GROUP_0 server_count=$SLURM_JOB_NUM_NODES_HET_GROUP_0
+    gpu_nodes=$SLURM_JOB_NODELIST_HET_GROUP_1 worker_nodes=$SLURM_JOB_NUM_NODES_HET_GROUP_1
 fi
 
-# The address by which Slurm reaches a node. For a faster network, print the node's address there.
-address_of() { scontrol --oneliner show node "$1" | sed -E 's/.* NodeAddr=([^ ]+).*/\1/'; }
-export -f address_of
+# Runs on a node. Sets `address` to an address of it that the other nodes can reach, and tells Gloo
+# to use the same interface.
+find_address() {
+    local PATH=$PATH:/usr/sbin:/sbin interface=${NETWORK_INTERFACE:-} name
+    address=
+    if [ -z "$interface" ]; then
+        name=$(scontrol --oneliner show node "$SLURMD_NODENAME" | sed -E 's/.* NodeAddr=([^ ]+).*/\1/')
+        if [[ $name =~ ^[0-9.]+$|:|^localhost$ ]]; then
+            address=$name
+        else   # on the node itself, its name may resolve to 127.0.1.1: then use the default route
+            address=$(getent ahosts "$name" | awk '$1 !~ /^(127\.|::1$|fe80:)/ {print $1; exit}')
+            [ -n "$address" ] || interface=$({ ip -4 route show default; ip -6 route show default; } |
+                sed -nE 's/.* dev ([^ ]+).*/\1/p' | head -n 1)
+        fi
+    fi
+    if [ -n "$interface" ]; then
+        address=$(ip -o address show dev "$interface" | awk -F '[ /]+' '$4 !~ /^fe80:/ {print $4; exit}')
+    elif [ -n "$address" ]; then
+        interface=$(ip -o address show to "$address" 2>/dev/null | awk '{print $2; exit}')
+    fi
+    [ -n "$address" ] || fail "node $SLURMD_NODENAME has no address${interface:+ on $interface}" \
+        "that other nodes can reach; set NETWORK_INTERFACE to the cluster's network interface"
+    [ -z "$interface" ] || export GLOO_SOCKET_IFNAME=${GLOO_SOCKET_IFNAME:-$interface}
+}
+export -f fail find_address
+first_of() { scontrol show hostnames "$1" | sed -n 1p; }
 
 folder=$(mktemp -d "$PWD/gradsum-$SLURM_JOB_ID-XXXX")
 finish() {   # SIGTERM stops the daemons; srun itself would kill them
-    scancel --signal=TERM "$SLURM_JOB_ID" || kill $(jobs -p) || true
+    [ -z "$(jobs -pr)" ] || scancel --signal=TERM "$SLURM_JOB_ID" || kill $(jobs -p) || true
     wait
     rm -rf "$folder"
 }
@@ -41,9 +70,17 @@ trap finish EXIT
 gradsum keygen "$folder/keys" >/dev/null
 export GRADSUM_KEYS=$folder/keys
 
-first=$(scontrol show hostnames "$cpu_nodes" | head -n 1)
+# Rank 0 runs on the first node of the workers. The last line is ours; a prolog may print others.
+found=$(srun "${workers[@]}" --nodes=1 --ntasks=1 --nodelist="$(first_of "$gpu_nodes")" \
+    bash -c 'find_address; echo "$address ${SLURM_GPUS_ON_NODE:-0}"' | tail -n 1)
+read -r master_addr gpus <<<"$found"
+master_port=${MASTER_PORT:-$((10000 + SLURM_JOB_ID % 20000))}   # jobs may share that node
+workers_per_node=${WORKERS_PER_NODE:-$((gpus > 0 ? gpus : 1))}
+
+first=$(first_of "$cpu_nodes")
 srun "${servers[@]}" --nodes=1 --ntasks=1 --nodelist="$first" \
-    gradsum coordinator --bind "$(address_of "$first"):0" --port-file "$folder/address" \
+    bash -c 'find_address; exec gradsum coordinator --bind "[$address]:0" "$@"' - \
+    --port-file "$folder/address" \
     --workers $((worker_nodes * workers_per_node)) --servers "$server_count" &
 for ((tenths = 0; tenths < 600; tenths++)); do
     [ -s "$folder/address" ] && break
@@ -55,6 +92,7 @@ GRADSUM_COORDINATOR=$(cat "$folder/address")
 export GRADSUM_COORDINATOR
 
 srun "${servers[@]}" --nodes="$server_count" --ntasks-per-node=1 \
-    bash -c 'exec gradsum server --bind "$(address_of "$SLURMD_NODENAME")"' &
+    bash -c 'find_address; exec gradsum server --bind "$address"' &
 srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
-    gradsum launch --nproc-per-node "$workers_per_node" -- "$@"
+    bash -c 'find_address; exec gradsum launch "$@"' - --nproc-per-node "$workers_per_node" \
+    --master-addr "$master_addr" --master-port "$master_port" -- "$@"
