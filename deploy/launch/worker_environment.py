@@ -145,8 +145,9 @@ def master_address(
 ) -> dict[str, str]:
     """MASTER_ADDR and MASTER_PORT for torch.distributed. gradsum itself needs neither.
 
-    With several launchers MASTER_ADDR is set only if the address is known, since a wrong one would
-    be worse than none.
+    With several launchers each value comes from the option, the inherited variable, or the ``PET_``
+    variable that Kubeflow Trainer sets, in this order; under Slurm the address defaults to the
+    first node. MASTER_ADDR is set only if it is known, since a wrong one would be worse than none.
 
     Args:
         port: required for a single launcher.
@@ -154,8 +155,9 @@ def master_address(
     if where.launchers == 1:
         return {"MASTER_ADDR": address or "127.0.0.1", "MASTER_PORT": str(port)}
     nodes = env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST") or ""
-    host = address or env.get("MASTER_ADDR") or first_host(nodes)
-    chosen = str(port or env.get("MASTER_PORT") or DEFAULT_MASTER_PORT)
+    host = address or env.get("MASTER_ADDR") or env.get("PET_MASTER_ADDR") or first_host(nodes)
+    inherited = env.get("MASTER_PORT") or env.get("PET_MASTER_PORT")
+    chosen = str(port or inherited or DEFAULT_MASTER_PORT)
     return {"MASTER_PORT": chosen} | ({"MASTER_ADDR": host} if host else {})
 
 

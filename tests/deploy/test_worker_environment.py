@@ -131,6 +131,18 @@ def test_master_address_of_several_launchers() -> None:
     }
 
 
+def test_master_address_of_kubeflow_trainer() -> None:
+    two = Layout(1, launchers=2)
+    env = {"PET_MASTER_ADDR": "train-node-0-0.train", "PET_MASTER_PORT": "29400"}
+    assert master_address(two, env, None, None) == {
+        "MASTER_ADDR": "train-node-0-0.train",
+        "MASTER_PORT": "29400",
+    }
+    own = {"MASTER_ADDR": "m", "MASTER_PORT": "6"}
+    assert master_address(two, env | own, None, None) == own
+    assert master_address(two, env, "m", 6) == own
+
+
 def test_only_ranks_and_jobs_are_taken_out_of_the_environment() -> None:
     env = {
         "RANK": "1",

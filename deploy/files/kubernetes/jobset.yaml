@@ -1,6 +1,9 @@
 # One job with a coordinator and servers of its own; all exit with the workers. Needs JobSet, and the
-# Secret gradsum-keys (see service.yaml). Edit the images, the command and the numbers: 4 workers is
-# in four places, 2 servers in three. The coordinator's address begins with the name of the JobSet.
+# keys (see service.yaml). Edit the images, the command, the resources and these numbers:
+#   4 worker pods     parallelism, completions and --nnodes
+#   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
+#   8 workers         the coordinator's --workers: pods times GPUs
+#   2 servers         parallelism, completions and the coordinator's --servers
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -22,8 +25,8 @@ spec:
               image: registry.example/gradsum-server:latest
               args:
               - coordinator
-              - --bind=$(POD_IP):7700
-              - --workers=4
+              - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
+              - --workers=8
               - --servers=2
               - --journal=/state/journal
               - --port-file=/tmp/address
@@ -34,9 +37,12 @@ spec:
               readinessProbe:
                 exec: {command: [test, -s, /tmp/address]}
                 periodSeconds: 2
+              resources:
+                requests: {cpu: 500m, memory: 512Mi}
               volumeMounts:
               - {name: state, mountPath: /state}
               - {name: keys, mountPath: /keys, readOnly: true}
+              - {name: allowed, mountPath: /keys/allowed, readOnly: true}
             volumes:
             - name: state
               emptyDir: {}
@@ -44,11 +50,9 @@ spec:
               secret:
                 secretName: gradsum-keys
                 defaultMode: 0440
-                items:
-                - {key: coordinator.secret, path: coordinator.secret}
-                - {key: server.public, path: allowed/server.public}
-                - {key: worker.public, path: allowed/worker.public}
-                - {key: admin.public, path: allowed/admin.public}
+                items: [{key: coordinator.secret, path: coordinator.secret}]
+            - name: allowed
+              configMap: {name: gradsum-allowed}
   - name: server
     dependsOn: [{name: coordinator, status: Ready}]
     template:
@@ -66,24 +70,26 @@ spec:
               env:
               - name: GRADSUM_BIND
                 valueFrom: {fieldRef: {fieldPath: status.podIP}}
-              - {name: GRADSUM_COORDINATOR, value: "train-coordinator-0-0.train:7700"}
+              - name: JOBSET
+                valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
               - {name: GRADSUM_KEYS, value: /keys}
               readinessProbe:
                 exec: {command: [test, -s, /tmp/address]}
                 periodSeconds: 2
               resources:
-                requests: {cpu: "1", memory: 2Gi}
+                requests: {cpu: "2", memory: 8Gi}
               volumeMounts:
               - {name: keys, mountPath: /keys, readOnly: true}
+              - {name: allowed, mountPath: /keys/allowed, readOnly: true}
             volumes:
             - name: keys
               secret:
                 secretName: gradsum-keys
                 defaultMode: 0440
-                items:
-                - {key: server.secret, path: server.secret}
-                - {key: coordinator.public, path: allowed/coordinator.public}
-                - {key: worker.public, path: allowed/worker.public}
+                items: [{key: server.secret, path: server.secret}]
+            - name: allowed
+              configMap: {name: gradsum-allowed}
   - name: worker
     dependsOn: [{name: server, status: Ready}]
     template:
@@ -98,19 +104,34 @@ spec:
             containers:
             - name: worker
               image: registry.example/my-training:latest
-              command: [gradsum, launch, --nnodes=4, --nproc-per-node=1, --, python, train.py]
+              command:
+              - gradsum
+              - launch
+              - --nnodes=4
+              - --nproc-per-node=2
+              - --master-addr=$(JOBSET)-worker-0-0.$(JOBSET)
+              - --
+              - python
+              - train.py
               env:
-              - {name: GRADSUM_COORDINATOR, value: "train-coordinator-0-0.train:7700"}
+              - name: JOBSET
+                valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
+              - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
               - {name: GRADSUM_KEYS, value: /keys}
+              resources:
+                requests: {cpu: "8", memory: 32Gi}
+                limits: {nvidia.com/gpu: "2"}
               volumeMounts:
               - {name: keys, mountPath: /keys, readOnly: true}
+              - {name: allowed, mountPath: /keys/allowed, readOnly: true}
+              - {name: shm, mountPath: /dev/shm}
             volumes:
+            - name: shm  # for data loaders and NCCL; counts as memory of the pod
+              emptyDir: {medium: Memory, sizeLimit: 8Gi}
             - name: keys
               secret:
                 secretName: gradsum-keys
                 defaultMode: 0440
-                items:
-                - {key: worker.secret, path: worker.secret}
-                - {key: coordinator.public, path: allowed/coordinator.public}
-                - {key: server.public, path: allowed/server.public}
-                - {key: worker.public, path: allowed/worker.public}
+                items: [{key: worker.secret, path: worker.secret}]
+            - name: allowed
+              configMap: {name: gradsum-allowed}

@@ -1,8 +1,11 @@
 # A long-running service that runs one job at a time. First:
 #   gradsum keygen keys
-#   kubectl create secret generic gradsum-keys --from-file keys --from-file keys/allowed
-# Edit the image, and the numbers of workers and servers. A job joins with
-# GRADSUM_COORDINATOR=gradsum-coordinator:7700.
+#   kubectl create secret generic gradsum-keys --from-file keys
+#   kubectl create configmap gradsum-allowed --from-file keys/allowed
+# Edit the image, and the numbers of workers and servers. job.yaml is a job for this service.
+#
+# Mount gradsum-allowed without `items` or `subPath`. Otherwise, running pods do not see that a key
+# was added or revoked.
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,8 +35,8 @@ spec:
         image: registry.example/gradsum-server:latest
         args:
         - coordinator
-        - --bind=$(POD_IP):7700
-        - --workers=4
+        - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
+        - --workers=8
         - --servers=2
         - --journal=/state/journal
         - --port-file=/tmp/address
@@ -50,6 +53,7 @@ spec:
         volumeMounts:
         - {name: state, mountPath: /state}
         - {name: keys, mountPath: /keys, readOnly: true}
+        - {name: allowed, mountPath: /keys/allowed, readOnly: true}
       volumes:
       - name: state
         persistentVolumeClaim: {claimName: gradsum-journal}
@@ -57,11 +61,9 @@ spec:
         secret:
           secretName: gradsum-keys
           defaultMode: 0440
-          items:
-          - {key: coordinator.secret, path: coordinator.secret}
-          - {key: server.public, path: allowed/server.public}
-          - {key: worker.public, path: allowed/worker.public}
-          - {key: admin.public, path: allowed/admin.public}
+          items: [{key: coordinator.secret, path: coordinator.secret}]
+      - name: allowed
+        configMap: {name: gradsum-allowed}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -109,15 +111,15 @@ spec:
           exec: {command: [test, -s, /tmp/address]}
           periodSeconds: 2
         resources:
-          requests: {cpu: "1", memory: 2Gi}
+          requests: {cpu: "2", memory: 8Gi}
         volumeMounts:
         - {name: keys, mountPath: /keys, readOnly: true}
+        - {name: allowed, mountPath: /keys/allowed, readOnly: true}
       volumes:
       - name: keys
         secret:
           secretName: gradsum-keys
           defaultMode: 0440
-          items:
-          - {key: server.secret, path: server.secret}
-          - {key: coordinator.public, path: allowed/coordinator.public}
-          - {key: worker.public, path: allowed/worker.public}
+          items: [{key: server.secret, path: server.secret}]
+      - name: allowed
+        configMap: {name: gradsum-allowed}

@@ -1,5 +1,6 @@
-# For Kubeflow Trainer: jobs of 4 nodes that bring a coordinator and 2 servers; trainjob.yaml uses
-# it. Needs the Secret gradsum-keys (see service.yaml) in the namespace of each job.
+# For Kubeflow Trainer: jobs of 4 nodes with 2 GPUs each that bring a coordinator and 2 servers;
+# trainjob.yaml uses it. Needs the keys (see service.yaml) in the namespace of each job. Edit the
+# images, the resources and the numbers: the coordinator's --workers is numNodes times the GPUs.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
@@ -7,7 +8,7 @@ metadata:
   labels: {trainer.kubeflow.org/framework: torch}
 spec:
   mlPolicy:
-    numNodes: 4  # the coordinator's --workers, divided by the workers of a node
+    numNodes: 4
     torch: {}
   template:
     spec:
@@ -27,8 +28,8 @@ spec:
                   image: registry.example/gradsum-server:latest
                   args:
                   - coordinator
-                  - --bind=$(POD_IP):7700
-                  - --workers=4
+                  - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
+                  - --workers=8
                   - --servers=2
                   - --journal=/state/journal
                   - --port-file=/tmp/address
@@ -39,9 +40,12 @@ spec:
                   readinessProbe:
                     exec: {command: [test, -s, /tmp/address]}
                     periodSeconds: 2
+                  resources:
+                    requests: {cpu: 500m, memory: 512Mi}
                   volumeMounts:
                   - {name: state, mountPath: /state}
                   - {name: keys, mountPath: /keys, readOnly: true}
+                  - {name: allowed, mountPath: /keys/allowed, readOnly: true}
                 volumes:
                 - name: state
                   emptyDir: {}
@@ -49,11 +53,9 @@ spec:
                   secret:
                     secretName: gradsum-keys
                     defaultMode: 0440
-                    items:
-                    - {key: coordinator.secret, path: coordinator.secret}
-                    - {key: server.public, path: allowed/server.public}
-                    - {key: worker.public, path: allowed/worker.public}
-                    - {key: admin.public, path: allowed/admin.public}
+                    items: [{key: coordinator.secret, path: coordinator.secret}]
+                - name: allowed
+                  configMap: {name: gradsum-allowed}
       - name: server
         dependsOn: [{name: coordinator, status: Ready}]
         template:
@@ -79,18 +81,18 @@ spec:
                     exec: {command: [test, -s, /tmp/address]}
                     periodSeconds: 2
                   resources:
-                    requests: {cpu: "1", memory: 2Gi}
+                    requests: {cpu: "2", memory: 8Gi}
                   volumeMounts:
                   - {name: keys, mountPath: /keys, readOnly: true}
+                  - {name: allowed, mountPath: /keys/allowed, readOnly: true}
                 volumes:
                 - name: keys
                   secret:
                     secretName: gradsum-keys
                     defaultMode: 0440
-                    items:
-                    - {key: server.secret, path: server.secret}
-                    - {key: coordinator.public, path: allowed/coordinator.public}
-                    - {key: worker.public, path: allowed/worker.public}
+                    items: [{key: server.secret, path: server.secret}]
+                - name: allowed
+                  configMap: {name: gradsum-allowed}
       - name: node
         dependsOn: [{name: server, status: Ready}]
         template:
@@ -110,15 +112,20 @@ spec:
                     valueFrom: {fieldRef: {fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']"}}
                   - {name: GRADSUM_COORDINATOR, value: "$(JOBSET)-coordinator-0-0.$(JOBSET):7700"}
                   - {name: GRADSUM_KEYS, value: /keys}
+                  resources:
+                    requests: {cpu: "8", memory: 32Gi}
+                    limits: {nvidia.com/gpu: "2"}
                   volumeMounts:
                   - {name: keys, mountPath: /keys, readOnly: true}
+                  - {name: allowed, mountPath: /keys/allowed, readOnly: true}
+                  - {name: shm, mountPath: /dev/shm}
                 volumes:
+                - name: shm  # for data loaders and NCCL; counts as memory of the pod
+                  emptyDir: {medium: Memory, sizeLimit: 8Gi}
                 - name: keys
                   secret:
                     secretName: gradsum-keys
                     defaultMode: 0440
-                    items:
-                    - {key: worker.secret, path: worker.secret}
-                    - {key: coordinator.public, path: allowed/coordinator.public}
-                    - {key: server.public, path: allowed/server.public}
-                    - {key: worker.public, path: allowed/worker.public}
+                    items: [{key: worker.secret, path: worker.secret}]
+                - name: allowed
+                  configMap: {name: gradsum-allowed}
