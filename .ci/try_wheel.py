@@ -26,6 +26,7 @@ FILES = (
     "examples/digits.npz",
     "scheduler/monitoring/page.html",
     "deploy/files/slurm/gradsum.sbatch",
+    "deploy/files/grafana/dashboard.json",
 )
 JOB = """
 import torch, gradsum

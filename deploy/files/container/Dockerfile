@@ -1,7 +1,8 @@
 # Images of gradsum, built from the source directory:
 #   docker build -f deploy/files/container/Dockerfile -t registry.example/gradsum-server .
 # That is the small one, for the coordinator and the servers: they do not need torch. With
-# `--target worker` it also has a torch for CPUs, to try jobs with.
+# `--target worker` it also has a torch for CPUs, to try jobs with. With `--target worker-cuda` it has
+# a torch for NVIDIA GPUs, as the base of a training image.
 
 # The full image has a compiler for the C kernels.
 FROM docker.io/library/python:3.13 AS build
@@ -15,9 +16,16 @@ COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \
  && pip install --no-cache-dir --no-deps /wheels/*.whl
 
+# torch needs setuptools, and PyTorch's index may lack the version in constraints.txt.
 FROM base AS worker
-RUN pip install --no-cache-dir -c /wheels/constraints.txt \
+RUN pip install --no-cache-dir -c /wheels/constraints.txt setuptools \
+ && pip install --no-cache-dir -c /wheels/constraints.txt \
     --index-url https://download.pytorch.org/whl/cpu torch
+USER 1000:1000
+ENTRYPOINT ["gradsum"]
+
+FROM base AS worker-cuda
+RUN pip install --no-cache-dir -c /wheels/constraints.txt torch
 USER 1000:1000
 ENTRYPOINT ["gradsum"]
 

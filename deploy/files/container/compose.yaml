@@ -22,5 +22,6 @@ services:
 
   worker:
     build: {<<: *build, target: worker}
+    shm_size: 2gb  # for data loaders; the default is 64 MB
     environment: {GRADSUM_COORDINATOR: "coordinator:7700"}
     command: [launch, --nproc-per-node, "2", --, python, -m, gradsum.examples.digits, --compare]
