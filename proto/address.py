@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 from typing import NamedTuple
 
 from gradsum.errors import ConfigError
+
+
+class AddressUnavailable(ConfigError):
+    """An address cannot be bound now, but may be later: its port is in use, or it is not up yet."""
+
+
+def bind_error_class(number: int | None) -> type[ConfigError]:
+    """Return the class of the error for a bind that has failed with this ``errno``."""
+    return AddressUnavailable if number in (errno.EADDRINUSE, errno.EADDRNOTAVAIL) else ConfigError
 
 
 class Address(NamedTuple):

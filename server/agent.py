@@ -8,6 +8,8 @@
   coordinator claims its server immediately and gets no second one.
 - A failed process terminates the agent only if no coordinator has ever responded, which indicates a
   wrong command line.
+- SIGTERM and SIGINT are passed on, so that the processes drain or exit at once.
+- Only the agent reports to systemd. It is ready once its first process listens.
 """
 
 from __future__ import annotations
@@ -25,6 +27,10 @@ from typing import Final
 from gradsum.server.protocol.coordinator_protocol import SERVES
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.system.parent_death import end_with_parent
+from gradsum.system.service_notify import VARIABLE, notify
+
+LISTENS: Final = "listens"
+"""The state that a process reports when it has bound its ports."""
 
 _RESTART_DELAY: Final = 1.0  # seconds until a process that has failed is replaced
 _GRACE: Final = 5.0  # seconds for all processes to exit before they are killed
@@ -53,11 +59,14 @@ class Agent:
         serve: Runs in each child. It receives a callback for reporting its state and its share of
             the link, and returns an exit code.
         jobs: Maximum number of processes.
+        drain_timeout: Seconds for which a process may go on serving after SIGTERM.
     """
 
-    def __init__(self, serve: Serve, jobs: int) -> None:
+    def __init__(self, serve: Serve, jobs: int, drain_timeout: float = 0.0) -> None:
         self._serve = serve
         self._jobs = jobs
+        self._drain_timeout = drain_timeout
+        self._is_ready = False  # systemd has been told
         self._children: list[_Child] = []
         self._clocks = memoryview(mmap.mmap(-1, 16 * jobs)).cast("B").cast("d")
         self._selector = selectors.DefaultSelector()
@@ -82,6 +91,7 @@ class Agent:
                 code = self._read_state(key.data)
                 if code:
                     self._terminate()
+        notify("STOPPING=1")
         self._wait()
         return code
 
@@ -109,6 +119,7 @@ class Agent:
             signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         end_with_parent(agent, signal.SIGTERM)
+        os.environ.pop(VARIABLE, None)
         self._selector.close()
         for descriptor in (reader, *(child.pipe for child in self._children)):
             os.close(descriptor)
@@ -119,7 +130,11 @@ class Agent:
         """Read a child's state, or reap it. Return a nonzero exit code if the agent must exit."""
         states = os.read(child.pipe, 4096).decode().splitlines()
         if states:
-            child.state, self._connected = states[-1], True
+            child.state = states[-1]
+            self._connected |= child.state != LISTENS
+            if not self._is_ready:
+                self._is_ready = True
+                notify("READY=1", f"servers for up to {self._jobs} jobs")
             return 0
         self._selector.unregister(child.pipe)
         os.close(child.pipe)
@@ -130,18 +145,21 @@ class Agent:
         self._next = time.monotonic() + (_RESTART_DELAY if code else 0.0)
         return 0
 
-    def _terminate(self, *_: object) -> None:
+    def _terminate(self, number: int = signal.SIGTERM, frame: object = None) -> None:
         self._terminating = True
-        self._send(signal.SIGTERM)
+        self._send(number)
 
     def _send(self, number: int) -> None:
         for child in self._children:  # a pid stays valid until it is reaped
             os.kill(child.pid, number)
 
     def _wait(self) -> None:
-        deadline = time.monotonic() + _GRACE
+        deadline = time.monotonic() + self._drain_timeout + _GRACE
         while self._children:
+            # A handler must not signal a child that has been reaped and is still listed.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, _INITIAL_HANDLERS)
             self._children = [c for c in self._children if not os.waitpid(c.pid, os.WNOHANG)[0]]
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             if time.monotonic() > deadline:
                 self._send(signal.SIGKILL)
             time.sleep(0.01)

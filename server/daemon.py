@@ -16,14 +16,14 @@ from typing import Final
 from gradsum.errors import ConfigError
 from gradsum.proto.address import Address, parse_address
 from gradsum.proto.shard_limits import count_shards, require_ports
-from gradsum.server.agent import Agent, Tell
+from gradsum.server.agent import LISTENS, Agent, Tell
 from gradsum.server.network.shard import Shard
 from gradsum.server.protocol.link_share import LinkShare
 from gradsum.settings.table import Settings
 from gradsum.system import open_files, textfile
 from gradsum.system.allocator import keep_freed_memory
 from gradsum.system.parent_death import end_with_parent
-from gradsum.system.service_notify import notify
+from gradsum.system.service_notify import ChildReports, notify
 
 _GRACE: Final = 5.0  # seconds for a child to exit before it is killed
 
@@ -38,7 +38,9 @@ def run(
     jobs: int = 0,
     shard: int | None = None,
 ) -> int:
-    """Run a server or relay until SIGTERM, and return the exit code.
+    """Run a server or relay until SIGTERM or SIGINT, and return the exit code.
+
+    On SIGTERM a server first hands over its slices of a running job.
 
     Args:
         settings: The process's settings.
@@ -76,16 +78,18 @@ def run(
     if settings.coordinator is None:
         raise ConfigError("no coordinator address is set", hint="pass --coordinator HOST:PORT")
     if processes > 1:
-        return _supervise(shards, settings.http, relay=relay)
+        return _supervise(shards, settings, relay=relay)
     keep_freed_memory()
     open_files.raise_soft_limit()
     if jobs:
         one = replace(settings, launcher=uuid.uuid4().hex)  # no job gets two servers of one agent
 
         def serve(tell: Tell, link: LinkShare) -> int:
-            return _serve(Shard(one, once=True, tell=tell, link=link))
+            server = Shard(one, once=True, tell=tell, link=link)
+            tell(LISTENS)
+            return _serve(server)
 
-        return Agent(serve, jobs).run()
+        return Agent(serve, jobs, settings.drain_timeout).run()
     if shard is not None:
         return _serve(_RelayShard(settings, once, shard, shards), port_file, relay=True)
     return _serve(Shard(settings, once, relay=relay), port_file, relay=relay)
@@ -100,8 +104,8 @@ class _RelayShard(Shard):
 
 
 def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) -> int:
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: shard.stop())
+    signal.signal(signal.SIGTERM, lambda *_: shard.stop() if relay else shard.drain())
+    signal.signal(signal.SIGINT, lambda *_: shard.stop())
     signal.signal(signal.SIGUSR1, lambda *_: shard.record("SIGUSR1"))
     if port_file is not None:
         textfile.announce(port_file, str(shard.address))
@@ -111,15 +115,16 @@ def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) 
     return shard.run()
 
 
-def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
+def _supervise(shards: int, settings: Settings, *, relay: bool) -> int:
     """Run ``shards`` server or relay processes and return an exit code. If one fails, stop all."""
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
-    addresses = [monitoring_address(http, shard) for shard in range(shards)]
+    addresses = [monitoring_address(settings.http, shard) for shard in range(shards)]
     follow = partial(end_with_parent, os.getpid(), signal.SIGTERM)  # orphans would hold the ports
-    children = []
+    children, reports = [], ChildReports()
     for shard, address in enumerate(addresses):
         which = ("--shards", str(shards), "--shard", str(shard)) if relay else ("--shards", "1")
-        children.append(subprocess.Popen([*command, *which, "--http", address], preexec_fn=follow))
+        words = [*command, *which, "--http", address]
+        children.append(subprocess.Popen(words, env=reports.environment, preexec_fn=follow))
 
     def forward(number: int, frame: object) -> None:
         for child in children:
@@ -128,10 +133,16 @@ def _supervise(shards: int, http: str | None, *, relay: bool) -> int:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         signal.signal(number, forward)
     codes: list[int] = []
+    is_ready = False
     while len(codes) < shards and not any(codes):
         codes = [code for child in children if (code := child.poll()) is not None]
+        if reports.count_ready() >= shards and not is_ready:
+            is_ready = True
+            notify("READY=1", f"{shards} shards")
         time.sleep(0.1)
-    _terminate(children)
+    notify("STOPPING=1")
+    _terminate(children, settings.drain_timeout + _GRACE)
+    reports.close()
     return max((abs(child.returncode) for child in children), default=0)
 
 
@@ -161,12 +172,13 @@ def _strip_shards_flag(arguments: list[str]) -> list[str]:
     return kept
 
 
-def _terminate(children: list[subprocess.Popen[bytes]]) -> None:
+def _terminate(children: list[subprocess.Popen[bytes]], grace: float) -> None:
     for child in children:
         child.terminate()
+    deadline = time.monotonic() + grace
     for child in children:
         try:
-            child.wait(_GRACE)
+            child.wait(max(deadline - time.monotonic(), 0.0))
         except subprocess.TimeoutExpired:
             child.kill()
             child.wait(_GRACE)

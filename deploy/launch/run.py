@@ -395,9 +395,9 @@ class _Launcher:
         - A worker of an elastic job: if others run on this host, or it can be restarted. Otherwise
           this command has failed, even if workers on other hosts continue: its own task is not
           done.
-        - Never a child that has failed because the job has.
+        - Never a child that has failed because the job has, or because the job was stopped.
         """
-        if self._monitor.signals or child.victim or child.label == "coordinator":
+        if self._monitor.signals or child.victim or child.stopped or child.label == "coordinator":
             return False
         if child.label.startswith(RELAY):  # its workers wait for the next one
             return self._relays < MAX_RELAY_RESTARTS * self._shards

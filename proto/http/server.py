@@ -20,7 +20,13 @@ from typing import Final
 
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.log import RateLimited
-from gradsum.proto.address import Address, is_loopback, parse_address
+from gradsum.proto.address import (
+    Address,
+    AddressUnavailable,
+    bind_error_class,
+    is_loopback,
+    parse_address,
+)
 from gradsum.proto.http.request import Answer, check_access, encode, parse, say
 from gradsum.proto.transport.sockets import resolve
 from gradsum.settings.table import Settings
@@ -191,7 +197,7 @@ def _listen(host: str, port: int, *, safe: bool) -> socket.socket:
     try:
         literal = resolve(host)
     except Unreachable as error:
-        raise ConfigError(f"--http {host}: {error.message}", hint=error.hint) from None
+        raise AddressUnavailable(f"--http {host}: {error.message}", hint=error.hint) from None
     if not safe and not is_loopback(literal):
         raise ConfigError(
             f"--http: refusing to listen on {host} without authentication",
@@ -206,7 +212,7 @@ def _listen(host: str, port: int, *, safe: bool) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise ConfigError(
+        raise bind_error_class(error.errno)(
             f"--http: cannot listen on {Address(host, port)}: {os.strerror(error.errno or 0)}",
             hint="the port is in use, or the address does not belong to this machine; port 0 "
             "takes any free one",

@@ -16,6 +16,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket as bsd
 from typing import TYPE_CHECKING, Any, Final
@@ -24,13 +25,21 @@ import zmq
 import zmq.utils.garbage  # early, so that its atexit handler runs last: zero-copy sends need it
 
 from gradsum.errors import ConfigError, Unreachable
-from gradsum.proto.address import Address, check_bind_address, is_loopback
+from gradsum.proto.address import (
+    Address,
+    AddressUnavailable,
+    bind_error_class,
+    check_bind_address,
+    is_loopback,
+)
 from gradsum.proto.limits import MAX_CONTROL, MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE
 from gradsum.proto.transport.keys import Keys
 from gradsum.system.machine_limits import cores
 
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator
+
+_LOG = logging.getLogger("gradsum")
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -135,13 +144,14 @@ def bind_router(
     ``authenticator`` admits connections by key; with ``tickets``, the context's TicketGate does.
 
     Raises:
-        ConfigError: The port is in use, the host is a wildcard, or the host is not loopback and
-            neither an authenticator nor ``insecure`` is given.
+        AddressUnavailable: The port is in use, or the host is not an address of this machine.
+        ConfigError: The host is a wildcard, or it is not loopback and neither an authenticator nor
+            ``insecure`` is given.
     """
     try:
         literal = "0.0.0.0" if host == "*" else resolve(host)
     except Unreachable as error:
-        raise ConfigError(f"cannot listen: {error.message}", hint=error.hint) from None
+        raise AddressUnavailable(f"cannot listen: {error.message}", hint=error.hint) from None
     check_bind_address(host, literal, safe=insecure or authenticator is not None)
     socket = context.socket(zmq.ROUTER)
     try:
@@ -163,10 +173,17 @@ def bind_router(
         bound = socket.getsockopt(zmq.LAST_ENDPOINT)
     except zmq.ZMQError as error:
         socket.close(0)
-        raise ConfigError(
+        raise bind_error_class(error.errno)(
             f"cannot listen on {Address(host, port)}: {os.strerror(error.errno or 0)}",
             hint="the port is in use, or the address does not belong to this machine",
         ) from None
+    if not tickets and is_loopback(literal) and not is_loopback(host):  # once for each server
+        _LOG.warning(
+            "%s resolves to the loopback address %s, which other machines cannot reach; pass "
+            "this machine's network address to --bind, or correct /etc/hosts",
+            host,
+            literal,
+        )
     return socket, Address(literal, int(bytes(bound).rstrip(b"\0").rpartition(b":")[2]))
 
 

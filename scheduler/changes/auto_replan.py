@@ -114,9 +114,10 @@ class AutoReplan:
 
     def _rebalance(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
         """Request that the servers' shares be rebalanced to match their measured bandwidth."""
-        if self._fences.busy or len(self._members.servers) < len(plan.servers):
+        named = [server for server in plan.servers if server.incarnation]
+        if self._fences.busy or any(server.number not in self._members.servers for server in named):
             return  # shares are set for all servers of the plan, and some are missing
-        servers = [self._members.servers[server.number] for server in plan.servers]
+        servers = [self._members.servers[server.number] for server in named]
         rates: dict[str, float] = {}
         for member in (*senders, *servers):
             rates[member.machine] = max(rates.get(member.machine, 0.0), member.capacity)
@@ -125,7 +126,7 @@ class AutoReplan:
         homes = [speaker.machine for speaker in senders]
         hosts = [server.machine for server in servers]
         wanted = weights(homes, hosts, rates)
-        given = tuple(server.weight for server in plan.servers)
+        given = tuple(server.weight for server in named)
         before, after = (slowest(homes, hosts, rates, each) for each in (given, wanted))
         if before <= MIN_GAIN * after:
             self._since = None
@@ -142,7 +143,9 @@ class AutoReplan:
                 f"need {after / before:.0%} of its current time",
             )
             self._moved, self._since = now, None
-            self._fences.request(Change(weights=wanted))
+            by_number = dict(zip((server.number for server in named), wanted, strict=True))
+            shares = tuple(by_number.get(server.number, 0.0) for server in plan.servers)
+            self._fences.request(Change(weights=shares))
 
     def _tune(
         self,

@@ -70,24 +70,37 @@ def new_servers(plan: PlanMessage, members: Membership) -> list[ServerInfo]:
     return [server_info(members.servers[index]) for index in indices]
 
 
+def serving(plan: PlanMessage, members: Membership) -> set[int]:
+    """Return the indices of the connected servers that the plan names."""
+    return {info.number for info in plan.servers if info.incarnation} & members.servers.keys()
+
+
+def successors(plan: PlanMessage, members: Membership) -> set[int]:
+    """Return the indices of the servers that can take over from those that are draining."""
+    usable = serving(plan, members) | {info.number for info in new_servers(plan, members)}
+    return usable & members.staying_servers
+
+
 def rebalance_servers(
     plan: PlanMessage, members: Membership, shares: tuple[float, ...] | None, *, changed: bool
 ) -> tuple[ServerInfo, ...]:
     """Return the server entries and weights for the plan after a fence.
 
     If the servers or the workers' machines (``changed``) differ from before, the weights are the
-    optimum for equal bandwidth. Otherwise they are the measured ``shares``, if given.
+    optimum for equal bandwidth. Otherwise they are the measured ``shares``, if given. Draining
+    servers are left out, unless no other one remains (E1).
     """
-    servers = _extended(plan.servers, new_servers(plan, members))
-    named = {info.number for info in plan.servers if info.incarnation}
-    if changed or named != members.servers.keys():
-        alive = [index for index, info in enumerate(servers) if index in members.servers]
+    staying = successors(plan, members)
+    new = [info for info in new_servers(plan, members) if info.number in staying]
+    servers = _extended(plan.servers, new)
+    alive = sorted(staying or serving(plan, members))
+    if changed or alive != [info.number for info in plan.servers if info.incarnation]:
         optimum = dict(zip(alive, _optimum(members, alive), strict=True))
         return tuple(
             info._replace(weight=optimum[index]) if index in optimum else _empty(index)
             for index, info in enumerate(servers)
         )
-    if shares is None:
+    if shares is None or len(shares) != len(servers):  # measured for an earlier plan
         return servers
     return tuple(info._replace(weight=share) for info, share in zip(servers, shares, strict=True))
 

@@ -1,7 +1,7 @@
 """Reconfiguration: the current plan of a running job, and the plan that will replace it.
 
 - Servers get a plan before it is active. Until then it is in ``proposal``.
-- At a planned epoch (E1) workers join and leave, and all slices may move.
+- At a planned epoch (E1) workers and servers join and leave, and all slices may move.
 - A forced epoch (E2), after the loss of a member, abandons the open fence; its Go releases the
   ranks that wait there.
 - A job that loses its last server waits for a new one until a timeout.
@@ -27,6 +27,8 @@ from gradsum.scheduler.changes.next_plan import (
     new_servers,
     orphaned,
     rebalance_servers,
+    serving,
+    successors,
     without_rank,
     without_servers,
 )
@@ -37,6 +39,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
 from gradsum.scheduler.members.relays import relay_info
+from gradsum.scheduler.members.reopening import Reopening
 from gradsum.scheduler.plan.levels import replace_relay
 from gradsum.scheduler.plan.table import Table
 
@@ -58,6 +61,7 @@ class Reconfiguration:
         self.proposal: PlanMessage | None = None
         self.fences = Fences(last_fence)
         self.auto_replan = AutoReplan(config, plan, members, self.fences, table, outbox)
+        self.reopening: Reopening | None = None  # requested by all ranks after join()
         self._abandoned = 0  # number of the fence that a forced epoch has abandoned
         self._needs_rebalance = False  # members were lost since the last rebalancing
         self._retry_at = (
@@ -102,6 +106,8 @@ class Reconfiguration:
         """
         if self.proposal or self._server_outage:
             return set()
+        if self.reopening is not None:
+            return self._reopen(self.reopening)
         if self._table.running and self.fences.busy:
             self._keep_slices()
         training_ranks = self._members.training_ranks
@@ -124,14 +130,55 @@ class Reconfiguration:
                 self._announce(fence)
         return set()
 
+    def _reopen(self, start: Reopening) -> set[int]:
+        """Propose the plan in which all ranks contribute again (protocol rule E7).
+
+        They wait in ``join()`` with no round open, as they would at a fence.
+        """
+        self.reopening = None
+        if self.fences.current is not None:
+            self.abandon("all ranks have called join()", "info")
+        ranks = tuple(sorted(self._members.ranks(MemberState.EXHAUSTED)))
+        for rank in ranks:
+            self._members.workers[rank].state = MemberState.ACTIVE
+        before = dict(self.current.versions)
+        versions = {
+            key: max(start.versions.get(key, 0), before.get(key, spec.first - 1))
+            for key, spec in enumerate(self._table.since(0))
+        }
+        self.fences.open_reached(self.current.epoch, start.step, versions)
+        return self._propose(ranks)
+
     def _is_due(self, workers: list[Member], now: float) -> bool:
-        """Return whether a plan-change barrier (fence) is needed to release a worker or to
-        rebalance after a loss.
+        """Return whether a plan-change barrier (fence) is needed to release a worker or a
+        server, or to rebalance after a loss.
         """
         if any(worker.info.get(LEAVES) for worker in workers):
             return True
+        if now >= self._retry_at and self._can_release_server():
+            return True
         loops = all(worker.info.get(LOOPS) for worker in workers)
         return self._needs_rebalance and loops and now >= self._retry_at
+
+    def _can_release_server(self) -> bool:
+        """Return whether a server of the plan is draining and a fence can relieve it."""
+        plan, members = self.current, self._members
+        if not any(server.is_draining for server in members.servers.values()):
+            return False
+        if members.left and not self._config.elastic:  # the job is ending
+            return False
+        return bool(serving(plan, members) - members.staying_servers) and not self.drain_obstacle()
+
+    def drain_obstacle(self) -> str:
+        """Return why no server can hand over its slices at a fence, or "" if one can."""
+        if not successors(self.proposal or self.current, self._members):
+            return "no other server can take its slices"
+        return frozen_reason(self._table)
+
+    def needs(self, server: Member) -> bool:
+        """Return whether the active plan or the proposed one gives slices to ``server``."""
+        plans = filter(None, (self.current, self.proposal))
+        return any(server.rank in serving(plan, self._members) for plan in plans)
 
     def _request_rebalance(self) -> None:
         """Request a plan-change barrier (fence) at which to rebalance, repack, and let workers
@@ -293,10 +340,11 @@ class Reconfiguration:
             self._outbox.log(level, f"fence {number} abandoned: {cause}")
             self._outbox.workers(Go(number, self.current))
 
-    def _propose(self) -> set[int]:
+    def _propose(self, returning: tuple[int, ...] = ()) -> set[int]:
         """Propose the plan that follows a completed fence, and return the ranks that leave.
 
-        Its tensor versions start at those that all ranks have consumed.
+        Its tensor versions start at those that all ranks have consumed. ``returning`` are the ranks
+        that contribute again after ``join()``.
         """
         fence = self.fences.current
         if fence is None:
@@ -311,7 +359,7 @@ class Reconfiguration:
         before, self._machines = self._machines, machines(self._members)[0]
         self.proposal = self.current._replace(
             members=tuple(sorted((*stay, *joined))),
-            joined=tuple(rank for rank, _ in joined),
+            joined=(*returning, *(rank for rank, _ in joined)),
             slice_bytes=change.slice_bytes or self.current.slice_bytes,
             pack_bytes=pack_bytes,
             window=self.current.window if change.window is None else change.window,

@@ -267,6 +267,7 @@ class CoordinatorCore:
         due, self._next_tick = self._next_tick, None
         self._detector.check_liveness(due, self._now)
         self._departures.check_timeouts(self._now)
+        self._departures.release_drained(self._now)
         self._phases.resend_if_due(self._now)
         if self.phase is JobPhase.RUNNING:
             self._detector.check_reachability(self._now)
@@ -335,6 +336,7 @@ class CoordinatorCore:
         if self.phase is JobPhase.IDLE or message.job != self.members.job:
             self._outbox.peer(peer, failed(message.req, unknown_job_error(message.job)))
             return
+        self.members.stopped = True
         if self.phase is not JobPhase.FAILED:
             text = f"job {message.job!r} was stopped by the command gradsum stop"
             hint = "an administrator stopped the job; restart it if that was a mistake"

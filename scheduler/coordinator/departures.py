@@ -4,6 +4,8 @@
   elastic job continues and any other job fails.
 - Once a worker has left a non-elastic job, losing a server is fatal, unless the job has a running
   value, which does not need all ranks.
+- A draining server is released once no plan gives it slices, which is not an eviction. If no fence
+  can relieve it, it counts as lost at once.
 - If a relay is lost, its workers wait for a replacement until a timeout (L4).
 - Before the job starts, losing a member only frees its rank or index.
 """
@@ -19,7 +21,7 @@ from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.coordinator.job_phases import JobPhase, JobPhases
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
-from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
+from gradsum.scheduler.members.member import PARTICIPATING, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 
@@ -54,6 +56,21 @@ class Departures:
         if phases.plan_acknowledged or job.plans.awaiting_server:
             self._evict_workers_without_relay(job, now)
 
+    def release_drained(self, now: float) -> None:
+        """Tell each draining server to exit if the job has stopped using it, or never will."""
+        phases = self._phases
+        for server in [each for each in self._members.servers.values() if each.is_draining]:
+            job = phases.job if phases.phase is JobPhase.RUNNING else None
+            if job is None:
+                if phases.phase is not JobPhase.PLANNING:
+                    self.leave(server, Leave("drained"), now)
+            elif not job.plans.needs(server):
+                workers = (self._members.workers[rank] for rank in self._members.training_ranks)
+                if all(worker.epoch >= job.plans.current.epoch for worker in workers):
+                    self.leave(server, Leave("drained"), now)
+            elif job.plans.proposal is None and (obstacle := job.plans.drain_obstacle()):
+                self.leave(server, Leave(f"not drained: {obstacle}"), now)
+
     def evict_replaced_relay(self, hello: Hello, now: float) -> None:
         """Evict a disconnected relay immediately if ``hello`` comes from its replacement."""
         lost = self._members.relays.replaced(hello)
@@ -66,10 +83,10 @@ class Departures:
         self.lose(member, message.message[:2000] or "it raised an error", now)
 
     def leave(self, member: Member, message: Leave, now: float) -> None:
-        """Remove a member at its own request. A server that leaves a running job counts as lost."""
+        """Remove a member at its own request. A server that still has slices counts as lost."""
         phases, reason = self._phases, message.reason[:200]
         self._outbox.peer(member.peer, Left(member.rank))
-        if not member.is_worker and phases.phase is JobPhase.RUNNING:
+        if not member.is_worker and phases.phase is JobPhase.RUNNING and not self._is_spare(member):
             self.lose(member, f"it left while the job ran ({reason})", now)
             return
         self._outbox.log("info", f"{member.title} leaves: {reason}")
@@ -84,12 +101,18 @@ class Departures:
             self._outbox.workers(Left(member.rank))
             job.departed(member.rank)
 
+    def _is_spare(self, member: Member) -> bool:
+        """Return whether a member is a server that the running job does not use."""
+        job = self._phases.job
+        return member.hello.role == SERVER and job is not None and not job.plans.needs(member)
+
     def lose(self, member: Member, cause: str, now: float) -> None:
         """Remove a failed member, and then recover or fail the job if it is running."""
         phases = self._phases
         text = f"{member.title} ended: {cause}"
         self._outbox.log("info" if phases.phase is JobPhase.FAILED else "warning", text)
-        took_part = member.state in PARTICIPATING
+        drained = member.is_draining and self._is_spare(member)
+        took_part = member.state in PARTICIPATING and not drained
         phases.depart(member, MemberState.LOST, now)
         job = phases.job
         if phases.phase is not JobPhase.RUNNING or job is None or not took_part:

@@ -20,6 +20,7 @@ WORKER: Final = "worker"
 SERVER: Final = "server"
 RELAY: Final = "relay"
 ROLES: Final = (WORKER, SERVER, RELAY)
+DRAINS: Final = "drains"  # counter of a server: whether it has asked to leave
 MAX_INFO: Final = 2048  # bytes of a member's counters
 
 
@@ -130,6 +131,11 @@ class Member:
     def busy(self) -> bool:
         """Whether the member has stopped sending heartbeats but still answers liveness probes."""
         return self.alive > self.heard
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether this is a server that has asked to hand over its slices and leave."""
+        return self.hello.role == SERVER and self.info.get(DRAINS) is True
 
     @property
     def machine(self) -> str:

@@ -48,6 +48,7 @@ class Membership:
         self.run = ""  # run ID of the job's first worker
         self.sealed = False
         self.ending = False
+        self.stopped = False  # an administrator has ended the job
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}
@@ -101,6 +102,11 @@ class Membership:
         follows ``join()``, such as broadcasting the final weights, needs every rank.
         """
         return self.training_ranks or self.ranks(MemberState.EXHAUSTED)
+
+    @property
+    def staying_servers(self) -> set[int]:
+        """The indices of the servers that are not draining."""
+        return {index for index, server in self.servers.items() if not server.is_draining}
 
     @property
     def complete(self) -> bool:
@@ -288,7 +294,8 @@ class Membership:
 
         - workers that left or came too late, because they may still ask for the outcome;
         - the ids of launchers, so that a worker restarted by an old launcher opens no new job. Only
-          if the job failed before any worker had finished may its launchers start it again.
+          if the job failed before any worker had finished, and was not stopped on purpose, may its
+          launchers start it again.
         """
         self.departed = {
             member.peer: rank
@@ -296,14 +303,14 @@ class Membership:
             if not member.present or (member.state is MemberState.JOINING and not failed)
         }
         launchers = {member.hello.launcher for member in self.workers.values()} - {""}
-        restartable = failed and not self.left
+        restartable = failed and not self.left and not self.stopped
         self.over = {} if restartable else dict.fromkeys(launchers, failed)
         for member in self.workers.values():
             self._peers.pop(member.peer, None)
             self._tokens.pop(member.token, None)
         self.workers, self.left = {}, set()
         self.relays.reset()
-        self.job, self.sealed, self.ending = None, False, False
+        self.job, self.sealed, self.ending, self.stopped = None, False, False, False
 
     def missing(self) -> str:
         """Describe who is missing and present: ``1 of 2 servers and for worker rank 1; ...``."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto import control
-from gradsum.proto.address import Address, parse_addresses
+from gradsum.proto.address import Address, AddressUnavailable, parse_addresses
 from gradsum.proto.data import Frame
 from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shm.segment import machine
@@ -105,7 +105,7 @@ class Listeners:
             except ConfigError as error:
                 if getattr(error.__context__, "errno", None) != errno.EADDRINUSE:
                     raise
-        raise ConfigError(
+        raise AddressUnavailable(
             f"port range {settings.port_range} is used up on {settings.bind}",
             hint="widen --port-range: each server or relay process needs two adjacent ports",
         )
@@ -227,6 +227,7 @@ class Shard:
         self._monitoring = Monitoring(settings, role)
         self._tell, self._told, self._link = tell, "", link
         self._exit: int | None = None
+        self._is_draining = False
         self._open_sockets(role)
         self._workers = Workers(
             Pipe(self._listeners.data, self._poller),
@@ -305,6 +306,14 @@ class Shard:
         self._exit = 0
         os.eventfd_write(self._wake, 1)
 
+    def drain(self) -> None:
+        """Ask the event loop to exit once other servers have taken over its slices.
+
+        Safe to call from a signal handler.
+        """
+        self._is_draining = True
+        os.eventfd_write(self._wake, 1)
+
     def record(self, reason: str) -> None:
         """Ask the event loop to write the flight record. Safe to call from a signal handler."""
         self._recorder.ask(reason)
@@ -323,6 +332,8 @@ class Shard:
         try:
             while self._exit is None:
                 self._turn()
+                if self._is_draining:
+                    self._advance_drain(time.monotonic())
             notify("STOPPING=1")
             self._protocol.leave()
             self._coordinator.flush()
@@ -374,6 +385,13 @@ class Shard:
             self._send_heartbeat(now)
         elif self._protocol.outbox:
             self._coordinator.flush()
+
+    def _advance_drain(self, now: float) -> None:
+        self._protocol.drain(now, self._settings.drain_timeout)
+        if self._protocol.is_drain_over(now) and self._exit is None:
+            self._exit = 0
+        if self._protocol.notes:
+            self._take_news(now)
 
     def _flush(self, now: float) -> float:
         """Send pending data and control messages, and return when the next flush is due."""

@@ -5,18 +5,21 @@ Received messages become entries of ``events`` for the engine; messages to send 
 - A job continues without its coordinator: while workers are connected, its silence is only logged.
 - Without workers a server of one job (``once``) exits. Any other server resends Hello and waits
   for the next coordinator, indefinitely.
+- A draining server says so in its heartbeats, and serves until the coordinator releases it.
 - Nothing is served before a plan names this server's incarnation (I4).
 - Plans are accepted only from the coordinator that sent the Welcome (E9).
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any, Final
 
 from gradsum.errors import Refused
 from gradsum.proto import control, plans
-from gradsum.proto.member_protocol import MemberProtocol
+from gradsum.proto.member_protocol import MISSED_HEARTBEATS, MemberProtocol
 from gradsum.repeated_warning import Reminder
+from gradsum.scheduler.members.member import DRAINS
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
@@ -64,6 +67,8 @@ class ServerProtocol(MemberProtocol):
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._noted = ""  # topic of the last ``_log_once``
         self._reminder = Reminder()
+        self._drain_until = math.inf
+        self._is_released = False  # the coordinator has removed this server from the job
         self.start(now)
 
     def claim_shard(self, shard: int, shards: int) -> None:
@@ -75,15 +80,38 @@ class ServerProtocol(MemberProtocol):
         """Record the time of the latest message from a worker of the current job."""
         self._served = now
 
+    def drain(self, now: float, timeout: float) -> None:
+        """Ask the coordinator to move this server's slices. Later calls do nothing."""
+        if self._drain_until == math.inf:
+            self._drain_until = now + timeout
+            if self._members:
+                self._heartbeat_due = now
+                self.notes.append(f"draining: waiting up to {timeout:g} s for a step boundary")
+
+    def is_drain_over(self, now: float) -> bool:
+        """Return whether a draining server may exit: it is not needed, or waiting cannot help."""
+        if self._is_released or not self._members:
+            return True
+        if now >= self._drain_until:
+            self._log_once("drain", "not drained within drain_timeout; leaving the job anyway")
+        elif self.is_silent(now, MISSED_HEARTBEATS):
+            self._log_once("drain", "not drained: the coordinator does not answer")
+        else:
+            return False
+        return True
+
     def leave(self) -> None:
         """Queue the message that tells the coordinator that this server is shutting down."""
-        self.outbox.append(control.Leave("shutdown"))
+        if not self._is_released:
+            self.outbox.append(control.Leave("shutdown"))
 
     def tick(self, now: float, epoch: int, table: int, digest: bytes, info: dict[str, Any]) -> None:
         """Queue a registration request (Hello) or heartbeat if one is due.
 
         Raise Unreachable if this server must exit.
         """
+        if self._drain_until < math.inf:
+            info = info | {DRAINS: True}
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info)
 
     def _handle_connect_timeout(self, now: float) -> None:
@@ -146,6 +174,9 @@ class ServerProtocol(MemberProtocol):
                     self.fetch(table, now)
                 if message.left:
                     self.events.append(Parted(frozenset(message.left)))
+            case control.Left() if self._drain_until < math.inf:
+                self._is_released = True
+                self._log_once("released", "the coordinator has released this server")
             case control.Dump():
                 self.dump = message.reason
             case control.JobEnd():

@@ -119,7 +119,7 @@ def test_a_port_in_use_ends_the_start(
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         code, _, err = processes.end(processes.gradsum(*words, "--http", f"127.0.0.1:{port}"))
-    assert code == 2
+    assert code == 5
     assert f"cannot listen on 127.0.0.1:{port}" in err
 
 

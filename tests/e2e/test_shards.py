@@ -104,7 +104,7 @@ def test_shards_take_two_ports_each_until_the_range_is_used_up(tmp_path, mode, g
         first, second = (listening(each["pid"]) for each in ask(daemons.address, 5.0)[group][-2:])
         assert (len(first), sorted(first + second)) == (2, ports)
         late = daemons.gradsum("late", *words)
-        assert late.wait(START) == 2
+        assert late.wait(START) == 5
         assert f"port range {ports[0]}-{ports[-1]} is used up" in late.err
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
             require_sums(job, 1, 3)

@@ -122,3 +122,16 @@ def test_who_may_listen_is_decided_by_the_address_behind_the_name(
             sockets.bind_router(context, "node", 0, max_message=1000)
     finally:
         context.destroy(0)
+
+
+@pytest.mark.parametrize(("host", "warns"), [("node", True), ("localhost", False)])
+def test_a_name_that_resolves_to_loopback_is_reported(monkeypatch, host, warns):
+    warnings = []
+    monkeypatch.setattr(sockets, "resolve", lambda name: "127.0.0.1")
+    monkeypatch.setattr(sockets._LOG, "warning", lambda text, *args: warnings.append(text % args))
+    context = sockets.new_context()
+    try:
+        sockets.bind_router(context, host, 0, max_message=1000)[0].close(0)
+    finally:
+        context.destroy(0)
+    assert ["node resolves to the loopback" in text for text in warnings] == [True] * warns

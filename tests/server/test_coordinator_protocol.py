@@ -186,3 +186,33 @@ def test_a_server_whose_news_of_another_number_was_lost_has_it_from_the_plan() -
     assert isinstance(found.events[0], Adopt)
     assert found.outbox == [plans.PlanAck(1)]
     assert found.welcome is not None and found.welcome.rank == 4
+
+
+def draining() -> ServerProtocol:
+    found = member()
+    found.receive(plan(), 0, 0, 1.0)
+    found.drain(1.0, 20.0)
+    return found
+
+
+def test_a_draining_server_says_so_at_once_and_serves_until_it_is_released() -> None:
+    found = draining()
+    (sent,) = beat(found, 1.0)
+    assert sent.info == {"drains": True}
+    assert not found.is_drain_over(1.0)
+    found.receive(control.Left(1), 1, 0, 1.5)
+    assert found.is_drain_over(1.5)
+
+
+def test_a_drain_ends_with_its_timeout_its_job_or_its_coordinator() -> None:
+    found = draining()
+    found.drain(15.0, 20.0)  # systemd and a parent process both send SIGTERM
+    found.receive(control.HeartbeatReply(1, 0, 0, ()), 1, 0, 20.5)
+    assert [found.is_drain_over(now) for now in (20.9, 21.0)] == [False, True]
+    assert draining().is_drain_over(10.0)
+    found = draining()
+    found.receive(control.JobEnd("job", False), 1, 0, 1.5)
+    assert found.is_drain_over(1.5)
+    idle = member()
+    idle.drain(1.0, 20.0)
+    assert idle.is_drain_over(1.0)

@@ -9,6 +9,7 @@ coordinator runs.
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import logging
 import math
@@ -86,10 +87,10 @@ class HostedJob:
 
     @property
     def missing_servers(self) -> int:
-        """How many servers the job still needs."""
+        """How many servers the job still needs, also to replace those that are draining."""
         if self.over or self.core.phase in (JobPhase.IDLE, JobPhase.FAILED):
             return 0
-        return max(0, self.core.config.servers - len(self.core.members.servers))
+        return max(0, self.core.config.servers - len(self.core.members.staying_servers))
 
     @property
     def agents(self) -> set[str]:
@@ -136,9 +137,7 @@ class JobFactory(NamedTuple):
         """Yield the jobs found in the journals, logging and skipping corrupt files."""
         if self.journal is None:
             return
-        for path in sorted(self.journal.parent.glob(f"{self.journal.name}.*")):
-            if not re.fullmatch("[0-9a-f]{32}", path.suffix[1:]):
-                continue
+        for path in _find_job_journals(self.journal):
             try:
                 file = JournalFile(path)
             except ConfigError as error:
@@ -195,6 +194,27 @@ def claim_journal(file: JournalFile, servers: int, holder: str, fresh: str, now:
     durable.apply(Service(name, 0, servers, holder))
     file.compact_if_due(now)
     return name
+
+
+def require_no_hosted_job(journal: Path) -> None:
+    """Raise ConfigError if a coordinator with ``--jobs`` has left a running job in this journal."""
+    for path in _find_job_journals(journal):
+        try:
+            file = JournalFile(path)
+        except ConfigError:
+            continue  # no coordinator can resume that job
+        plan = file.durable.plan
+        file.close()
+        if plan is not None:
+            raise ConfigError(
+                f"the journal holds job {plan.job!r} of a coordinator with --jobs",
+                hint="start it with --jobs; or, to abandon that job, with another --journal",
+            )
+
+
+def _find_job_journals(journal: Path) -> list[Path]:
+    paths = journal.parent.glob(f"{glob.escape(journal.name)}.*")
+    return sorted(path for path in paths if re.fullmatch("[0-9a-f]{32}", path.suffix[1:]))
 
 
 def _hash(job: str) -> str:

@@ -286,7 +286,7 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         help="write the address to FILE as HOST:PORT; needs --shards 1",
     )
     names = ("coordinator", "bind", "advertise", "port_range", "trace", *DAEMON, *MONITORING)
-    add_settings(parser, (*names, *DATA_PLANE))
+    add_settings(parser, (*names, *DATA_PLANE, "drain_timeout"))
 
 
 def _table_server_options(parser: argparse.ArgumentParser) -> None:

@@ -9,10 +9,12 @@ The exit codes are those of exit_codes.py. ``launch`` returns the code of the ch
 from __future__ import annotations
 
 import argparse
+import contextlib
 import errno
 import json
 import os
 import select
+import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -115,7 +117,18 @@ def _start_log(settings: Settings, prefix: str) -> None:
         logger.warning("%s", warning)
 
 
+def _ignore_user_signals() -> None:
+    """Keep a daemon alive on SIGUSR1 and SIGUSR2, which Slurm sends to all processes of a job.
+
+    The daemon installs its own handler of SIGUSR1 once it has started.
+    """
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        with contextlib.suppress(ValueError):  # not the main thread
+            signal.signal(number, lambda *_: None)
+
+
 def _coordinator(args: argparse.Namespace) -> int:
+    _ignore_user_signals()
     where = parse_address(args.bind, "--bind") if args.bind else None
     settings = _load(args, bind=where.host if where else None)
     where = where or Address(settings.bind, DEFAULT_PORT)
@@ -150,6 +163,7 @@ def _load_server_settings(args: argparse.Namespace) -> Settings:
 
 
 def _server(args: argparse.Namespace) -> int:
+    _ignore_user_signals()
     settings = _load_server_settings(args)
     _start_log(settings, "[relay]" if args.relay else "[server]")
     if args.jobs:  # processes are forked, which needs a process without threads of numpy's
@@ -168,6 +182,7 @@ def _server(args: argparse.Namespace) -> int:
 
 
 def _table_server(args: argparse.Namespace) -> int:
+    _ignore_user_signals()
     settings = _load_server_settings(args)
     _start_log(settings, "[table-server]")
     from gradsum.server.tables.daemon import run

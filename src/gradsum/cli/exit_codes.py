@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Final
 
 from gradsum.errors import ConfigError, GradsumError, NotBuilt, PeerLost, Unreachable, UsageError
+from gradsum.proto.address import AddressUnavailable
 
 BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 INTERRUPTED: Final = 128 + signal.SIGINT
@@ -19,6 +20,7 @@ MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
         2: "invalid usage or configuration",
         3: "the coordinator cannot be reached",
         4: "a member of the job was lost",
+        5: "an address to listen on is not available",
         INTERRUPTED: "interrupted by SIGINT",
         BROKEN_PIPE: "the output pipe was closed",
         128 + signal.SIGTERM: "terminated by SIGTERM",
@@ -26,6 +28,7 @@ MEANINGS: Final[Mapping[int, str]] = MappingProxyType(
 )
 
 _KINDS: Final[tuple[tuple[type[GradsumError], int], ...]] = (
+    (AddressUnavailable, 5),
     (ConfigError, 2),
     (UsageError, 2),
     (NotBuilt, 2),

@@ -192,6 +192,9 @@ class Settings:
         60.0, seconds(), "timeout in seconds for a reply from the coordinator"
     )
     shutdown_timeout: float = _option(10.0, seconds(), "timeout in seconds for a clean shutdown")
+    drain_timeout: float = _option(
+        20.0, seconds(), "seconds that a server waits after SIGTERM to hand over its slices"
+    )
     max_tensors: int = _option(1_000_000, count(1), "maximum number of tensors in a job")
     max_job_bytes: int = _option(
         0,

@@ -1,0 +1,272 @@
+"""The recipes of docs/maintenance.md with real processes, and the daemons under a supervisor."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+
+from gradsum.deploy.commands.status import ask
+from gradsum.errors import Unreachable
+from gradsum.proto.transport.keys import Keys, generate
+from tests.e2e.daemons import START, Daemons, Process, until
+from tests.e2e.test_jobs import SCRIPT, House, results
+from tests.e2e.test_tables import endure
+from tests.held_port import held_port
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parent.parent.parent
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Iterator[House]:
+    found = House(tmp_path)
+    yield found
+    found.close()
+
+
+def sums(workers: list[Process]) -> None:
+    """Wait until workers that sum forever have got further. They check every value."""
+    before = [len(worker.out) for worker in workers]
+    for worker, size in zip(workers, before, strict=True):
+        until(lambda w=worker, n=size: len(w.out) > n + 200, START, f"{worker.name} sums")
+
+
+def recipe(house: House, heading: str) -> None:
+    """Run the shell block under a heading of the page, in the test's folder."""
+    text = (ROOT / "docs/maintenance.md").read_text().partition(f"# {heading}\n")[2]
+    block = re.search(r"```bash run\n(.*?)```", text, re.DOTALL)[1]
+    script = f'gradsum() {{ "{sys.executable}" -m gradsum "$@"; }}\n{block}'
+    subprocess.run(["bash", "-euc", script], cwd=house.folder, check=True, timeout=START)
+
+
+@pytest.mark.parametrize(
+    ("jobs", "server", "launch"),
+    [
+        ([], [], []),
+        ([], ["--shards=2"], ["--local=relay", "--transport=tcp"]),
+        (["--jobs=2"], ["--jobs=2"], []),
+    ],
+)
+def test_servers_are_drained_in_turn_without_an_eviction(house, jobs, server, launch):
+    generate(house.folder / "keys")
+    house.coordinate("127.0.0.1:0", "--keys=keys", "--workers=2", "--servers=2", *jobs)
+    service = ("--coordinator", house.address, "--keys=keys")
+    admin, end = Keys(house.folder / "keys", "admin"), house.folder / "end"
+
+    def train(steps: int) -> Process:
+        words = ("--job=a", "--nproc-per-node=2", *launch, "--", sys.executable, SCRIPT, "1")
+        return house.gradsum("job", "launch", *service, *words, str(end), str(steps))
+
+    def weights(job: Process) -> set[tuple[str, int]]:
+        assert job.wait(START) == 0, job.err
+        found = [json.loads(text) for text in re.findall(r"\{.*\}", job.out)]
+        assert len(found) == 2
+        return {(each["weights"], each["steps"]) for each in found}
+
+    def count() -> int:
+        return len(ask(house.address, 20.0, admin, "a")["servers"])
+
+    servers = [house.gradsum("server", "server", *service, *server) for _ in range(2)]
+    job, full = train(0), 4 if "--shards=2" in server else 2
+    until(lambda: "running" in job.out, START, "it trains")
+    for _ in range(3):
+        until(lambda: count() == full, START, "all servers are registered")
+        old = servers.pop(0)
+        old.popen.terminate()
+        assert old.wait(START) == 0
+        assert "has released this server" in old.err, old.err
+        servers.append(house.gradsum("server", "server", *service, *server))
+    assert ask(house.address, 20.0, admin, "a")["evicted"]["server"] == 0
+    end.touch()
+    (drained,) = weights(job)
+    assert "WARNING" not in job.err + house.coordinator.err
+    end.unlink()
+    assert weights(train(drained[1])) == {drained}
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_server_leaves_a_job_that_takes_no_steps(house, number):
+    house.start(2, 1, 2)
+    server = house.add_server("--drain-timeout=1")
+    workers = house.plain("a", "forever:x")
+    sums(workers)
+    server.popen.send_signal(number)
+    assert server.wait(10.0) == 0
+    assert ("not drained within" in server.err) == (number == signal.SIGTERM)
+    sums(workers)
+
+
+def test_a_job_survives_a_restart_of_every_daemon(house):
+    with held_port() as port:
+        options = (f"127.0.0.1:{port}", "--workers=2", "--servers=2", "--journal=journal")
+        house.coordinate(*options, "--jobs=2")
+        agents, end = [house.agent(2) for _ in range(2)], house.folder / "end"
+        workers = house.steady("a", 1, end)
+        until(lambda: "running" in workers[1].out, START, "they train")
+        house.coordinator.end()
+        wrong = house.gradsum("wrong", "coordinator", "--bind", *options)
+        assert wrong.wait(START) == 2
+        assert "start it with --jobs" in wrong.err
+        house.coordinate(*options, "--jobs=2")
+        for agent in agents:
+            until(lambda: len(house.status("a")["servers"]) == 2, START, "two servers")
+            house.coordinator.says("is active", START)
+            agent.popen.terminate()
+            assert agent.wait(START) == 0
+            house.agent(2)
+        assert house.status("a")["evicted"]["server"] == 0
+        end.touch()
+        assert len({result["weights"] for result in results(workers)}) == 1
+
+
+def test_table_servers_are_replaced_in_turn(tmp_path):
+    daemons = Daemons(tmp_path, PYTHONPATH=str(ROOT))
+
+    def listed() -> list[int]:
+        return [each["pid"] for each in ask(daemons.address, 20.0)["table_servers"]]
+
+    def start_server() -> Process:
+        server = daemons.gradsum("table", "table-server", "--coordinator", daemons.address)
+        until(lambda: server.pid in listed(), START, "the table server is listed")
+        return server
+
+    def replace(worker: Process) -> None:
+        worker.says("whole 0.", START)
+        for count, old in enumerate(servers, 1):
+            start_server()
+            old.popen.terminate()
+            assert old.wait(START) == 0
+            until(lambda n=count: worker.err.count("all rows are in place") >= n, START, "a copy")
+
+    with contextlib.closing(daemons.start(2, 1)):
+        servers = [start_server(), start_server()]
+        steps, found = endure(daemons, "replaced", 0, replace)
+        np.testing.assert_equal(found, endure(daemons, "undisturbed", steps, lambda _: None)[1])
+
+
+def test_a_stopped_elastic_job_is_not_restarted(house):
+    house.open(2, 1, "--min-workers=1")
+    options = ("--job=a", "--nproc-per-node=2", "--min-workers=1", "--max-restarts=3")
+    script = (sys.executable, SCRIPT, "1", "never", "0")
+    job = house.gradsum("job", "launch", "--coordinator", house.address, *options, "--", *script)
+    until(lambda: "running" in job.out, START, "it trains")
+    assert house.gradsum("stop", "stop", "a", "--coordinator", house.address).wait(START) == 0
+    assert job.wait(START) == 1
+    assert "starting it again" not in job.err
+    until(lambda: not house.jobs, START, "the job is over")
+
+
+def test_keys_are_rotated(house):
+    recipe(house, "Worker and admin keys")  # makes keys, and new-worker beside them
+    old, new = house.folder / "old-worker", house.folder / "new-worker"
+    keys = house.folder / "keys"
+    shutil.copytree(keys, old)
+
+    def serve() -> list[Process]:
+        house.coordinate("127.0.0.1:0", "--keys=keys", "--jobs=2", "--servers=1")
+        words = ("server", "--coordinator", house.address, "--keys=keys", "--jobs=2")
+        return [house.gradsum("agent", *words), house.coordinator]
+
+    def launch(name: str, folder: Path, *acts: str) -> list[Process]:
+        env = {"GRADSUM_JOB": name, "GRADSUM_KEYS": str(folder), "GRADSUM_CONNECT_TIMEOUT": "5"}
+        return [house.worker(rank, 2, *acts, **env) for rank in (0, 1)]
+
+    def end(processes: list[Process]) -> None:
+        for process in processes:
+            process.end()
+
+    daemons = serve()
+    first, second = launch("a", old, "forever:x"), launch("b", new, "forever:x")
+    sums(first + second)
+    end(first)
+    (keys / "allowed/worker.public").unlink()
+    assert all(worker.wait(START) != 0 for worker in launch("c", old, "forever:x"))
+    assert "with unknown key" in house.coordinator.err
+    sums(second)
+    end(second + daemons)
+
+    recipe(house, "Coordinator and server keys")
+    serve()
+    sums(launch("d", keys, "forever:x"))
+    with pytest.raises(Unreachable):
+        ask(house.address, 2.0, Keys(old, "admin"))
+
+
+def test_a_server_is_installed_without_torch_and_upgraded(house):
+    clone, target = house.folder / "clone", house.folder / "opt" / "gradsum"
+    skipped = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "*.so", "build", "tests")
+    shutil.copytree(ROOT, clone, symlinks=True, ignore=skipped)
+    for _ in range(2):
+        command = [sys.executable, clone / "scripts/install_server.py", target]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=500)
+        assert done.returncode == 0, done.stderr
+        assert "ERROR" not in done.stderr
+    assert not list(target.glob("lib/*/site-packages/torch*"))
+
+    def start(*words: str) -> Process:  # env keeps the test's own interpreter out of it
+        process = house.spawn(words[0], ["env", "-i", str(target / "bin/gradsum"), *words])
+        until(lambda: "ready on" in process.out, START, f"{words[0]} starts")
+        return process
+
+    start("coordinator", "--bind=127.0.0.1:0", "--workers=2", "--servers=1", "--port-file=address")
+    house.address = (house.folder / "address").read_text().strip()
+    for name in ("server", "table-server"):
+        start(name, "--coordinator", house.address)
+    sums(house.plain("a", "forever:x"))
+    until(lambda: house.status()["table_servers"], START, "the table server is registered")
+
+
+def test_a_coordinator_with_keys_reports_a_port_that_is_taken(house):
+    generate(house.folder / "keys")
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        bind = f"--bind=127.0.0.1:{taken.getsockname()[1]}"
+        process = house.gradsum("c", "coordinator", bind, "--jobs=1", "--servers=1", "--keys=keys")
+        assert process.wait(START) == 5
+    assert process.err.startswith("gradsum: cannot listen on")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "table-server",
+        "server",
+        "server --shards=2",
+        "server --jobs=2",
+        "server --shards=2 --jobs=2",
+    ],
+)
+def test_only_the_main_process_reports_to_systemd_and_sigusr2_ends_none(house, words):
+    house.coordinate("127.0.0.1:0", "--jobs=2", "--servers=1")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind("")
+        manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        manager.settimeout(START)
+        name = f"@{manager.getsockname()[1:].decode()}"
+        process = house.gradsum(
+            "s", *words.split(), "--coordinator", house.address, NOTIFY_SOCKET=name
+        )
+        said, credentials, *_ = manager.recvmsg(999, 99)
+    assert said.startswith(b"READY=1")
+    assert struct.unpack("3i", credentials[0][2])[0] == process.pid
+    until(lambda: "ready on" in process.out, START, "it listens")
+    for each in (process, house.coordinator):
+        for member in (*psutil.Process(each.pid).children(recursive=True), each.popen):
+            member.send_signal(signal.SIGUSR2)
+    house.status()
+    for each in (process, house.coordinator):
+        each.popen.terminate()
+        assert each.wait(START) == 0
