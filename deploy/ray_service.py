@@ -3,8 +3,9 @@
     with start(workers=4, servers=2) as service:
         ...                   # start the workers, as tasks or by ray.train, and give them `service`
 
-Each worker trains inside ``with service.joined(rank, size):``. Connections are encrypted, and each
-process gets the keys of its role only. Ray must be installed, and gradsum on all nodes.
+Each worker trains inside ``with service.joined(rank, size):``. A machine with several workers gets
+a relay. Connections are encrypted, and each process gets the keys of its role only. Ray must be
+installed, and gradsum on all nodes.
 """
 
 from __future__ import annotations
@@ -15,18 +16,24 @@ import sys
 import tempfile
 import threading
 import time
+import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from gradsum import config
 from gradsum.deploy.launch import worker_environment
 from gradsum.errors import ConfigError, Unreachable
+from gradsum.proto.address import Address
+from gradsum.proto.shm import segment
 from gradsum.proto.transport import keys
+from gradsum.proto.transport.ports import free_port
 from gradsum.system.parent_death import end_with_parent
 
 START_TIMEOUT: Final = 60.0  # seconds for a daemon to listen
+ACTOR_TIMEOUT: Final = 180.0  # seconds for Ray to start an actor, and for its answer
 GRACE: Final = 10.0  # seconds between SIGTERM and SIGKILL
 
 Files = Mapping[str, str]
@@ -41,27 +48,48 @@ class Service:
         self.address = address
         self._keys = worker_keys
         self._owner: _ActorGroup | None = owner
+        self._roster = owner.roster
 
     @contextmanager
     def joined(self, rank: int | None = None, size: int | None = None) -> Iterator[None]:
         """Join the job: call ``gradsum.init()`` on entry and ``gradsum.shutdown()`` on exit.
 
-        An exception in the block is reported to the other workers.
+        An exception in the block is reported to the other workers. If several workers share a
+        machine, they sum through a relay, unless the setting ``local`` is "off" or "group".
+
+        With ``rank`` and ``size``, the block can call ``init_process_group()``: ``RANK`` and
+        ``WORLD_SIZE`` are set, and by default ``LOCAL_RANK``, ``MASTER_ADDR`` and ``MASTER_PORT``.
 
         Args:
             rank: the rank of this worker. Not needed under ``ray.train``.
             size: the world size. Not needed under ``ray.train``.
+
+        Raises:
+            Unreachable: If the service has stopped, or the relay of this machine fails to start.
         """
         import gradsum
         from gradsum.worker.session.global_session import default
 
-        with _key_directory(self._keys) as keys_folder:
+        with ExitStack() as stack:
             place = {"GRADSUM_RANK": rank, "GRADSUM_WORLD_SIZE": size}
             job = {name: str(value) for name, value in place.items() if value is not None}
-            job |= {"GRADSUM_COORDINATOR": self.address, "GRADSUM_KEYS": keys_folder}
-            os.environ |= job  # so that a script's own init() finds the same settings
+            job["GRADSUM_COORDINATOR"] = self.address
+            job["GRADSUM_KEYS"] = stack.enter_context(_key_directory(self._keys))
+            placed = rank is not None and size is not None
+            if placed:  # Ray shows a task only its own GPUs, so its device is number 0
+                job |= {"RANK": str(rank), "WORLD_SIZE": str(size)}
+                job["LOCAL_RANK"] = os.environ.get("LOCAL_RANK", "0")
+            stack.enter_context(_variables(job))  # a script's own init() finds the same settings
+            stack.enter_context(self._relayed())
+            needs_master = placed and "MASTER_ADDR" not in os.environ
+            if needs_master and rank == 0:
+                host = _own_address()
+                port = os.environ.get("MASTER_PORT") or str(free_port(host))
+                _ask(self._roster.set_master.remote({"MASTER_ADDR": host, "MASTER_PORT": port}))
             try:
                 gradsum.init()
+                if needs_master:  # init() has waited for rank 0
+                    stack.enter_context(_variables(_ask(self._roster.master.remote())))
                 yield
             except BaseException as error:
                 if default.client is not None:
@@ -69,11 +97,33 @@ class Service:
                 raise
             finally:
                 gradsum.shutdown()
-                for name in job:  # Ray reuses processes for later tasks
-                    os.environ.pop(name, None)
+
+    @contextmanager
+    def _relayed(self) -> Iterator[None]:
+        """Count this worker on its machine, and make the job wait for the relay if there is one.
+
+        The first worker of a machine cannot know of later ones. With ``local`` at "auto" it uses
+        the relay that they wait for.
+        """
+        import ray
+
+        local = config.load({}, os.environ).local
+        if local not in ("auto", "relay"):
+            yield
+            return
+        node = ray.get_runtime_context().get_node_id()
+        machine, worker = segment.machine() or node, uuid.uuid4().hex
+        try:
+            relay = _ask(self._roster.arrive.remote(machine, node, worker, local == "relay"))
+            if relay is not None:
+                _ask(relay.address.remote(), f"the relay of {_own_address()} has not started")
+            with _variables({} if relay is None else {"GRADSUM_LOCAL": "relay"}):
+                yield
+        finally:
+            self._roster.leave.remote(machine, worker)
 
     def stop(self) -> None:
-        """Stop the coordinator and servers. Does nothing outside the process that started them."""
+        """Stop all daemons. Does nothing outside the process that started the service."""
         if self._owner is not None:
             self._owner.stop()
 
@@ -118,6 +168,7 @@ def start(
         address = owner.run(0, "coordinator", sizes, of_role["coordinator"])
         for place in range(1, servers + 1):
             owner.run(place, "server", ("--coordinator", address), of_role["server"])
+        owner.start_roster(address, of_role["worker"])
     except BaseException:
         owner.stop()
         raise
@@ -138,6 +189,7 @@ class _ActorGroup:
         self._ray, self._groups = ray, groups
         self._cpus = resources.get("CPU", 0)
         self._actors: list[Any] = []
+        self.roster: Any = None
         self._group = groups.placement_group([resources] * bundles, strategy=strategy)
         if not self._group.wait(timeout):
             groups.remove_placement_group(self._group)
@@ -149,24 +201,86 @@ class _ActorGroup:
 
     def run(self, place: int, command: str, options: tuple[str, ...], files: Files) -> str:
         """Start a daemon as a Ray actor in the placement group, and return its address."""
-        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-        where = PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=place)
         restarts = -1 if command == "server" else 0  # a new coordinator would know no running job
         actor = self._ray.remote(_Daemon).options(
-            num_cpus=self._cpus, max_restarts=restarts, scheduling_strategy=where
+            num_cpus=self._cpus, max_restarts=restarts, scheduling_strategy=self._in_bundle(place)
         )
         self._actors.append(actor.remote(command, options, files))
-        try:
-            return str(self._ray.get(self._actors[-1].address.remote()))
-        except self._ray.exceptions.RayActorError as error:
-            hint = "see the Ray actor's log for the cause"
-            raise Unreachable(f"gradsum {command} has not started on Ray", hint=hint) from error
+        return str(_ask(self._actors[-1].address.remote(), f"gradsum {command} has not started"))
+
+    def start_roster(self, coordinator: str, worker_keys: Files) -> None:
+        """Start the actor that tracks the workers, on the coordinator's node."""
+        actor = self._ray.remote(_Roster).options(
+            num_cpus=0, scheduling_strategy=self._in_bundle(0)
+        )
+        self.roster = actor.remote(coordinator, worker_keys)
+        self._actors.append(self.roster)
+        _ask(self.roster.master.remote(), "the service has not started")
+
+    def _in_bundle(self, place: int) -> Any:
+        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+        return PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=place)
 
     def stop(self) -> None:
         ended = [actor.stop.remote() for actor in reversed(self._actors)]
         self._ray.wait(ended, num_returns=len(ended), timeout=2 * GRACE) if ended else None
         self._groups.remove_placement_group(self._group)
+
+
+class _Roster:
+    """A Ray actor that knows the workers of each machine, and owns the relays.
+
+    Ray decides where workers run, so relays start when they arrive. A relay outlives its workers,
+    and serves later jobs too.
+    """
+
+    def __init__(self, coordinator: str, worker_keys: Files) -> None:
+        self._options = ("--relay", "--coordinator", coordinator, "--http", "off")
+        self._keys = worker_keys
+        self._workers: dict[str, set[str]] = {}  # by machine, which may have several Ray nodes
+        self._relays: dict[str, tuple[str, Any]] = {}  # node and actor, by machine
+        self._master: dict[str, str] = {}
+
+    def arrive(self, machine: str, node: str, worker: str, needs_relay: bool) -> Any:
+        """Add a worker. Return the actor of its machine's relay, or None if it needs none."""
+        import ray
+        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+        workers = self._workers.setdefault(machine, set())
+        workers.add(worker)
+        if len(workers) == 1 and not needs_relay:
+            return None
+        alive = {each["NodeID"] for each in ray.nodes() if each["Alive"]}
+        if machine not in self._relays or self._relays[machine][0] not in alive:
+            actor = ray.remote(_Daemon).options(
+                num_cpus=0,  # the workers may hold all CPUs of the node
+                max_restarts=-1,
+                max_task_retries=-1,
+                scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False),
+            )
+            self._relays[machine] = node, actor.remote("server", self._options, self._keys)
+        return self._relays[machine][1]
+
+    def leave(self, machine: str, worker: str) -> None:
+        self._workers.get(machine, set()).discard(worker)
+
+    def set_master(self, variables: dict[str, str]) -> None:
+        self._master = variables
+
+    def master(self) -> dict[str, str]:
+        """Return MASTER_ADDR and MASTER_PORT, as rank 0 of the latest job has chosen them."""
+        return self._master
+
+    def stop(self) -> None:
+        import ray
+
+        relays = [actor for _, actor in self._relays.values()]
+        if relays:
+            ended = [actor.stop.remote() for actor in relays]
+            ray.wait(ended, num_returns=len(ended), timeout=1.5 * GRACE)
+        for actor in relays:
+            ray.kill(actor)
 
 
 class _Daemon:
@@ -175,8 +289,8 @@ class _Daemon:
     def __init__(self, command: str, options: tuple[str, ...], files: Files) -> None:
         self._key_directory = _key_directory(files)
         file = Path(self._key_directory.name, "address")
-        host = _own_address()
-        bind = f"{host}:0" if command == "coordinator" else host
+        host = "127.0.0.1" if "--relay" in options else _own_address()
+        bind = str(Address(host, 0)) if command == "coordinator" else host
         words = [sys.executable, "-m", "gradsum", command, "--bind", bind, *options]
         self._process = subprocess.Popen(
             [*words, "--keys", self._key_directory.name, "--port-file", str(file)],
@@ -211,6 +325,30 @@ class _Daemon:
         except subprocess.TimeoutExpired:
             self._process.kill()
         self._key_directory.cleanup()  # Ray ends the actor without its exit handlers
+
+
+def _ask(call: Any, failure: str = "the gradsum service is not running") -> Any:
+    """Return the result of an actor call. Raise Unreachable if the actor is dead or silent."""
+    import ray
+
+    try:
+        return ray.get(call, timeout=ACTOR_TIMEOUT)
+    except ray.exceptions.RayError as error:
+        hint = "see the Ray actor's log for the cause"
+        raise Unreachable(f"{failure} on Ray", hint=hint) from error
+
+
+@contextmanager
+def _variables(values: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables, and restore them on exit: Ray reuses processes for later tasks."""
+    before = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            os.environ.pop(name, None)
+        os.environ.update(before)
 
 
 def _own_address() -> str:

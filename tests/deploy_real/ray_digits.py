@@ -1,14 +1,16 @@
 """Trains the digits example on a local Ray cluster of three nodes; prints a line for each check.
 
-Arguments: "tasks" or "train". Runs in .venv-deploy, which has Ray.
+Arguments: "tasks", "train" or "ddp". Runs in .venv-deploy, which has Ray.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import sys
 import time
+from contextlib import redirect_stdout
 from typing import Any
 
 import psutil
@@ -52,13 +54,39 @@ def by_ray_train(service: Service) -> None:
     )
 
 
-def daemons() -> list[int]:
+def stock_ddp(service: Service, rank: int) -> str:
+    """One worker of a script for torchrun, unchanged. Rank 0 also kills the relay."""
+    from gradsum.worker.session.global_session import default
+    from tests.deploy_real import stock_ddp
+
+    before = dict(os.environ)
+    with service.joined(rank, 2), redirect_stdout(io.StringIO()) as said:
+        relayed = default.client.session.io_thread.core.plan.relayed
+        if rank == 0 and relayed:
+            os.kill(*daemons("--relay"), signal.SIGKILL)
+        stock_ddp.main()
+    names = ("RANK", "MASTER_ADDR", "GRADSUM_LOCAL", "GRADSUM_KEYS")
+    assert all(os.environ.get(name) == before.get(name) for name in names)
+    return f"{said.getvalue()}relayed {relayed}"
+
+
+def as_stock_ddp(service: Service) -> None:
+    """Three jobs in turn: one that wants no relay, and two with it."""
+    for local in ("off", "auto", "auto"):
+        env = {"env_vars": {"GRADSUM_LOCAL": local}}
+        task = ray.remote(num_cpus=1, runtime_env=env)(stock_ddp)
+        for said in ray.get([task.remote(service, rank) for rank in range(2)], timeout=150.0):
+            print(said)
+        print("relays", len(daemons("--relay")), "with", local)
+
+
+def daemons(word: str = "gradsum") -> list[int]:
     """Processes of the service that run under this one's cluster."""
     mark = os.environ["TEST_MARKER"]
     found = []
     for process in psutil.process_iter():
         try:
-            if process.environ().get("TEST_MARKER") == mark and "gradsum" in process.cmdline():
+            if process.environ().get("TEST_MARKER") == mark and word in process.cmdline():
                 found.append(process.pid)
         except psutil.Error:
             continue
@@ -89,8 +117,14 @@ def main() -> None:
         with start(workers=2, servers=2, strategy="STRICT_SPREAD") as service:
             print("daemons", len(daemons()))
             replace_a_server()
-            {"tasks": as_tasks, "train": by_ray_train}[sys.argv[1]](service)
+            {"tasks": as_tasks, "train": by_ray_train, "ddp": as_stock_ddp}[sys.argv[1]](service)
+            print("relays", len(daemons("--relay")))
         print("daemons", len(daemons()))
+        try:
+            with service.joined(0, 2):
+                pass
+        except Unreachable as error:
+            print(error.message)
         try:
             start(workers=2, servers=3, strategy="STRICT_SPREAD", timeout=1.0)
         except ConfigError as error:
