@@ -18,11 +18,12 @@ from torch.autograd import profiler
 from gradsum import config
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
-from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.policy import STATE, Policy
 from gradsum.settings.table import Settings
-from gradsum.worker.calls import broadcast, join_call, pushpull, sparse_pushpull
+from gradsum.worker.calls import broadcast, differentiable, join_call, pushpull, sparse_pushpull
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.pushpull import PushPullHandle
+from gradsum.worker.interfaces import Session
 from gradsum.worker.session.global_session import default
 from gradsum.worker.tensors.compression import Compression, Compressor
 from gradsum.worker.tensors.dynamo import untraced
@@ -87,24 +88,29 @@ def alone() -> bool:
     return settings.world_size == 1 or settings.alone()
 
 
+def _latest_session() -> Session:
+    """Return the open session or, between ``suspend()`` and ``resume()``, the last one."""
+    return (default.client or default.suspended or default.get()).session
+
+
 def rank() -> int:
     """Return this worker's rank in the job, from 0."""
-    return default.get().session.rank
+    return _latest_session().rank
 
 
 def size() -> int:
     """Return the number of workers in the job."""
-    return default.get().session.size
+    return _latest_session().size
 
 
 def local_rank() -> int:
     """Return this worker's rank on its machine, from 0."""
-    return default.get().session.local_rank
+    return _latest_session().local_rank
 
 
 def local_size() -> int:
     """Return the number of workers on this machine."""
-    return default.get().session.local_size
+    return _latest_session().local_size
 
 
 def declare(name: str, policy: Policy | None = None) -> None:
@@ -159,7 +165,8 @@ def push_pull(
 ) -> Any:
     """Return the mean of a tensor over all ranks, or the sum with ``average=False``.
 
-    All ranks must call it with the same name, dtype and shape.
+    All ranks must call it with the same name, dtype and shape. It is differentiable: the backward
+    pass reduces the gradient in the same way, so all ranks must run it.
 
     Args:
         tensor: A tensor, or a list of tensors, which are named ``name.0``, ``name.1`` and so on.
@@ -181,6 +188,8 @@ def push_pull(
         MismatchError: If ranks disagree about the tensor.
         StallTimeout: If a rank does not make the call within ``stall_timeout``.
     """
+    if getattr(tensor, "requires_grad", True) and differentiable.needs_gradient(tensor):
+        return _run_recorded(tensor, average, name, priority, compression, sparse_gradients)
     return _run(tensor, average, name, priority, compression, sparse_gradients, inplace=False)
 
 
@@ -256,6 +265,47 @@ def _run(
     return _start(
         tensor, average, name, priority, compression, sparse, inplace=inplace, waits=True
     ).wait()
+
+
+@untraced
+def _run_recorded(
+    tensor: Any,
+    average: bool,
+    name: str | None,
+    priority: int | None,
+    compression: Compressor | str,
+    sparse: bool,
+) -> Any:
+    """Run a blocking push_pull that autograd records."""
+    many = isinstance(tensor, list | tuple)
+    if many and not all(isinstance(each, torch.Tensor) for each in tensor):  # raises the TypeError
+        return _run(tensor, average, name, priority, compression, sparse, inplace=False)
+
+    def forward(given: list[torch.Tensor]) -> Any:
+        one = given if many else given[0]
+        result = _run(one, average, name, priority, compression, sparse, inplace=False)
+        return result if many else [result]
+
+    def reduce_gradients(grads: list[torch.Tensor]) -> Any:
+        client, label = default.get(), f"{name}/gradient"
+        policy = client.policy(name or "")
+        if policy.op == STATE:
+            raise UsageError(
+                f"the running value {name!r} is not differentiable",
+                tensor=name,
+                hint="pass tensor.detach() to push_pull",
+            )
+        client.declare(label, policy)
+        chosen = resolve_compression(client, compression)
+        cast = Compression.none if chosen.coding else chosen  # a coding would keep state
+        return _start(grads, average, label, priority, cast, sparse, inplace=False).wait()
+
+    def backward(grads: list[torch.Tensor]) -> list[torch.Tensor]:
+        return differentiable.apply(grads, reduce_gradients, backward)
+
+    results = differentiable.apply(tensor if many else [tensor], forward, backward)
+    results = [differentiable.convertible(each) for each in results]
+    return results if many else results[0]
 
 
 @untraced
@@ -335,12 +385,15 @@ def broadcast_parameters(
 
 
 @untraced
-def broadcast_optimizer_state(optimizer: torch.optim.Optimizer, root_rank: int = 0) -> None:
+def broadcast_optimizer_state(
+    optimizer: torch.optim.Optimizer, root_rank: int = 0, prefix: str = "Parameter."
+) -> None:
     """Copy the root rank's optimizer state, including learning rates, to all ranks.
 
     Args:
         optimizer: The optimizer whose state is sent or replaced. Its parameters do not change.
         root_rank: The source rank.
+        prefix: Ignored; accepted for compatibility with BytePS.
 
     Raises:
         MismatchError: If the parameter groups differ between ranks.
@@ -437,6 +490,7 @@ def join(*states: Any) -> int:
     """Wait for the other ranks after exhausting this rank's data, then load the final weights.
 
     The other ranks continue to train, and their sums are still divided by the world size.
+    Afterward wrapped optimizers have the same state on all ranks, and training can continue.
 
     Args:
         *states: Modules, wrapped optimizers or dicts of tensors to overwrite. Defaults to the

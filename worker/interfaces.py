@@ -240,6 +240,22 @@ class Session(Protocol):
     def begun(self, key: int) -> int:
         """Return how many times a tensor had been summed or broadcast when this rank joined."""
 
+    @property
+    def joined(self) -> bool:
+        """Whether this rank has called ``join`` and contributes to no sums."""
+
+    def counters(self) -> dict[str, int]:
+        """Return the counts of steps and gathers, by which ranks match their calls."""
+
+    def raise_counters(self, theirs: dict[str, int]) -> None:
+        """Raise each of ``counters`` to another rank's value, if that is higher."""
+
+    def refuse_sums(self, obstacle: str) -> None:
+        """Record the feature because of which this rank cannot sum after ``join``."""
+
+    def reopen(self) -> bool:
+        """Resume sums after ``join``, together with all ranks. Return False if that is refused."""
+
     def join(self) -> int:
         """Mark this rank's data as exhausted (protocol rule E7), wait for all ranks to do so, and
         return the last one.

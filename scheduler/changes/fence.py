@@ -110,6 +110,13 @@ class Fences:
         self._open = _OpenFence(self._next(epoch, AHEAD), self._queue.popleft())
         return self._open.fence
 
+    def open_reached(self, epoch: int, step: int, target: dict[int, int]) -> None:
+        """Open a fence that all ranks have reached already, with these tensor versions."""
+        self.record_step(step)
+        self.last += 1
+        self.abandoned = None
+        self._open = _OpenFence(Fence(self.last, epoch, step), Change(), target=target)
+
     def _next(self, epoch: int, ahead: int) -> Fence:
         self.last += 1
         return Fence(self.last, epoch, self.top + ahead)

@@ -26,6 +26,7 @@ from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
 from gradsum.scheduler.members.durable_state import DurableState, Named
+from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
@@ -203,8 +204,20 @@ class RunningJob:
         self._check_groups()
 
     def _gather(self, member: Member, message: Gather) -> None:
+        key = message.tag, message.turn
+        reopens = message.tag == reopening.REOPEN and key not in self.gathers.answers
         for rank, reply in self.gathers.add(member.rank, message, self._members.active, self.left):
             self._outbox.worker(rank, reply)
+        if reopens:
+            self.joins.close(member.rank, message.req)
+            if key in self.gathers.answers:
+                self._reopen(self.gathers.answers[key])
+
+    def _reopen(self, requests: dict[int, bytes]) -> None:
+        """Let the ranks sum again if all have called ``join()`` and can continue (rule E7)."""
+        table = self.registry.table
+        if not (self._members.training_ranks or self._config.elastic or table.running):
+            self.plans.reopening = reopening.merge(requests.values(), len(table))
 
     def _window(self, member: Member, message: WindowReport) -> None:
         if not self.hook_reports.knows(message):
@@ -218,6 +231,8 @@ class RunningJob:
         self._merge_hook_reports()
 
     def _joined(self, member: Member, message: Joined) -> None:
+        if self.joins.is_stale(member.rank, message.req):
+            return
         if member.state is MemberState.ACTIVE:
             member.state = MemberState.EXHAUSTED
             self._outbox.log("info", f"rank {member.rank} has no more data")

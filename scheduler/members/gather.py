@@ -143,6 +143,17 @@ class Joins:
 
     def __init__(self) -> None:
         self._requests: dict[int, int] = {}
+        self._closed: dict[int, int] = {}
+
+    def close(self, rank: int, req: int) -> None:
+        """Forget a rank's answered ``join()``: with request ``req`` it asks to sum again."""
+        if self._requests.get(rank, 0) < req:
+            self._requests.pop(rank, None)
+        self._closed[rank] = max(req, self._closed.get(rank, 0))
+
+    def is_stale(self, rank: int, req: int) -> bool:
+        """Return whether a request is a late copy of a ``join()`` that has been answered."""
+        return req < self._closed.get(rank, 0)
 
     def add(self, rank: int, req: int) -> None:
         """Record a rank's ``join()`` call. A retry keeps its original position."""

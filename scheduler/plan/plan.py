@@ -124,6 +124,11 @@ class Plan:
         )
 
     @property
+    def reopens(self) -> bool:
+        """Whether all ranks contribute again from this plan's fence on, after ``join()`` (E7)."""
+        return bool(self.message.joined) and self.members.keys() <= set(self.message.joined)
+
+    @property
     def dead(self) -> frozenset[int]:
         """The indices of all lost servers."""
         gone = {index for index, *_ in self.message.lost}

@@ -71,6 +71,8 @@ class ShardState:
             rank for rank, incarnation in members.items() if plan.members.get(rank) != incarnation
         }
         self.exhausted = {absent for absent in self.exhausted if absent % MAX_RANKS not in ended}
+        if plan.reopens and not plan.follows(self.plan):
+            self.exhausted = set()
         self.plan, self.epoch = plan, plan.epoch
         self.relays = frozenset(peer for peer, each in plan.peers.items() if len(each.ranks) > 1)
         self._update_rosters()

@@ -229,6 +229,15 @@ def optimizer_state(client: Client, optimizer: torch.optim.Optimizer, root: int 
         optimizer.load_state_dict(with_residuals(received, state, client.session.rank))
 
 
+def can_send_state(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether ``optimizer_state`` supports everything in an optimizer's state dict."""
+    try:
+        encode(_extract_tensors(without_local(optimizer.state_dict()), []), sparse=True)
+    except (TypeError, RuntimeError):
+        return False
+    return True
+
+
 def _broadcast_split_state(
     client: Client, optimizer: torch.optim.Optimizer, held: list[torch.Tensor], root: int
 ) -> None:

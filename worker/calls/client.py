@@ -45,6 +45,8 @@ class Client:
         """The objects that update buffers after each optimizer step, in creation order."""
         self.split = False
         """Whether a model of this job is split over several ranks. Equal on all ranks."""
+        self.freezes = False
+        """Whether an AutoFreeze has been created in this job."""
         self.memory = OpenMemory()
         self.auto_compressor: Any = None
         """The Compressor selected by ``compression="auto"``; None until it is first used."""
@@ -52,6 +54,8 @@ class Client:
         self.repeated: dict[str | None, RepeatedSum] = {}  # by the name of the call
         self.pools: dict[str, Any] = {}  # the MemoryReservation of each pool of names
         self.sparse_sums: dict[str, Any] = {}  # the RowSums of each sparse push_pull name
+        self.negotiator: Any = None
+        """The Negotiator, once a negotiated call has been made."""
         self.machines: Any = None
         """The MachineRanks, if the ranks of each machine sum gradients first."""
         self.exchange: Any = None
@@ -66,7 +70,8 @@ class Client:
         """The update policies of the pipelines that have minibatches in flight, by name."""
         self._entries: dict[str, Entry] = {}
         self._policies: dict[str, Policy] = {}
-        self._turns: dict[str, int] = {}
+        self.turns: dict[str, int] = {}
+        """The number of calls of each kind; see ``turn``."""
         self._lock = threading.Lock()
 
     def declare(self, name: str, policy: Policy | None = None) -> None:
@@ -132,7 +137,9 @@ class Client:
             steps.finish()
 
     def settle_sparse_sums(self) -> None:
-        """Wait for all sparse push_pull calls, whose stages need the same contributing ranks."""
+        """Wait for all sparse and negotiated calls, whose stages need the same ranks."""
+        if self.negotiator is not None:
+            self.negotiator.settle()
         for sums in list(self.sparse_sums.values()):
             sums.settle()
 
@@ -165,8 +172,8 @@ class Client:
         Ranks that make the same calls get the same numbers, which lets them match their calls.
         """
         with self._lock:
-            turn = self._turns.get(what, 0)
-            self._turns[what] = turn + 1
+            turn = self.turns.get(what, 0)
+            self.turns[what] = turn + 1
         return turn
 
     def policy(self, name: str) -> Policy:

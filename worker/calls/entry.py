@@ -52,6 +52,11 @@ class Entry:
         self._count = max(spec.first - 1, begun)
         self._lock = threading.Lock()
 
+    @property
+    def count(self) -> int:
+        """The number of sums or broadcasts of this name that have been started."""
+        return self._count
+
     def catch_up(self, begun: int) -> None:
         """Set the tensor's count of completed sums to ``begun``, after joining a job late."""
         self._count = max(self._count, begun)

@@ -1,6 +1,6 @@
 """``join`` for ranks with different numbers of batches, and ``assert_in_sync``.
 
-After ``join`` a rank still counts in the divisor of each mean, but contributes nothing (E7). The
+During ``join`` a rank still counts in the divisor of each mean, but contributes nothing (E7). The
 rank that took the most steps has the final weights, which all ranks receive. ``assert_in_sync``
 compares one hash per tensor.
 """
@@ -16,7 +16,7 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from gradsum.errors import MismatchError, UsageError
-from gradsum.worker.calls import broadcast
+from gradsum.worker.calls import after_join, broadcast
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.same_names import entries, require_same
 from gradsum.worker.tensors.holders import Named, group_by_holders
@@ -55,18 +55,22 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     chosen = states or (*optimizers, *(steps.optimizer for steps in synchronizers))
     chosen += tuple(owner.get_buffers() for owner in client.buffer_owners.values())
     named = [pair for i, state in enumerate(chosen) for pair in _tensors(f"join.{i}.", state)]
-    last = _furthest(
+    last, uneven = _furthest(
         client, client.session.join(), sum(o.windows for o in [*optimizers, *synchronizers])
     )
     require_same(client, "join()", entries(named), last)
     broadcast.tensors(client, named, last)
+    after_join.reopen(client, last, uneven)
     return last
 
 
-def _furthest(client: Client, last: int, windows: int) -> int:
-    """Return the rank that took the most optimizer steps, preferring ``last`` in a tie."""
+def _furthest(client: Client, last: int, windows: int) -> tuple[int, bool]:
+    """Return the rank that took the most optimizer steps, preferring ``last`` in a tie, and whether
+    any took fewer."""
     seen = client.session.gather("join", windows)
-    return max(seen, key=lambda rank: (seen[rank], rank == last, -rank))
+    return max(seen, key=lambda rank: (seen[rank], rank == last, -rank)), len(
+        set(seen.values())
+    ) > 1
 
 
 def _tensors(prefix: str, state: Any) -> list[tuple[str, torch.Tensor]]:

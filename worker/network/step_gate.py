@@ -69,6 +69,16 @@ class StepGate:
             self._passed = (self._gate.step, now)
             return self._release if held else None
 
+    def counters(self) -> dict[str, int]:
+        """Return the step, and whether the program marks its steps."""
+        return {"step": self._gate.step, "marked": int(self._marked)}
+
+    def raise_counters(self, theirs: dict[str, int]) -> None:
+        """Catch up with the ``counters`` of a rank that took more steps before ``join()``."""
+        with self._lock:
+            self._gate.step = max(self._gate.step, theirs["step"])
+            self._marked |= bool(theirs["marked"])
+
     def leave_soon(self) -> None:
         """Request to leave the job when workers next pause for a plan change.
 

@@ -244,6 +244,8 @@ class Core:
             self._open_all(now)
         else:
             operations.layout = plan.layout(operations.table)
+            if plan.reopens and before is not None:
+                self._standing = None
             operations.streams.clear()
             self._failover.clear()
             self._recover(set(plan.alive))

@@ -228,6 +228,25 @@ class LocalSession:
         """Return 0, since no tensor was summed before this rank started."""
         return 0
 
+    @property
+    def joined(self) -> bool:
+        """False, since ``join`` returns at once."""
+        return False
+
+    def counters(self) -> dict[str, int]:
+        """Return no counters, since there are no calls to match."""
+        return {}
+
+    def raise_counters(self, theirs: dict[str, int]) -> None:
+        """Do nothing, since there are no counters."""
+
+    def refuse_sums(self, obstacle: str) -> None:
+        """Do nothing, since the only rank can always sum."""
+
+    def reopen(self) -> bool:
+        """Return True, since sums never end."""
+        return True
+
     def join(self) -> int:
         """Return 0, since the only rank is also the last to exhaust its data."""
         self.check()

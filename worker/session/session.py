@@ -19,13 +19,14 @@ from gradsum.proto import control
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.codings.names import form_of
-from gradsum.proto.limits import MAX_GATHER, PROTOCOL
+from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER, PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
+from gradsum.scheduler.members import reopening
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.plan import Plan
-from gradsum.scheduler.plan.policy import SUM, validate_policy
+from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
 from gradsum.scheduler.plan.table import NAME_HINT, TensorSpec, name_error
 from gradsum.settings.table import Settings
 from gradsum.tracing.trace import Trace
@@ -62,6 +63,7 @@ class Session:
         self.local_rank = settings.local_rank
         self.local_size = settings.local_size
         self.joined = False
+        self._obstacle = ""  # why sums cannot resume after join()
         self.turns: dict[str, int] = {}
         self._pid = os.getpid()
         if settings.coordinator is None:
@@ -386,8 +388,10 @@ class Session:
             self._require_admitted(f"tensor {spec.name!r}")
         if self.joined and spec.policy.kind == SUM:
             raise UsageError(
-                f"tensor {spec.name!r}: this rank cannot push after calling join()",
+                f"tensor {spec.name!r}: this rank cannot push after calling join()"
+                + (f" with {self._obstacle}" if self._obstacle else ""),
                 tensor=spec.name,
+                hint="sum before join(), or give all ranks the same number of batches and omit it",
             )
         job, timeout = self.job, self.settings.stall_timeout
         handle = op.handle = make_handle(op, timeout, self.timeline, job.waited)
@@ -523,6 +527,54 @@ class Session:
         with self._waits.record(Wait("gradsum.join()", self.ranks, ("join",))):
             found = self._wait_for_reply(future, self.settings.stall_timeout)
         return int(next(iter(found)))
+
+    def counters(self) -> dict[str, int]:
+        with self._lock:
+            turns = {f"gather {tag}": turn for tag, turn in self.turns.items()}
+        return turns | self.job.step_gate.counters()
+
+    def raise_counters(self, theirs: dict[str, int]) -> None:
+        self.job.step_gate.raise_counters(theirs)
+        with self._lock:
+            for name, turn in theirs.items():
+                if (tag := name.removeprefix("gather ")) != name:
+                    self.turns[tag] = max(self.turns.get(tag, 0), turn)
+
+    def refuse_sums(self, obstacle: str) -> None:
+        self._obstacle = obstacle
+
+    def reopen(self) -> bool:
+        """Ask for a plan in which all ranks contribute again, and wait for it (protocol rule E7).
+
+        ``begun`` then returns the versions from which the tensors continue.
+        """
+        limit, versions = self.settings.stall_timeout, {}
+
+        def read_versions(core: Any) -> bool:
+            versions.update(core.operations.submitted())
+            return True
+
+        self.wait_until(read_versions, limit, "the tensors' versions")
+        request = reopening.describe(self.job.step_gate.step, versions)
+        running = any(spec.policy.op == STATE for spec, _ in list(self._specs.values()))
+        fits = len(pack(request)) <= min(MAX_GATHER, MAX_CONTROL // (2 * self.size))
+        obstacle = "a running value" if running else "" if fits else "so many tensor names"
+        before = self.job.roster.fence
+        seen = self.gather(reopening.REOPEN, obstacle or request)
+        self._obstacle = next((each for each in seen.values() if isinstance(each, str)), "")
+        if self._obstacle:
+            return False
+
+        def has_reopened(core: Any) -> bool:
+            plan = core.plan
+            if not plan.reopens or plan.message.fence <= before:
+                return False
+            self.job.clocks = dict(plan.versions)
+            return True
+
+        self.wait_until(has_reopened, limit, "the plan that follows join()")
+        self.joined = False
+        return True
 
     def next_group(self, kind: str = "opt") -> str:
         with self._lock:

@@ -42,6 +42,14 @@ class Compressor(NamedTuple):
         """Return the dtype to which the tensor is cast for sending, or None if it is not cast."""
         return self.wire if tensor.dtype in _CAST else None
 
+    def compress(self, tensor: torch.Tensor) -> tuple[torch.Tensor, torch.dtype]:
+        """Return the tensor after the cast, if any, and the context for ``decompress``."""
+        return tensor.to(self.wire_for(tensor) or tensor.dtype), tensor.dtype
+
+    def decompress(self, tensor: torch.Tensor, ctx: torch.dtype) -> torch.Tensor:
+        """Cast a result of ``compress`` back to its original dtype."""
+        return tensor.to(ctx)
+
     def form_for(self, tensor: torch.Tensor, *, alone: bool) -> str | None:
         """Return the format in which to send the tensor, or None to send it in its own dtype.
 

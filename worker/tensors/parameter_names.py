@@ -30,6 +30,10 @@ def is_pair(item: object) -> bool:
     return isinstance(item, tuple) and len(item) == 2 and isinstance(item[0], str)
 
 
+class UnnamedParameters(UsageError, ValueError):
+    """An optimizer has parameters without a name. Horovod programs catch ValueError."""
+
+
 class ParameterNames:
     """The names of one optimizer's parameters, including those added by ``add_param_group``."""
 
@@ -56,7 +60,7 @@ class ParameterNames:
     def _require_all_named(self, groups: list[dict[str, Any]]) -> None:
         positions = [position for position, p in _positions(groups) if not self._name(position, p)]
         if positions:
-            raise UsageError(
+            raise UnnamedParameters(
                 f"{len(positions)} parameters of the optimizer have no name: "
                 f"{_format_names(positions)}",
                 hint="pass named_parameters=model.named_parameters() of the whole model, or model=",

@@ -27,6 +27,7 @@ KINDS: Final = (
     "numerics",
     "pipelines",
     "ported",
+    "horovod_calls",
     "relayed",
     "residuals",
     "running",

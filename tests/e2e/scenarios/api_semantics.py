@@ -187,7 +187,7 @@ def uneven_batches(stage: Stage) -> None:
     equal(last, 0)
     close(w.item(), -0.8)  # the divisor is the world size, also in step 3
     stage.same(w)
-    raises(UsageError, lambda: gradsum.push_pull(torch.ones(1), name="x"), "after calling join()")
+    equal(gradsum.push_pull(torch.tensor(stage.mine(1.0, 4.0)), name="x").item(), 2.5)
 
 
 @scenario(ranks=(3,))

@@ -161,7 +161,7 @@ def a_loss_that_compares_all_ranks_features_reaches_every_model(stage: Stage) ->
 def what_horovod_has_and_gradsum_not_is_refused(stage: Stage) -> None:
     one = torch.ones(1)
     _refused(UsageError, "op=Adasum is not supported", lambda: hvd.allreduce(one, op=hvd.Adasum))
-    _refused(UsageError, "op=Min is not supported", lambda: hvd.allreduce(one, op=hvd.Min))
+    _refused(UsageError, "op=Min is not supported", lambda: hvd.reducescatter(one, op=hvd.Min))
     _refused(ValueError, "not both", lambda: hvd.allreduce(one, average=True, op=hvd.Sum))
     _refused(UsageError, "process sets", lambda: hvd.allreduce(one, process_set=object()))  # type: ignore[arg-type]
     odd = torch.ones(2, 1 + stage.rank)

@@ -70,7 +70,9 @@ class AutoFreeze(StepListener):
             raise TypeError(f"{type(optimizer).__name__} is not a torch.optim.Optimizer")
         if not isinstance(cache, FeatureCache | str | os.PathLike | None):
             raise TypeError(f"cache must be a directory or a FeatureCache, got {cache!r}")
-        check_model(model, find_client())
+        check_model(model, client := find_client())
+        if client is not None:
+            client.freezes = True
         model = unwrap_model(model)
         if getattr(vars(model).get(_OWNER), "function", None):
             raise UsageError("the model already has an AutoFreeze", hint="close() that one first")

@@ -43,12 +43,12 @@ class DiscardCheck:
         """The last window whose sums have arrived. All ranks have closed the earlier ones."""
         self._session = session
         self._group = group
-        self._count = 0
+        self.count = 0
 
     def add(self, window: int) -> None:
         """Record that an accumulation window was discarded, and start a check if one is due."""
-        self._count += 1
-        if self._session.elastic or self._count & (self._count - 1):
+        self.count += 1
+        if self._session.elastic or self.count & (self.count - 1):
             return  # workers that joined later have discarded fewer windows
         answer = self._session.gather_async(f"gradients of {self._group} thrown away", window)
         threading.Thread(
@@ -94,15 +94,15 @@ class LearningRateCheck:
     def __init__(self, session: Session, group: str) -> None:
         self._session = session
         self._group = group
-        self._steps = 0
+        self.steps = 0
         self._answer: Callable[[float], dict[int, Any]] | None = None
 
     def compare(self, groups: list[dict[str, Any]]) -> None:
         """Count a step, and compare the learning rates of ``groups`` across ranks when due."""
-        self._steps += 1
+        self.steps += 1
         if self._answer is not None:
             self._compare(self._answer)
-        due = self._steps % MAX_CHECK_INTERVAL == 0 or self._steps & (self._steps - 1) == 0
+        due = self.steps % MAX_CHECK_INTERVAL == 0 or self.steps & (self.steps - 1) == 0
         if due and not self._session.elastic:  # workers that joined later have made fewer steps
             mine = [_format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
             self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)

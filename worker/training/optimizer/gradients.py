@@ -102,7 +102,7 @@ class Gradients:
             self._pushes = Pushes(self._session, *shared)
         client.gradient_owners.add(self)
         self._order = order
-        self._discards = DiscardCheck(self._session, self.group)
+        self.discards = DiscardCheck(self._session, self.group)
         self.rates = LearningRateCheck(self._session, self.group)
         self._no_sync_depth = 0
         self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` declares
@@ -435,7 +435,7 @@ class Gradients:
             self._compression.discard(r.tracked.parameter for r in rounds if not r.wait())
             for round_ in () if stepping else present:
                 self._record_mean(round_)
-        self._discards.last_completed = self.windows
+        self.discards.last_completed = self.windows
         self.mark_consumed()
         self._suspend_overlapping()
 
@@ -493,7 +493,7 @@ class Gradients:
             self._session.check()
             self.track_parameters(groups)
             self._drop_window()
-            self._discards.add(self.windows)
+            self.discards.add(self.windows)
             self._suspend_overlapping()
         self._compression.discard(tracked.parameter for tracked in self._tracked)
         self._window.synchronized = False

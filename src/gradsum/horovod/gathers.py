@@ -1,0 +1,208 @@
+"""allgather, alltoall, broadcast and barrier: the collectives that move data without changing it.
+
+Each is a negotiated call whose second stage is a packed gather.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from gradsum.errors import PeerLost
+from gradsum.horovod.errors import InvalidArgument, Unsupported
+from gradsum.horovod.handles import Combined, Handle, describe, label_of
+from gradsum.horovod.membership import ProcessSet, domain_of, job_rank
+from gradsum.worker.calls import allgather as broadcast_gathers
+from gradsum.worker.calls import broadcast as broadcasts
+from gradsum.worker.calls import packed_gather
+from gradsum.worker.calls.negotiation import Call, Domain, Header, Stage
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, require_writable
+
+
+def _require_all(domain: Domain, header: Header, label: str) -> None:
+    """Raise UsageError if a rank has called ``join()`` instead of making the call."""
+    absent = len(domain.ranks) - header.present
+    if absent and not domain.client.session.elastic:
+        raise Unsupported(
+            f"{label} needs all ranks, but {absent} of {len(domain.ranks)} have called join()",
+            tensor=label,
+            hint="make the call after join() on all ranks; only reductions run without a rank",
+        )
+
+
+def _gather(
+    domain: Domain,
+    label: str,
+    header: Header,
+    tensor: torch.Tensor,
+    guard: VersionGuard,
+    shapes: Mapping[int, Sequence[int]],
+    finish: Callable[[dict[int, torch.Tensor]], Any],
+) -> Stage:
+    """Start the second stage of a call that needs all ranks."""
+    _require_all(domain, header, label)
+    handle, unpack = packed_gather.start(domain, header.channel, tensor, shapes)
+
+    def result() -> Any:
+        guard.require_same(tensor, label)
+        return finish(unpack())
+
+    return [handle], result
+
+
+@untraced
+def start_allgather(
+    tensor: torch.Tensor, name: str | None, process_set: ProcessSet | None, *, waits: bool = False
+) -> Handle:
+    """Start an allgather whose result is the concatenation and the slice of this rank's rows."""
+    domain, label = domain_of(process_set), label_of("allgather", name)
+    local = require_dense(tensor, label).detach()
+    if domain.client.session.joined and not domain.subset:  # sums have ended, broadcasts have not
+        pending = broadcast_gathers.begin(domain.client, local, name or "noname")
+        return Combined([pending], lambda found: (found[0], pending.own))
+    local = local.reshape(1) if local.dim() == 0 else local
+    guard = VersionGuard(local)
+
+    def concatenate(parts: dict[int, torch.Tensor]) -> tuple[torch.Tensor, slice]:
+        before = sum(len(part) for place, part in parts.items() if place < domain.place)
+        return torch.cat(list(parts.values())).to(local.device), slice(before, before + len(local))
+
+    def send(header: Header) -> Stage:
+        shapes = {place: (rows, *local.shape[1:]) for place, (rows,) in header.sizes.items()}
+        return _gather(domain, label, header, local, guard, shapes, concatenate)
+
+    rows = f"rows of {describe(local, 1)}"
+    return Call(domain, label, rows, send, sizes=[len(local)], waits=waits, device=local.device)
+
+
+def _require_splits(tensor: torch.Tensor, splits: Any, ranks: int, label: str) -> list[int]:
+    if tensor.dim() == 0:
+        raise InvalidArgument(f"{label}: a scalar cannot be split", hint="pass one dimension")
+    if splits is None:
+        if len(tensor) % ranks:
+            raise InvalidArgument(
+                f"{label}: {len(tensor)} rows cannot be split evenly among {ranks} ranks",
+                hint="pass splits=",
+            )
+        return [len(tensor) // ranks] * ranks
+    given = torch.as_tensor(splits)
+    counts: list[int] = given.flatten().tolist()
+    if given.is_floating_point() or len(counts) != ranks or min(counts) < 0:
+        raise InvalidArgument(f"{label}: splits={counts} must be {ranks} non-negative integers")
+    if sum(counts) > len(tensor):
+        raise InvalidArgument(f"{label}: splits={counts} exceeds the tensor's {len(tensor)} rows")
+    return counts
+
+
+@untraced
+def start_alltoall(
+    tensor: torch.Tensor,
+    splits: Any,
+    name: str | None,
+    process_set: ProcessSet | None,
+    *,
+    waits: bool = False,
+) -> Handle:
+    """Start an alltoall whose result is the received rows and their number from each rank."""
+    domain, label = domain_of(process_set), label_of("alltoall", name)
+    if domain.client.session.elastic:
+        raise Unsupported(
+            f"{label} has a fixed part for each rank, but this job is elastic (--min-workers)",
+            hint="use allgather(), or start the job without --min-workers",
+        )
+    local = require_dense(tensor, label).detach()
+    counts = _require_splits(local, splits, len(domain.ranks), label)
+    local = local[: sum(counts)]
+    guard = VersionGuard(local)
+
+    def send(header: Header) -> Stage:
+        def select(parts: dict[int, torch.Tensor]) -> tuple[torch.Tensor, torch.Tensor]:
+            mine = [part.split(header.sizes[place])[domain.place] for place, part in parts.items()]
+            received = torch.tensor([len(part) for part in mine], dtype=torch.int32, device="cpu")
+            return torch.cat(mine).to(local.device), received.to(getattr(splits, "device", "cpu"))
+
+        shapes = {place: (sum(sent), *local.shape[1:]) for place, sent in header.sizes.items()}
+        return _gather(domain, label, header, local, guard, shapes, select)
+
+    rows = f"rows of {describe(local, 1)}"
+    return Call(domain, label, rows, send, sizes=counts, waits=waits, device=local.device)
+
+
+class _Broadcast:
+    """The handle of a broadcast that is not negotiated."""
+
+    def __init__(self, handle: broadcasts.BroadcastHandle, tensor: torch.Tensor) -> None:
+        self._handle = handle
+        self._tensor = tensor
+
+    def poll(self) -> bool:
+        return self._handle.done()
+
+    def wait(self) -> torch.Tensor:
+        self._handle.wait()
+        return self._tensor
+
+
+def root_of(root_rank: int, domain: Domain) -> int:
+    """Return gradsum's rank for ``root_rank``. Raise UsageError if it is outside the domain."""
+    root = job_rank(root_rank)
+    if root not in domain.ranks:
+        raise InvalidArgument(f"root_rank={root_rank} is not in the process set {domain.ranks}")
+    return root
+
+
+@untraced
+def start_broadcast(
+    tensor: torch.Tensor,
+    root_rank: int,
+    name: str | None,
+    process_set: ProcessSet | None,
+    *,
+    waits: bool = False,
+) -> Handle:
+    """Start an in-place broadcast."""
+    domain, label = domain_of(process_set), label_of("broadcast", name)
+    root = root_of(root_rank, domain)
+    require_writable(require_dense(tensor, label), label)
+    if domain.client.session.joined:  # sums have ended, broadcasts have not
+        pending = broadcasts.begin(domain.client, [(label, tensor)], root, domain.policy.ranks)
+        return _Broadcast(pending, tensor)
+    source, guard = domain.ranks.index(root), VersionGuard(tensor)
+
+    def overwrite(parts: dict[int, torch.Tensor]) -> torch.Tensor:
+        if source not in parts:
+            raise PeerLost(
+                f"{label}: rank {root} has left the job",
+                peer=f"rank {root}",
+                tensor=label,
+                hint="repeat the call with another root",
+            )
+        if source != domain.place:
+            with torch.inference_mode(tensor.is_inference()):
+                tensor.detach().copy_(parts[source])
+        return tensor
+
+    def send(header: Header) -> Stage:
+        return _gather(domain, label, header, tensor, guard, {source: tensor.shape}, overwrite)
+
+    description = f"{describe(tensor)} from root {root}"
+    return Call(domain, label, description, send, waits=waits, device=tensor.device)
+
+
+@untraced
+def barrier(process_set: ProcessSet | None = None) -> None:
+    """Block until all ranks of the process set have reached the barrier."""
+    domain = domain_of(process_set)
+    if domain.subset:
+        Call(domain, "barrier", "", lambda header: ((), lambda: None), waits=True).wait()
+    else:
+        domain.client.session.barrier()
+
+
+def member_names(name: str | None, count: int) -> list[str | None]:
+    """Return the names of the tensors of a grouped call."""
+    return [f"{name}.{i}" for i in range(count)] if name else list(itertools.repeat(None, count))

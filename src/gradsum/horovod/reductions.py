@@ -1,0 +1,201 @@
+"""allreduce as a negotiated call, with Horovod's operations and its rounding.
+
+Sum and Average are sums on the servers. Min, Max and Product gather all ranks' tensors and reduce
+them on each rank, in rank order.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from gradsum.horovod.errors import Unsupported
+from gradsum.horovod.handles import Handle, describe, label_of
+from gradsum.horovod.membership import ProcessSet, domain_of
+from gradsum.worker.calls import packed_gather
+from gradsum.worker.calls.allreduce import MAX_IN_FLIGHT
+from gradsum.worker.calls.auto_compression import resolve_compression
+from gradsum.worker.calls.negotiation import Call, Domain, Header, Stage, digest
+from gradsum.worker.tensors.compression import Compression, Compressor
+from gradsum.worker.tensors.dynamo import untraced
+from gradsum.worker.tensors.wire_bytes import (
+    VersionGuard,
+    require_dense,
+    require_writable,
+    spec_of,
+)
+
+
+class ReduceOp(enum.Enum):
+    """How an allreduce combines the ranks' tensors. ADASUM is not supported."""
+
+    AVERAGE = "Average"
+    SUM = "Sum"
+    ADASUM = "Adasum"
+    MIN = "Min"
+    MAX = "Max"
+    PRODUCT = "Product"
+
+
+Average, Sum, Adasum = ReduceOp.AVERAGE, ReduceOp.SUM, ReduceOp.ADASUM
+Min, Max, Product = ReduceOp.MIN, ReduceOp.MAX, ReduceOp.PRODUCT
+
+GATHERED: Final[dict[ReduceOp, Callable[[torch.Tensor], torch.Tensor]]] = {
+    Min: lambda rows: rows.amin(0),
+    Max: lambda rows: rows.amax(0),
+    Product: lambda rows: rows.prod(0, dtype=rows.dtype),
+}
+"""Reduces the stacked tensors of all ranks, for the operations that the servers do not have."""
+
+
+class Reduction(NamedTuple):
+    """The arguments of an allreduce other than its tensors."""
+
+    op: ReduceOp
+    name: str | None
+    process_set: ProcessSet | None
+    prescale: float = 1.0
+    postscale: float = 1.0
+    compression: Compressor = Compression.none
+    kind: str = "allreduce"
+
+
+def choose_op(average: bool | None, op: ReduceOp | None, sums_only: str = "") -> ReduceOp:
+    """Return the operation of a call. ``sums_only`` names a call that has only Sum and Average."""
+    if average is not None and op is not None:
+        raise ValueError("pass average= or op=, not both: op=Sum is average=False")
+    if op is None:
+        return Average if average is None or average else Sum
+    if op not in (Average, Sum) and (sums_only or op not in GATHERED):
+        raise Unsupported(
+            f"op={getattr(op, 'value', op)} is not supported by {sums_only or 'allreduce'}",
+            hint="use op=hvd.Average or op=hvd.Sum, or hvd.allgather() and reduce its rows",
+        )
+    return op
+
+
+def scale(tensor: torch.Tensor, factor: float) -> torch.Tensor:
+    """Multiply a tensor by a factor, keeping its dtype. Integers are rounded toward zero."""
+    if factor == 1.0:
+        return tensor
+    return tensor * factor if _is_inexact(tensor) else (tensor.double() * factor).to(tensor.dtype)
+
+
+def _is_inexact(tensor: torch.Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+@untraced
+def start(
+    tensors: Sequence[torch.Tensor], how: Reduction, *, inplace: bool = False, waits: bool = False
+) -> Handle:
+    """Start an allreduce whose result is a list of tensors."""
+    domain, label = domain_of(how.process_set), label_of(how.kind, how.name)
+    given = [require_dense(tensor, label) for tensor in tensors]
+    if inplace:
+        require_writable(given, label)
+    if how.op not in GATHERED:
+        for tensor in given:
+            spec_of(label, tensor, domain.policy)  # raises if the dtype cannot be summed
+        domain.client.memory.require_apart(label, given, inplace)
+    compression = resolve_compression(domain.client, how.compression)
+    description = f"{how.op.value} of {', '.join(map(describe, given))}"
+    if compression is not Compression.none:
+        description += f" as {compression.name}"
+    inputs = [scale(tensor.detach(), how.prescale) for tensor in given]
+    exact = how.op is Average and not all(map(_is_inexact, given))
+    direct = inplace and how.prescale == 1.0 and not exact and how.op not in GATHERED
+    guards = [] if direct else [(VersionGuard(tensor), tensor) for tensor in given]
+
+    def send(header: Header) -> Stage:
+        # Calls without a name rotate through several, so that they do not wait for each other.
+        turn = "" if how.name else f".{header.turn % MAX_IN_FLIGHT}"
+        name = f"{header.channel}/{digest(description)}{turn}"
+        if how.op in GATHERED:
+            sums, collect = _gather_and_reduce(domain, name, inputs, how.op)
+        elif exact:
+            sums, collect = _average_integers(domain, header, name, inputs, compression)
+        else:
+            one = inputs[0] if len(inputs) == 1 else inputs
+            handle = domain.sum(
+                one, name, average=how.op is Average, inplace=direct, compression=compression
+            )
+            sums, collect = (
+                [handle],
+                (lambda: [handle.wait()]) if one is not inputs else handle.wait,
+            )
+
+        def finish() -> list[torch.Tensor]:
+            for guard, tensor in guards:
+                guard.require_same(tensor, label)
+            results = [scale(each, how.postscale) for each in collect()]
+            if not inplace:
+                return results
+            if not direct or how.postscale != 1.0:
+                for tensor, result in zip(given, results, strict=True):
+                    with torch.inference_mode(tensor.is_inference()):
+                        tensor.detach().copy_(result)
+            return given
+
+        return sums, finish
+
+    device = given[0].device if given else None
+    return Call(domain, label, description, send, waits=waits, device=device)
+
+
+def _gather_and_reduce(
+    domain: Domain, name: str, tensors: list[torch.Tensor], op: ReduceOp
+) -> Stage:
+    places = range(len(domain.ranks))
+    started = [
+        packed_gather.start(domain, f"{name}.{i}", each, dict.fromkeys(places, each.shape))
+        for i, each in enumerate(tensors)
+    ]
+
+    def finish() -> list[torch.Tensor]:
+        return [
+            GATHERED[op](torch.stack(list(unpack().values())).to(tensor.device))
+            for tensor, (_, unpack) in zip(tensors, started, strict=True)
+        ]
+
+    return [handle for handle, _ in started], finish
+
+
+def _average_integers(
+    domain: Domain, header: Header, name: str, tensors: list[torch.Tensor], compression: Compressor
+) -> Stage:
+    """Start the means of a list that has integer tensors, which are rounded toward zero.
+
+    The servers round down. So quotients and remainders are summed apart, which cannot overflow,
+    together with a 1 from each rank.
+    """
+    base, handles = header.present, []
+    for i, tensor in enumerate(tensors):
+        if _is_inexact(tensor):
+            mean = domain.sum(
+                tensor, f"{name}.{i}", average=True, inplace=False, compression=compression
+            )
+            handles.append(mean)
+        else:
+            wide = tensor.long().flatten()
+            quotient = wide.div(base, rounding_mode="trunc")
+            parts = torch.cat([quotient, wide - quotient * base, wide.new_ones(1)])
+            handles.append(domain.sum(parts, f"{name}.{i}"))
+
+    def mean_of(tensor: torch.Tensor, sums: torch.Tensor) -> torch.Tensor:
+        if _is_inexact(tensor):
+            return sums
+        ranks = int(sums[-1]) if domain.client.session.elastic else len(domain.ranks)
+        quotient, remainder = sums[:-1].view(2, *tensor.shape)
+        rest = quotient % ranks * base + remainder
+        floor: torch.Tensor = quotient // ranks * base + rest // ranks
+        return (floor + ((floor < 0) & (rest % ranks != 0))).to(tensor.dtype)
+
+    def finish() -> list[torch.Tensor]:
+        sums: list[Any] = [handle.wait() for handle in handles]
+        return list(map(mean_of, tensors, sums))
+
+    return handles, finish
