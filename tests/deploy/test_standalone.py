@@ -186,7 +186,7 @@ def test_a_port_that_is_taken_is_named(processes: Processes) -> None:
         words = ("coordinator", "--bind", address, "--workers", "1", "--servers", "1")
         start = time.monotonic()
         status, _, err = processes.end(processes.gradsum(*words))
-    assert status == 2
+    assert status == 5
     assert address in err
     assert "Traceback" not in err
     assert time.monotonic() - start < 5

@@ -250,11 +250,19 @@ class Coordinator:
         self._consumed.clear()
         self.fence = 0
 
+    def _drain_server(self) -> None:
+        """The next plan leaves out a server that runs. It exits soon, with or without the news."""
+        place = next((place for place in self.job.drains if place in self.alive), None)
+        if place is not None and len(self.alive) > 1:
+            self.alive.remove(place)
+            self.clock.after(self.rng.random(), self.ports[place].kill)
+
     def _go(self, versions: dict[int, int]) -> None:
         """GO: a new plan with packing and other slices, to servers and workers in any order."""
         rng, table, plan = self.rng, self.table, self.plan
         if plan is None:
             return
+        self._drain_server()
         coming = sorted(self.outside - self.gone)
         self.came |= dict.fromkeys(coming, versions)
         members = sorted((*plan.members, *((rank, 10 + rank) for rank in coming)))

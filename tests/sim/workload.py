@@ -40,6 +40,7 @@ class Job:
     placed: bool = False  # payloads stay in their sender's memory
     losses: tuple[tuple[float, int], ...] = ()  # (seconds after the start, rank): killed
     failures: tuple[tuple[float, int], ...] = ()  # the same of servers
+    drains: tuple[int, ...] = ()  # servers that leave, one at each fence, while another stays
     arrivals: tuple[float, ...] = ()  # when further servers come
     newcomers: tuple[int, ...] = ()  # ranks that come at a fence
     machines: tuple[tuple[int, ...], ...] = ()  # ranks that have a relay
