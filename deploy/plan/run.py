@@ -52,6 +52,10 @@ DEFAULT_ROWS: Final = 65
 """Maximum number of rows without --servers. Each takes a fraction of a second, so 10,000 would take
 an hour."""
 
+MAX_PROFILE_SECONDS: Final = 60.0
+"""Maximum total of a profile's times that is taken for seconds. Larger ones are proportions, such
+as counts of multiplications."""
+
 LATENCY_US: Final = 100.0
 """Microseconds from one machine to another, as in a data center."""
 
@@ -101,8 +105,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_positive,
         metavar="MS",
         help="compute time per step "
-        "in ms (default: as long as communication takes with one server per "
-        "worker)",
+        "in ms (default: the seconds in --profile, or as long as communication takes with one "
+        "server per worker)",
     )
     parser.add_argument(
         "--latency-us",
@@ -296,6 +300,8 @@ def run(args: argparse.Namespace) -> int:
     shape = profile(args.model) if args.model else _read(args.profile)
     servers = args.servers or spread(args.workers)
     step = None if args.step_ms is None else args.step_ms / 1e3
+    if step is None and args.profile and shape.seconds <= MAX_PROFILE_SECONDS:
+        step = shape.seconds
     found = answer(
         shape,
         args.workers,

@@ -8,7 +8,8 @@ gradients of a layer are complete when its backward pass ends.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -191,21 +192,34 @@ def parse(text: str, origin: str) -> Profile:
 
 
 def _layer(row: Any, where: str) -> Layer:
+    if not isinstance(row, dict):
+        raise ConfigError(f"{where} is not an object", hint=_FORM)
+    for key in ("tensors", "name", "forward", "backward"):
+        if key not in row:
+            raise ConfigError(f"{where} has a missing or invalid field: {key!r}", hint=_FORM)
+    if not isinstance(row["tensors"], list):
+        raise ConfigError(f"{where}: 'tensors' must be a list of element counts", hint=_FORM)
+    return Layer(
+        str(row["name"]),
+        tuple(int(_amount(count, f"{where}: an element count")) for count in row["tensors"]),
+        _amount(row["forward"], f"{where}: 'forward'"),
+        _amount(row["backward"], f"{where}: 'backward'"),
+    )
+
+
+def _amount(value: Any, what: str) -> float:
+    """Return a number, which may be quoted. Raise ConfigError unless it is finite and not
+    negative.
+    """
     try:
-        tensors: Sequence[Any] = row["tensors"]
-        layer = Layer(
-            str(row["name"]),
-            tuple(map(int, tensors)),
-            float(row["forward"]),
-            float(row["backward"]),
-        )
-    except (TypeError, KeyError, ValueError) as error:
-        raise ConfigError(
-            f"{where} has a missing or invalid field: {error!r}", hint=_FORM
-        ) from None
-    if min((layer.forward, layer.backward, *layer.tensors)) < 0:
-        raise ConfigError(f"{where}: a size or time is negative", hint=_FORM)
-    return layer
+        number = math.nan if isinstance(value, bool) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        number = math.nan
+    if not math.isfinite(number):
+        raise ConfigError(f"{what} must be a finite number, not {value!r:.40}", hint=_FORM)
+    if number < 0:
+        raise ConfigError(f"{what} is negative", hint=_FORM)
+    return number
 
 
 _FORM: Final = 'e.g. [{"name": "fc", "tensors": [1000, 10], "forward": 0.001, "backward": 0.002}]'

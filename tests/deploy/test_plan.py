@@ -122,6 +122,7 @@ def test_a_profile_of_the_users(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert cli.main(words) == 0
     found = json.loads(capsys.readouterr().out)
     assert (found["model"], found["nbytes"]) == ("mine.json", 100_000_000)
+    assert (found["compute"], found["assumed"]) == (pytest.approx(0.3), False)
     file.write_text("no JSON")
     assert cli.main(words) == 2
     assert "mine.json is not JSON" in capsys.readouterr().err
