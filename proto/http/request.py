@@ -19,6 +19,7 @@ PAGE: Final = "/"
 TEXT: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 
+_SINGLE: Final = ("host", "authorization")  # these decide access, so a repetition is ambiguous
 _ALWAYS: Final = {
     "Cache-Control": "no-store",
     "Connection": "close",
@@ -62,12 +63,16 @@ def parse(head: bytes) -> Request | None:
     headers: dict[str, str] = {}
     for line in filter(None, lines):
         name, colon, value = line.partition(":")
-        if not colon or not name or name != name.strip() or name.lower() in headers:
-            return None  # duplicate headers are ambiguous, so they are rejected too
-        headers[name.lower()] = value.strip()
+        if not colon or not name or name != name.strip():
+            return None
+        name, value = name.lower(), value.strip()
+        if name in headers and name in _SINGLE:
+            return None
+        headers[name] = f"{headers[name]}, {value}" if name in headers else value  # RFC 9110, 5.3
     try:
         target = urlsplit(words[1])
-        token = parse_qs(target.query, max_num_fields=8).get("token", [""])[0]
+        query = target.query.replace("+", "%2B")  # base64 tokens contain "+", and none a space
+        token = parse_qs(query, max_num_fields=8).get("token", [""])[0]
     except ValueError:
         return None
     return Request(words[0], target.path, token, headers)

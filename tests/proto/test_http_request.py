@@ -88,6 +88,7 @@ def test_nothing_can_be_changed(method: str) -> None:
         b"GET  / HTTP/1.1",
         b"GET / HTTP/1.1\r\nno colon",
         b"GET / HTTP/1.1\r\nHost: a\r\nhost: b",
+        b"GET / HTTP/1.1\r\nAuthorization: a\r\nAuthorization: b",
         b"GET / HTTP/1.1\r\n folded: x",
         b"GET http://[x HTTP/1.1",
         b"GET /?" + b"a=1&" * 9 + b" HTTP/1.1",
@@ -96,6 +97,17 @@ def test_nothing_can_be_changed(method: str) -> None:
 )
 def test_what_is_no_request_is_not_taken_for_one(head: bytes) -> None:
     assert parse(head) is None
+
+
+def test_a_repeated_list_header_is_combined() -> None:
+    request = parse(b"GET / HTTP/1.1\r\nX-Forwarded-For: a\r\nX-Forwarded-For: b")
+    assert request is not None and request.headers == {"x-forwarded-for": "a, b"}
+
+
+@pytest.mark.parametrize("written", ["ab+cd/ef==", "ab%2Bcd%2Fef%3D%3D"])
+def test_a_base64_token_keeps_its_plus(written: str) -> None:
+    request = parse(f"GET /?token={written} HTTP/1.1".encode())
+    assert request is not None and check_access(request, "ab+cd/ef==") is None
 
 
 def test_an_answer_to_head_has_the_length_and_no_body() -> None:
