@@ -71,6 +71,7 @@ def test_the_page_has_every_key_of_the_json_of_top() -> None:
     section = COMMANDS.partition("#### JSON of gradsum top\n")[2].partition("\n#")[0]
     listed = re.findall(r"`(\w+)`", section)
     kinds = (view.View, view.WaitView, view.WorkerView, view.ServerView, view.TableServerView)
+    kinds += (view.BottleneckView, view.ServiceView, view.PoolServerView, view.JobView)
     keys = {key for kind in kinds for key in getattr(kind, "_fields", ()) or kind.__annotations__}
     assert keys <= set(listed)
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from gradsum.deploy.commands.status import ask, columns, format_bytes
+from gradsum.deploy.commands.status import ask, columns, format_bytes, summarize_pool
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError, Unreachable
@@ -235,12 +235,21 @@ def _service(context: CheckContext) -> Iterator[Finding]:
         yield Finding("coordinator", FAIL, error.message, error.hint or "")
         return
     took = (time.monotonic() - start) * 1000
-    job = f"job {status['job']}" if status["job"] else "no job"
+    count = len(status.get("jobs", ()))
+    job = f"job {status['job']}" if status["job"] else f"{count} jobs" if count else "no job"
     yield Finding("coordinator", OK, f"{address} answers in {took:.0f} ms ({job})")
-    if status["missing"]:
-        yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
-    for server in status["servers"]:
-        yield _server(server, address, context)
+    service = status.get("service") or {}
+    if service.get("multi_job"):
+        yield from _pool(service, address, context)
+        yield from map(_job, service["running"])
+    else:
+        if status["missing"]:
+            yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
+        for server in status["servers"]:
+            yield _server(server, address, context)
+    if service.get("finished"):
+        counts = ", ".join(f"{n} {how}" for how, n in service["finished_counts"].items() if n)
+        yield Finding("finished jobs", OK, f"{counts}; gradsum jobs lists the latest")
     for relay in status.get("relays", ()):
         yield _relay(relay, context)
     tables, wanted = status.get("table_servers", ()), context.settings.table_servers
@@ -249,6 +258,33 @@ def _service(context: CheckContext) -> Iterator[Finding]:
     if len(tables) < wanted:
         hint = f"start more with: gradsum table-server --coordinator {address}"
         yield Finding("table servers", WARN, f"{len(tables)} of {wanted} are registered", hint)
+
+
+def _pool(service: dict[str, Any], coordinator: str, context: CheckContext) -> Iterator[Finding]:
+    """Check that a multi-job service has enough servers for a job, and check each of them."""
+    counts, needed = service["pool_counts"], service["servers_per_job"]
+    level = OK if counts["serving"] + counts["idle"] >= needed else WARN
+    hint = f"start more with: gradsum server --jobs {service['most_jobs']} --coordinator "
+    text = f"{summarize_pool(counts)}; a job needs {needed}"
+    yield Finding("server pool", level, text, hint + coordinator)
+    for server in service["pool"]:
+        name = f"server {server['address'].removeprefix('tcp://')}"
+        yield _reach(server, name, coordinator, context, silent=server["state"] == "silent")
+
+
+def _job(job: dict[str, Any]) -> Finding:
+    """Report a job of a multi-job service. Its failure is no fault of the service."""
+    name = f"job {job['job']}"
+    if job["state"] == "failed":
+        return Finding(name, WARN, f"failed: {job['about']}", "see the output of its workers")
+    if job["about"]:
+        return Finding(name, WARN, f"waiting for {job['about']}", "start them")
+    servers = f"{job['servers']} of {job['servers_expected']} servers"
+    text = f"{job['state']}, step {job['step']}, {job['workers']} workers, {servers}"
+    if job["bottleneck"]:
+        text += f"; limit: {job['bottleneck']['kind']}"
+    level = OK if job["servers"] >= job["servers_expected"] else WARN
+    return Finding(name, level, text, "start another server")
 
 
 def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
@@ -264,11 +300,19 @@ def _relay(relay: dict[str, Any], context: CheckContext) -> Finding:
 
 
 def _server(server: dict[str, Any], coordinator: str, context: CheckContext) -> Finding:
-    """Check a server or table server by its heartbeat and by connecting to it."""
+    """Check a job's server or a table server by its heartbeat and by connecting to it."""
     name = f"server {server['index']}" if "index" in server else f"table server {server['address']}"
+    silent = not server.get("connected", True) or server["age"] > context.settings.suspect
+    return _reach(server, name, coordinator, context, silent=silent)
+
+
+def _reach(
+    server: dict[str, Any], name: str, coordinator: str, context: CheckContext, *, silent: bool
+) -> Finding:
+    """Connect to a server, unless the coordinator has stopped hearing from it."""
     where = parse_address(server["address"], name)
     heard = f"heard by the coordinator {server['age']:.1f} s ago"
-    if not server.get("connected", True) or server["age"] > context.settings.suspect:
+    if silent:
         return Finding(name, FAIL, f"last {heard}", f"check the server on host {server['host']}")
     near = all(is_loopback(_literal(each.host)) for each in parse_addresses(coordinator))
     if is_loopback(where.host) and not near:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from gradsum.deploy.commands.status import ask, format_jobs, query_coordinator
+from gradsum.deploy.commands.status import ask, format_finished, format_jobs, query_coordinator
 from gradsum.deploy.terminal_text import join_printable
 from gradsum.proto.control import StopJob, Stopped
 from gradsum.proto.transport.keys import keys_of
@@ -13,15 +13,19 @@ from gradsum.settings.table import Settings
 
 
 def show(settings: Settings, timeout: float, *, as_json: bool) -> int:
-    """Print a line for each job and return 0."""
+    """Print a line for each running and recently finished job, and return 0."""
     status = ask(settings.coordinator or "", timeout, keys_of(settings, "admin"))
     jobs = status.get("jobs")
     if jobs is None:  # a coordinator of one job
         jobs = [summary(status)] if status["job"] else []
+    finished = status.get("service", {}).get("finished", [])
     if as_json:
-        print(json.dumps({"jobs": jobs, "most_jobs": status.get("most_jobs", 1)}, indent=2))
-    else:
-        print(join_printable(format_jobs(jobs)) if jobs else "no job is running")
+        shown = {"jobs": jobs, "most_jobs": status.get("most_jobs", 1), "finished": finished}
+        print(json.dumps(shown, indent=2))
+        return 0
+    print(join_printable(format_jobs(jobs)) if jobs else "no job is running")
+    if finished:
+        print(f"\n{join_printable(format_finished(finished))}")
     return 0
 
 

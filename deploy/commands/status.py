@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -78,8 +79,36 @@ def query_coordinator(
 def describe(status: Mapping[str, Any]) -> Iterator[str]:
     """Yield the status as lines of text."""
     yield from _describe_jobs(status)
+    service = status.get("service") or {}
+    if service.get("multi_job") and "jobs" in status:  # not with --job
+        yield from _describe_pool(service)
     if status.get("table_servers"):
         yield from _describe_table_servers(status["table_servers"])
+
+
+def _describe_pool(service: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the servers of a multi-job service."""
+    yield ""
+    yield f"pool     {summarize_pool(service['pool_counts'])}"
+    if service["pool"]:
+        yield from columns(
+            ("server", "host", "state", "jobs", "heard s"),
+            [
+                (
+                    server["address"].removeprefix("tcp://"),
+                    *(server[key] for key in ("host", "state", "jobs")),
+                    f"{server['age']:.1f}",
+                )
+                for server in service["pool"]
+            ],
+        )
+
+
+def summarize_pool(counts: Mapping[str, int]) -> str:
+    """Format the numbers of servers by state, such as ``3 servers: 2 serving, 1 idle``."""
+    total = sum(counts.values())
+    states = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
+    return f"{total} server{'s' * (total != 1)}: {states}" if total else "no servers"
 
 
 def _describe_table_servers(servers: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -121,8 +150,9 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         return
     yield f"job      {status['job'] or 'none'}"
     here = f"{len(members)} of {status['workers']} workers"
-    yield f"members  {here}, {len(servers)} of {status['servers_expected']} servers"
-    if status.get("servers_waiting"):
+    if status["job"] or "jobs" not in status:  # an idle multi-job service has a pool instead
+        yield f"members  {here}, {len(servers)} of {status['servers_expected']} servers"
+    if status.get("servers_waiting") and "service" not in status:
         yield f"idle     {status['servers_waiting']} servers wait for a job"
     if status["missing"]:
         yield f"waiting  {status['missing']}"
@@ -137,6 +167,8 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
             f"plan     version {status['epoch']}, {status['tensors']} tensors, "
             f"{format_bytes(status['bytes'])}, slices of {format_bytes(status['slice_bytes'])}"
         )
+    if found := status.get("bottleneck"):
+        yield f"limit    {found['kind']}: {found['text']}"
     chosen = (members[0].get("info") or {}).get("compression") if members else None
     if isinstance(chosen, str):
         yield f"auto     compression {chosen[:200]}"
@@ -193,6 +225,24 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 job["tensors"],
                 format_bytes(job["bytes"]),
                 job["about"] or "-",
+            )
+            for job in jobs
+        ],
+    )
+
+
+def format_finished(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the lines of a table with one row per finished job."""
+    yield from columns(
+        ("finished job", "outcome", "ended", "workers", "step", "about"),
+        [
+            (
+                job["job"],
+                job["state"],
+                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job["ended"])),
+                job["workers"],
+                job["step"],
+                job["failure"] or "-",
             )
             for job in jobs
         ],

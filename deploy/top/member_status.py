@@ -7,7 +7,17 @@ import statistics
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
+from gradsum.deploy.terminal_text import printable
+from gradsum.deploy.top.view import (
+    JobView,
+    PoolServerView,
+    ServerView,
+    ServiceView,
+    TableServerView,
+    View,
+    WaitView,
+    WorkerView,
+)
 from gradsum.ranges import named
 
 SILENT: Final = 3.0
@@ -97,6 +107,31 @@ def table_servers(view: View) -> list[tuple[TableServerView, StatusLabel]]:
     """Return each table server with its status label, silent ones first."""
     found = [(each, _heartbeat_note(each.heard)) for each in view.table_servers]
     return sorted(found, key=lambda row: row[1].order)
+
+
+def pool(service: ServiceView) -> list[tuple[PoolServerView, StatusLabel]]:
+    """Return each server of the pool with its status label."""
+    return [
+        (server, StatusLabel(0, f"silent for {server.heard:.0f} s", "red"))
+        if server.state == "silent"
+        else (
+            server,
+            StatusLabel(
+                1, printable(server.state), "yellow" if server.state == "draining" else "green"
+            ),
+        )
+        for server in service.pool
+    ]
+
+
+def jobs(service: ServiceView) -> list[tuple[JobView, StatusLabel]]:
+    """Return the running jobs and then the finished ones, each with its status label."""
+    styles = {"running": "green", "failed": "red", "done": "dim", "stopped": "dim"}
+    found = []
+    for job in (*service.running, *service.finished):
+        text = f"{job.state}: {job.about}" if job.about and job.state != "stopped" else job.state
+        found.append((job, StatusLabel(0, printable(text), styles.get(job.state, "yellow"))))
+    return found
 
 
 def _daemon_note(daemon: ServerView) -> StatusLabel:

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import statistics
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from gradsum.deploy.commands.status import summarize_pool
 from gradsum.deploy.terminal_text import Line, Span, columns, pad, printable
-from gradsum.deploy.top.member_status import daemons, notes, table_servers
-from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
+from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
+from gradsum.deploy.top.view import (
+    ServerView,
+    ServiceView,
+    TableServerView,
+    View,
+    WaitView,
+    WorkerView,
+)
 from gradsum.ranges import named
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -72,9 +81,25 @@ def render(view: View, steps: Sequence[float], frame: Viewport) -> list[Line]:
         lines += [(), *_table(SERVER, services, frame.width, few, "servers")]
     if hosts:
         lines += [(), *_table(TABLE_SERVER, hosts, frame.width, spare, "table servers")]
+    if view.service is not None:
+        lines += _service(view.service, frame.width, frame.height - len(lines), alone=not view.job)
     if frame.lost:  # the rest may be out of date
         lines[len(head) :] = [_faded(line) for line in lines[len(head) :]]
     return lines[: frame.height]
+
+
+def _service(service: ServiceView, width: int, room: int, *, alone: bool) -> Iterator[Line]:
+    """Yield the pool and the jobs in at most ``room`` lines. ``alone`` means no job is shown."""
+    servers = pool(service) if service.multi_job else []
+    listed = jobs(service) if service.multi_job or alone else []
+    room -= 2 * (bool(servers) + bool(listed))  # a blank line and titles for each table
+    if room < bool(servers) + bool(listed):
+        return
+    few = min(len(servers), max(room // 2, room - len(listed), 1))
+    if listed:
+        yield from ((), *_table(JOB, listed, width, room - few, "jobs"))
+    if servers:
+        yield from ((), *_table(POOL, servers, width, few, "servers"))
 
 
 def _faded(line: Line) -> Line:
@@ -89,6 +114,10 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
         f"{len(view.servers)} of {view.servers_expected} servers"
     )
     first = f"{job}, {view.state}" if view.job else job
+    if not view.job and view.service is not None and view.service.multi_job:
+        count = len(view.service.running)
+        first = f"{count} jobs" if count else job
+        members = summarize_pool(view.service.pool_counts)
     room = frame.width - columns(first) - len(members) - 4
     corner = next((text for text in frame.corner if len(text) <= room), "")
     yield Span(first, "bold"), Span(f"  {members}  "), Span(corner.rjust(room), "dim")
@@ -105,6 +134,8 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
         yield Span(text), Span(sparkline(steps, frame.width - len(text), frame.bars), "green")
         if view.stuck > max(STUCK, 3 * (view.step_seconds or 0.0)) and view.step:
             yield (Span(f"no step for {duration(view.stuck)}", "yellow"),)
+    if view.bottleneck is not None:
+        yield (Span(printable(f"limit: {view.bottleneck.kind}; {view.bottleneck.text}")),)
 
 
 def _waits(waits: Sequence[WaitView]) -> Iterator[Line]:
@@ -196,6 +227,11 @@ def share(value: float | None) -> str:
     return "-" if value is None else f"{min(value, 1.0):.0%}"
 
 
+def _moment(unix: float | None) -> str:
+    """Format a time in the local time zone, such as ``Dec 25 13:55``."""
+    return "-" if unix is None else time.strftime("%b %d %H:%M", time.localtime(unix))
+
+
 def _host(member: WorkerView | ServerView | TableServerView) -> str:
     return printable(member.host)[:24]
 
@@ -221,6 +257,27 @@ SERVER: Final = (
     Column("OUT/s", lambda row: rate(row[1].sent_per_second), 30),
     Column("CPU", lambda row: share(row[1].load), 60),
     Column("STATE", lambda row: row[2].text, right=False),
+)
+
+JOB: Final = (
+    Column("JOB", lambda row: printable(row[0].job)[:32], right=False),
+    Column("WORKERS", lambda row: str(row[0].workers), 50),
+    Column("STEP", lambda row: str(row[0].step), 40),
+    Column(
+        "LIMIT",
+        lambda row: printable(row[0].bottleneck.kind) if row[0].bottleneck else "-",
+        60,
+        right=False,
+    ),
+    Column("ENDED", lambda row: _moment(row[0].ended), 70, hide_if_empty=True),
+    Column("STATE", lambda row: row[1].text, right=False),
+)
+
+POOL: Final = (
+    Column("POOL", lambda row: printable(row[0].address.removeprefix("tcp://"))[:32], right=False),
+    Column("HOST", lambda row: printable(row[0].host)[:24], 60, right=False),
+    Column("JOBS", lambda row: str(row[0].jobs), 40),
+    Column("STATE", lambda row: row[1].text, right=False),
 )
 
 TABLE_SERVER: Final = (

@@ -43,14 +43,18 @@ class StatusPoller:
     """A callable that fetches the status of the job that ``gradsum top`` shows.
 
     If ``job`` is "", it selects the only running job and keeps following it when others start.
+    With ``overview``, several jobs are no error: the status is then that of the service.
     """
 
-    def __init__(self, settings: Settings, timeout: float, job: str = "") -> None:
+    def __init__(
+        self, settings: Settings, timeout: float, job: str = "", *, overview: bool = False
+    ) -> None:
         self.address = settings.coordinator or ""
         self._keys = keys_of(settings, "admin")
         self._timeout = timeout
         self._job = job
         self._shown = job
+        self._overview = overview
 
     def __call__(self) -> Mapping[str, Any]:
         """Fetch the job's status from the coordinator.
@@ -66,6 +70,8 @@ class StatusPoller:
             return status
         if self._shown in names:
             return self._ask(self._shown)
+        if self._overview:
+            return status
         raise UsageError(
             f"{len(names)} jobs are running: {', '.join(names)}", hint="choose one with --job NAME"
         )
@@ -82,7 +88,7 @@ def run(
     Raises:
         Unreachable: If the first poll (with ``once``, any poll) times out.
     """
-    poll = StatusPoller(settings, timeout, job)
+    poll = StatusPoller(settings, timeout, job, overview=not as_json)
     if once:
         view, tracker = _once(poll, interval)
         _print(view, tracker, as_json=as_json, indent=2)

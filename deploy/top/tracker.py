@@ -9,7 +9,17 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from gradsum.deploy.top.view import ServerView, TableServerView, View, WaitView, WorkerView
+from gradsum.deploy.top.view import (
+    BottleneckView,
+    JobView,
+    PoolServerView,
+    ServerView,
+    ServiceView,
+    TableServerView,
+    View,
+    WaitView,
+    WorkerView,
+)
 
 ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
@@ -122,6 +132,8 @@ class JobTracker:
             servers=tuple(self._server("servers", entry) for entry in everyone["servers"]),
             relays=tuple(self._server("relays", entry) for entry in everyone["relays"]),
             table_servers=tuple(self._table_servers(status, now)),
+            bottleneck=_bottleneck(status),
+            service=_service(status["service"]) if "service" in status else None,
         )
 
     def _table_servers(self, status: Status, now: float) -> Iterator[TableServerView]:
@@ -202,6 +214,36 @@ class JobTracker:
             load=load if isinstance(load, float) else None,
             heard=entry["age"],
         )
+
+
+def _bottleneck(job: Status) -> BottleneckView | None:
+    found = job.get("bottleneck")
+    return BottleneckView(found["kind"], found["member"], found["text"]) if found else None
+
+
+def _service(service: Status) -> ServiceView:
+    return ServiceView(
+        multi_job=service["multi_job"],
+        pool_counts=dict(service["pool_counts"]),
+        pool=tuple(
+            PoolServerView(s["address"], s["host"], s["state"], s["jobs"], s["age"])
+            for s in service["pool"]
+        ),
+        running=tuple(map(_job, service["running"])),
+        finished=tuple(map(_job, service["finished"])),
+    )
+
+
+def _job(row: Status) -> JobView:
+    return JobView(
+        job=row["job"],
+        state=row["state"],
+        workers=row["workers"],
+        step=row["step"],
+        about=row.get("failure") or row.get("about") or "",
+        bottleneck=_bottleneck(row),
+        ended=row.get("ended"),
+    )
 
 
 def _key(kind: str, entry: Status) -> Key:

@@ -89,6 +89,55 @@ class TableServerView:
 
 
 @dataclass(frozen=True, slots=True)
+class BottleneckView:
+    """What limits a job, the member at fault or "", and the measurements as a sentence."""
+
+    kind: str
+    member: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class PoolServerView:
+    """A server of a multi-job service. ``jobs`` is the number of jobs that it serves."""
+
+    address: str
+    host: str
+    state: str
+    jobs: int
+    heard: float
+
+
+@dataclass(frozen=True, slots=True)
+class JobView:
+    """A running or finished job.
+
+    Attributes:
+        about: why it failed, or the members that it waits for.
+        ended: the Unix time of its end; None while it runs.
+    """
+
+    job: str
+    state: str
+    workers: int
+    step: int
+    about: str
+    bottleneck: BottleneckView | None
+    ended: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceView:
+    """The servers and jobs of a coordinator. ``pool_counts`` has the servers in each state."""
+
+    multi_job: bool
+    pool_counts: dict[str, int]
+    pool: tuple[PoolServerView, ...]
+    running: tuple[JobView, ...]
+    finished: tuple[JobView, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class View:
     """A snapshot of a job for ``gradsum top``.
 
@@ -114,3 +163,5 @@ class View:
     servers: tuple[ServerView, ...]
     relays: tuple[ServerView, ...]
     table_servers: tuple[TableServerView, ...] = ()
+    bottleneck: BottleneckView | None = None
+    service: ServiceView | None = None

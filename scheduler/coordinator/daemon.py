@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import logging
 import os
@@ -32,11 +33,15 @@ from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import keys_of
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, Context, bind_router, new_context
+from gradsum.proto.transport.sockets import CONTROL_LIMIT, bind_router, new_context
 from gradsum.scheduler.coordinator import recorder, table_directory
 from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
+from gradsum.scheduler.coordinator.jobs.hosted_job import (
+    JobFactory,
+    claim_journal,
+    require_no_hosted_job,
+)
 from gradsum.scheduler.coordinator.jobs.rate_limits import ConnectionLimits
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
 from gradsum.scheduler.coordinator.jobs.service_limits import ServiceLimits
@@ -140,22 +145,17 @@ def run(
     if jobs:
         terms = ServiceLimits(jobs, servers, workers, config.elastic)
         service = _create_service(settings, terms, elastic, learnt, journal, file, shares)
-    elif file is not None:
+    elif journal is not None and file is not None:
+        require_no_hosted_job(journal)
         require_same_size(file.durable, config)
     open_files.raise_soft_limit()
     if shortage := open_files.limit_warning(config.places):
         _LOG.warning("%s", shortage)
-    context = new_context()
-    try:
+    with contextlib.ExitStack() as sockets:
         daemon = CoordinatorDaemon(
-            context, settings, host, port, config, once, tune_file, file, service
+            sockets, settings, host, port, config, once, tune_file, file, service
         )
-        try:
-            return _run_loop(lambda: daemon.serve(port_file))
-        finally:
-            daemon.close()
-    finally:
-        context.term()
+        return _run_loop(lambda: daemon.serve(port_file))
 
 
 def _create_service(
@@ -206,7 +206,7 @@ class CoordinatorDaemon:
 
     def __init__(
         self,
-        context: Context,
+        sockets: contextlib.ExitStack,
         settings: Settings,
         host: str,
         port: int,
@@ -219,10 +219,16 @@ class CoordinatorDaemon:
         """Set up the coordinator's state machine and bind its sockets.
 
         If ``service`` is given, that multi-job state machine is used instead of a single-job one.
+        ``sockets`` closes all that was opened, also if a later step fails: terminating a ZeroMQ
+        context blocks while one of its sockets is open.
         """
-        http = open_for(settings)  # first: if this fails, an open socket would block term()
+        http = open_for(settings)
         keys = keys_of(settings, "coordinator")
+        context = new_context()
+        sockets.callback(context.term)
         self._authenticator = None if keys is None else Authenticator(context, keys)
+        if self._authenticator is not None:
+            sockets.callback(self._authenticator.close)
         self._router, self._address = bind_router(
             context,
             host,
@@ -232,7 +238,9 @@ class CoordinatorDaemon:
             heartbeat=settings.heartbeat,
             authenticator=self._authenticator,
         )
+        sockets.callback(self._router.close, LINGER_MS)
         self._disconnects = Disconnects(self._router, self._authenticator)
+        sockets.callback(self._disconnects.close)
         if not is_loopback(self._address.host) and self._authenticator is None:
             _LOG.warning("listening on %s without authentication (--insecure)", self._address)
         self._config = config
@@ -297,13 +305,6 @@ class CoordinatorDaemon:
                 loop.remove_reader(descriptor)
             if self._timer is not None:
                 self._timer.cancel()
-
-    def close(self) -> None:
-        """Close the socket, allowing ``LINGER_MS`` to flush pending messages."""
-        self._disconnects.close()
-        self._router.close(LINGER_MS)
-        if self._authenticator is not None:
-            self._authenticator.close()
 
     def _wake(self) -> None:
         """Handle a batch of messages, closed connections, and a deadline that has passed."""
@@ -378,22 +379,24 @@ class CoordinatorDaemon:
             for action in actions:
                 match action:
                     case Send(peer, StatusReply(req, status)):
-                        tables = {"table_servers": self._tables.status(time.monotonic())}
-                        self._send(peer, CONTROL.encode(StatusReply(req, status | tables)))
+                        reply = StatusReply(req, self._monitoring.extend(status))
+                        self._send(peer, CONTROL.encode(reply))
                     case Send(peer, message):
                         data = encoded.get(id(message)) or CONTROL.encode(message)
                         encoded[id(message)] = data
                         self._send(peer, data)
-                    case Log(level, text, key):
-                        self._log(logging.getLevelName(level.upper()), text, key)
+                    case Log(level, text, key, job):
+                        self._log(logging.getLevelName(level.upper()), text, key, job)
                     case InvalidMessage(peer, text):
                         self._log_junk(peer, text)
                     case SaveTuning(record) if self._tune_file is not None:
                         self._tune_file.keep(record)
                     case Dump(reason):
                         self._dump(reason)
-                    case JobOver(failed) if self._once:
-                        self._exit(int(failed))
+                    case JobOver(failed, outcome):
+                        self._monitoring.finish(outcome)
+                        if self._once:
+                            self._exit(int(failed))
 
     def _route(self, event: Event) -> list[Action]:
         """Pass an event to the core, the directory of table servers or both."""
@@ -431,11 +434,11 @@ class CoordinatorDaemon:
                 raise
             self._events.append(Disconnected(peer))
 
-    def _log(self, level: int, text: str, key: str) -> None:
+    def _log(self, level: int, text: str, key: str, job: str) -> None:
         if key:
             self._limited.log(level, key, "%s", text)
         else:
-            self._monitoring.note(logging.getLevelName(level).lower(), text)
+            self._monitoring.note(logging.getLevelName(level).lower(), text, job)
             _LOG.log(level, "%s", text)
 
     def _log_junk(self, peer: bytes, text: str) -> None:

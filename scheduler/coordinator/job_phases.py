@@ -15,7 +15,7 @@ from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.members.durable_state import DurableState
-from gradsum.scheduler.members.events import JobOver
+from gradsum.scheduler.members.events import JobOutcome, JobOver
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
@@ -223,7 +223,14 @@ class JobPhases:
         self._outbox.servers(self.ended)
         self._outbox.log("info", f"job {name!r} is over: {'failed' if failed else 'done'}")
         self._fence = max(self._fence, self.job.plans.fences.last if self.job else 0)
+        outcome = self._describe_outcome(failed=failed)
         self._members.reset(failed=failed)
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
-        self._outbox.add(JobOver(failed))
+        self._outbox.add(JobOver(failed, outcome))
+
+    def _describe_outcome(self, *, failed: bool) -> JobOutcome:
+        state = "stopped" if self._members.stopped else "failed" if failed else "done"
+        failure = self.failure.message if self.failure else ""
+        steps = [worker.step for worker in self._members.workers.values()]
+        return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0))

@@ -9,36 +9,30 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import Any, Final
 
 from gradsum.proto.expert_counts import EXPERTS, sum_counts
 from gradsum.proto.http.request import PAGE, Answer
 from gradsum.proto.http.server import HttpServer, Route
 from gradsum.scheduler.coordinator.core import CoordinatorCore
+from gradsum.scheduler.coordinator.job_history import JobHistory
+from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.service_core import ServiceCore
+from gradsum.scheduler.coordinator.jobs.service_status import summary
+from gradsum.scheduler.coordinator.server_pool import ServerProcess, describe_pool
 from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
+from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.monitoring import answers
-from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, StepHistory, WorkerTiming
+from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, WorkerTiming
 
-MAX_EVENTS: Final = 200  # latest events that are kept
 MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
-MAX_EVENT_LENGTH: Final = 500  # maximum characters per entry
-
-
-class PageEvent(NamedTuple):
-    """An entry in the live page's event list, with its Unix timestamp."""
-
-    time: float
-    level: str
-    text: str
 
 
 class CoordinatorMonitoring:
-    """Serves the coordinator's monitoring routes, unless ``server`` is None.
+    """Measures the coordinator's jobs, and serves the HTTP routes unless ``server`` is None.
 
     Call its methods from the coordinator's event loop.
     """
@@ -49,17 +43,17 @@ class CoordinatorMonitoring:
         self._view = view
         self._tables = tables
         self._server = server
-        self._events: deque[PageEvent] = deque(maxlen=MAX_EVENTS)
-        self._watched: dict[CoordinatorCore, tuple[StepHistory, TensorList]] = {}
+        self._history = JobHistory()
+        self._tensors: dict[CoordinatorCore, TensorList] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Start sampling step times and serving HTTP requests."""
-        if self._server is None:
-            return
         self._loop = asyncio.get_running_loop()
         self._sample()
+        if self._server is None:
+            return
         self._server.start(
             {
                 PAGE: self._page,
@@ -76,9 +70,17 @@ class CoordinatorMonitoring:
         sys.stdout.write(f"monitoring on http://{self._server.address}/\n")
         sys.stdout.flush()
 
-    def note(self, level: str, text: str) -> None:
-        """Append a log message to the live page's event list."""
-        self._events.append(PageEvent(time.time(), level, text[:MAX_EVENT_LENGTH]))
+    def note(self, level: str, text: str, job: str = "") -> None:
+        """Append a log message to the events of the service, and to those of ``job``."""
+        self._history.note(job, level, text, time.time())
+
+    def finish(self, outcome: JobOutcome) -> None:
+        """Record the end of a job."""
+        self._history.finish(outcome, time.time())
+
+    def extend(self, status: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a core's status with the job's bottleneck, the service and the table servers."""
+        return self._with_bottleneck(status) | {"service": self._service()} | self._table_servers()
 
     def close(self) -> None:
         """Stop sampling and close the HTTP server."""
@@ -90,38 +92,67 @@ class CoordinatorMonitoring:
             self._server = None
 
     def _sample(self) -> None:
-        before, self._watched = self._watched, {}
-        for core in self._view.cores:
-            steps, _ = self._watched[core] = before.get(core) or (StepHistory(), TensorList())
-            workers = [w for w in core.members.workers.values() if w.present]
-            paces = [WorkerTiming(w.rank, w.step, w.step_time, w.waited, w.heard) for w in workers]
-            steps.add_sample(paces, time.time())
         if self._loop is not None:
             self._timer = self._loop.call_later(SAMPLE_INTERVAL, self._sample)
+        cores = {core.members.job or "": core for core in self._view.cores}
+        self._history.keep_only(cores)
+        self._tensors = {core: self._tensors.get(core) or TensorList() for core in cores.values()}
+        for job, core in cores.items():
+            record = self._history.record(job)
+            workers = [w for w in core.members.workers.values() if w.present]
+            paces = [WorkerTiming(w.rank, w.step, w.step_time, w.waited, w.heard) for w in workers]
+            record.steps.add_sample(paces, time.time())
+            if core.phase is JobPhase.RUNNING:
+                record.finder.add_sample(core.members.everyone(), time.monotonic())
+
+    def _with_bottleneck(self, status: Mapping[str, Any]) -> dict[str, Any]:
+        """Add what limits the job to its status or summary."""
+        found = None
+        if status["job"] and status["state"] == JobPhase.RUNNING.value:
+            found = self._history.record(status["job"]).finder.current(time.monotonic())
+        return {**status, "bottleneck": None if found is None else found._asdict()}
+
+    def _service(self, *, with_events: bool = False) -> dict[str, Any]:
+        """Return the server pool and all jobs, whichever job the rest of a status describes."""
+        statuses = [core.status(0) for core in self._view.cores if core.members.job]
+        return {
+            **self._view.limits(),
+            **describe_pool(self._view.server_processes(), time.monotonic()),
+            "running": [self._with_bottleneck(summary(status)) for status in statuses],
+            "finished": self._history.finished(with_events=with_events),
+            "finished_counts": dict(self._history.totals),
+        }
 
     def _table_servers(self, *, complete: bool = False) -> dict[str, Any]:
         return {"table_servers": self._tables.status(time.monotonic(), complete=complete)}
 
     def _status(self) -> dict[str, Any]:
-        return self._view.status() | self._table_servers()
+        return self.extend(self._view.status())
 
     def _snapshots(self) -> list[dict[str, Any]]:
-        """Return the data for metrics. Table servers are shared, so only the first job has them."""
-        first, *others = self._view.snapshots(MAX_DETAILED_MEMBERS)
-        return [first | self._table_servers(complete=True), *others]
+        """Return the data for metrics. Only the first job has what all jobs share."""
+        first, *others = map(self._with_bottleneck, self._view.snapshots(MAX_DETAILED_MEMBERS))
+        return [first | self._table_servers(complete=True) | {"service": self._service()}, *others]
 
     def _live(self) -> dict[str, Any]:
         """Return the data for the live page. An idle service reports its own status instead."""
-        jobs = [
-            {
-                "status": core.status(MAX_DETAILED_MEMBERS),
-                "steps": steps.snapshot(),
-                "tensors": tensors.get_rows(core.job),
-            }
-            for core, (steps, tensors) in self._watched.items()
-        ] or [{"status": self._view.status(), "steps": [], "tensors": []}]
-        live = {"time": time.time(), "events": list(self._events), "jobs": jobs}
-        return live | self._table_servers()
+        jobs = [self._live_job(core) for core in self._view.cores]
+        return {
+            "time": time.time(),
+            "events": list(self._history.events),
+            "jobs": jobs
+            or [{"status": self._view.status(), "steps": [], "tensors": [], "events": []}],
+            "service": self._service(with_events=True),
+        } | self._table_servers()
+
+    def _live_job(self, core: CoordinatorCore) -> dict[str, Any]:
+        record = self._history.record(core.members.job or "")
+        return {
+            "status": self._with_bottleneck(core.status(MAX_DETAILED_MEMBERS)),
+            "steps": record.steps.snapshot(),
+            "tensors": self._tensors.setdefault(core, TensorList()).get_rows(core.job),
+            "events": list(record.events),
+        }
 
     # -- in the thread of the port ----------------------------------------------------------------
 
@@ -176,6 +207,15 @@ class JobView:
         """Return the status of each job, for metrics."""
         return [_take_snapshot(self._core, detailed)]
 
+    def limits(self) -> dict[str, Any]:
+        """Return how many jobs may run, and how many servers each needs."""
+        return {"multi_job": False, "most_jobs": 1, "servers_per_job": self._core.config.servers}
+
+    def server_processes(self) -> Iterator[ServerProcess]:
+        """Yield all registered servers."""
+        for member in self._core.members.servers.values():
+            yield ServerProcess.of(member, "", serving=self._core.phase is not JobPhase.IDLE)
+
     def headline(self) -> str:
         """Return a one-line summary of the job and of any members it is waiting for."""
         return headline(self._core.phase.value, self._core.members)
@@ -209,6 +249,19 @@ class ServiceView:
             del snapshot["evicted"]  # this counter is shared by all jobs
         found[0] |= {"turned_away": whole["turned_away"]}
         return found
+
+    def limits(self) -> dict[str, Any]:
+        """Return how many jobs may run, and how many servers each needs."""
+        terms = self._service.terms
+        return {"multi_job": True, "most_jobs": terms.jobs, "servers_per_job": terms.servers}
+
+    def server_processes(self) -> Iterator[ServerProcess]:
+        """Yield the server processes of all jobs, then the idle ones."""
+        for core in self.cores:
+            for member in core.members.servers.values():
+                yield ServerProcess.of(member, member.hello.launcher, serving=True)
+        for idle in self._service.idle_servers:
+            yield ServerProcess.waiting(idle, time.monotonic())
 
     def headline(self) -> str:
         """Return a one-line summary: the state of the only job, or the number of jobs."""

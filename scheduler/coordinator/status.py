@@ -18,6 +18,7 @@ BRIEF: Final = ("passed", "pushed", "pulled", "bytes_in", "bytes_out", "waited")
 """Counters included for jobs of any size, because ``gradsum top`` computes rates from them."""
 
 SHOWN_TENSORS: Final = 100
+SHOWN_GONE: Final = 64  # servers that are listed after they have left
 
 
 def headline(phase: str, members: Membership) -> str:
@@ -46,6 +47,7 @@ def describe(
         "members": [_worker(m, config, now) for _, m in sorted(members.workers.items())],
         "servers": [_server(m, job, now) for _, m in sorted(members.servers.items())],
         "relays": [_relay(m, job, now) for _, m in sorted(members.relays.members.items())],
+        "servers_gone": _servers_gone(members),
         "missing": "" if members.sealed else members.missing(),
         "epoch": 0,
         "evicted": dict(members.evicted),
@@ -77,6 +79,12 @@ def describe(
         "unnamed": job.registry.unnamed(training_ranks, SHOWN_NAMES),
     }
     return snapshot
+
+
+def _servers_gone(members: Membership) -> list[int]:
+    """Return the indices of the servers that have left the running job; they are not reused."""
+    used = range(members.next_server_index if members.sealed else 0)
+    return [index for index in used if index not in members.servers][-SHOWN_GONE:]
 
 
 def _brief(info: dict[str, Any]) -> dict[str, Any]:

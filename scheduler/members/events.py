@@ -67,6 +67,7 @@ class Log(NamedTuple):
     level: str
     text: str
     key: str = ""
+    job: str = ""  # the job that it concerns, "" for the service
 
 
 class InvalidMessage(NamedTuple):
@@ -76,10 +77,21 @@ class InvalidMessage(NamedTuple):
     text: str
 
 
+class JobOutcome(NamedTuple):
+    """How a job ended. ``step`` is the highest that a worker reported in a heartbeat."""
+
+    job: str
+    state: str  # "done", "failed" or "stopped"
+    failure: str
+    workers: int
+    step: int
+
+
 class JobOver(NamedTuple):
     """Action: report that the job has ended and the coordinator is free for the next one."""
 
     failed: bool
+    outcome: JobOutcome
 
 
 class SaveTuning(NamedTuple):

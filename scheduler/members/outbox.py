@@ -49,7 +49,7 @@ class Outbox:
 
     def log(self, level: str, text: str, key: str = "") -> None:
         """Queue a log message. Messages that share a nonempty ``key`` are rate-limited."""
-        self._actions.append(Log(level, text, key))
+        self._actions.append(Log(level, text, key, self._members.job or ""))
 
     def reject_message(self, peer: bytes, text: str) -> None:
         """Count and log an invalid message."""

@@ -65,7 +65,8 @@ def not_ready_reason(snapshot: Mapping[str, Any]) -> str:
         return ""
     if snapshot["failure"]:
         return f"the job has failed: {snapshot['failure']}"
-    return f"{snapshot['state']}, waiting for {snapshot['missing'] or 'the first plan'}"
+    awaited = "a job" if snapshot["state"] == "idle" else "the first plan"
+    return f"{snapshot['state']}, waiting for {snapshot['missing'] or awaited}"
 
 
 @cache

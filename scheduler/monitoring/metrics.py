@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
+from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
 
 Snapshot = Mapping[str, Any]
@@ -60,6 +61,12 @@ def _present(member: Snapshot) -> int:
     return int(member["state"] in ("here", "joined"))
 
 
+def _count_servers(job: Snapshot) -> int:
+    if job["state"] == "idle" and "service" in job:
+        return int(job["service"]["pool_counts"]["idle"])
+    return sum(map(_present, job["servers"]))
+
+
 EVERYONE: Final = tuple(ROLES)
 METRICS: Final = (
     Metric(
@@ -77,8 +84,8 @@ METRICS: Final = (
     Metric(
         "gradsum_servers",
         "gauge",
-        "Connected servers.",
-        lambda job: sum(map(_present, job["servers"])),
+        "Connected servers; without a job, those of the pool.",
+        _count_servers,
     ),
     Metric(
         "gradsum_servers_expected",
@@ -211,6 +218,13 @@ METRICS: Final = (
         _info("pushes"),
         ("server",),
     ),
+    Metric(
+        "gradsum_busy_seconds_total",
+        "counter",
+        "Time in which the busiest thread of the process ran or waited for a core.",
+        _info("busy_seconds"),
+        SERVERS,
+    ),
     Metric("gradsum_sums_total", "counter", "Completed sums.", _info("sums"), SERVERS),
     Metric(
         "gradsum_duplicates_total",
@@ -282,6 +296,30 @@ EXPERT_DROPS: Final = Metric(
     "Token assignments dropped because an expert was at capacity, by layer.",
     lambda layer: layer["dropped"],
 )
+BOTTLENECK: Final = Metric(
+    "gradsum_bottleneck",
+    "gauge",
+    "1 for the kind of limit on the job's speed, 0 for the others; absent until it is measured.",
+    lambda job: job.get("bottleneck"),
+)
+POOL: Final = Metric(
+    "gradsum_pool_servers",
+    "gauge",
+    "Servers of the coordinator, by state: serving, idle, draining or silent.",
+    lambda service: service["pool_counts"],
+)
+JOBS: Final = Metric(
+    "gradsum_jobs",
+    "gauge",
+    "Jobs that have not finished, by state.",
+    lambda service: Counter(job["state"] for job in service["running"]),
+)
+FINISHED: Final = Metric(
+    "gradsum_finished_jobs_total",
+    "counter",
+    "Finished jobs, by outcome: done, failed or stopped.",
+    lambda service: service["finished_counts"],
+)
 TABLE_SERVERS: Final = Metric(
     "gradsum_table_servers", "gauge", "Registered table servers; absent if there are none.", len
 )
@@ -340,6 +378,10 @@ ALL: Final = (
     MISSING,
     EXPERT_TOKENS,
     EXPERT_DROPS,
+    BOTTLENECK,
+    POOL,
+    JOBS,
+    FINISHED,
     TABLE_SERVERS,
     TABLE_BYTES,
     *TABLE_SERVER_METRICS,
@@ -353,6 +395,10 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
         (role, {**job, "role": role, "number": str(m.get("rank", m.get("index")))}, m)
         for role, key in ROLES.items()
         for m in snapshot.get(key, ())
+    ]
+    members += [
+        ("server", {**job, "role": "server", "number": str(index)}, {"state": "lost"})
+        for index in snapshot.get("servers_gone", ())
     ]
     whole = "state" in snapshot
     if whole:
@@ -374,11 +420,23 @@ def families(snapshot: Snapshot) -> Iterator[Family]:
             sample
             for role, labels, m in members
             if role in MISSING.roles
-            for sample in _histogram(labels, MISSING.read(m))
+            for sample in _histogram(labels, MISSING.read(m), m.get("info") or {})
         ],
     )
     yield from _expert_families(job, snapshot.get(EXPERTS, {}))
+    if found := BOTTLENECK.read(snapshot):
+        yield _family(BOTTLENECK, [({**job, "kind": k}, int(k == found["kind"])) for k in KINDS])
+    if "service" in snapshot:
+        yield from _service_families(snapshot["service"])
     yield from _table_families(snapshot.get("table_servers", ()))
+
+
+def _service_families(service: Snapshot) -> Iterator[Family]:
+    """Yield the numbers of servers and jobs."""
+    yield _family(POOL, [({"state": state}, n) for state, n in POOL.read(service).items()])
+    jobs = JOBS.read(service)
+    yield _family(JOBS, [({"state": state}, jobs[state]) for state in STATES if state != "idle"])
+    yield _family(FINISHED, [({"outcome": how}, n) for how, n in FINISHED.read(service).items()])
 
 
 def _table_families(entries: Iterable[Snapshot]) -> Iterator[Family]:
@@ -437,10 +495,11 @@ def _awaited(job: Mapping[str, str], snapshot: Snapshot) -> Iterator[tuple[Mappi
         yield {**job, "role": role, "number": str(number)}, rounds
 
 
-def _histogram(labels: Mapping[str, str], counts: Any) -> Iterator[Sample]:
+def _histogram(labels: Mapping[str, str], counts: Any, info: Snapshot) -> Iterator[Sample]:
     """Yield the samples of a staleness histogram.
 
-    ``counts`` has buckets with upper bounds 0, 1, 2, 4 and so on; the last is unbounded.
+    ``counts`` has buckets with upper bounds 0, 1, 2, 4 and so on; the last is unbounded. For a
+    worker that does not report the sum of its observations, their upper bounds are added.
     """
     if not isinstance(counts, list | tuple) or not 2 <= len(counts) <= 64:
         return
@@ -452,5 +511,8 @@ def _histogram(labels: Mapping[str, str], counts: Any) -> Iterator[Sample]:
         most += count * limit
         bound = str(limit) if kind < len(counts) - 1 else "+Inf"
         yield Sample({**labels, "le": bound}, total, "_bucket")
+    match info.get("missing_sum"):
+        case (int(exact),) if exact >= 0:
+            most = exact
     yield Sample(labels, most, "_sum")
     yield Sample(labels, total, "_count")

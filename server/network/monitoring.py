@@ -18,6 +18,7 @@ from gradsum.scheduler.monitoring import answers
 from gradsum.server.protocol.engine import Engine
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
+from gradsum.system.busy_time import BusyTime
 
 
 class Monitoring:
@@ -30,6 +31,7 @@ class Monitoring:
         self._group = "relays" if role == "relay" else "servers"
         self._not_ready = f"not registered with the coordinator at {settings.coordinator} yet"
         self._snapshot: dict[str, Any] = {"job": None, "lack": self._not_ready, self._group: []}
+        self._busy = BusyTime()
         self._server = open_for(settings)
         if self._server is None:
             return
@@ -51,6 +53,7 @@ class Monitoring:
         HTTP.
         """
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
+        process["busy_seconds"] = round(self._busy.read(), 3)
         info = info | process | engine.state.describe_waits()
         if welcome is None:
             self._snapshot = {"job": None, "lack": self._not_ready, self._group: []}

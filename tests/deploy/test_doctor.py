@@ -54,7 +54,7 @@ def test_settings_are_shown_with_origin(capsys: pytest.CaptureFixture[str]) -> N
         "GRADSUM_STALL_TIMEOUT",
     )
     timeouts = {n for n in rows if n.endswith("timeout")}
-    assert len(timeouts) == 5
+    assert len(timeouts) == 6
 
 
 def test_text_names_settings_and_findings(capsys: pytest.CaptureFixture[str]) -> None:

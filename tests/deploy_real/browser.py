@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import subprocess
 import urllib.request
 from pathlib import Path
@@ -12,7 +13,11 @@ from typing import Any
 from gradsum.proto.transport.ports import free_port
 from tests.deploy_real.watched_job import read, until
 
-ARGUMENTS = ("--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars")
+ARGUMENTS = (
+    *("--headless=new", "--disable-gpu", "--hide-scrollbars", "--no-first-run", "--disable-quic"),
+    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
+    *(("--no-sandbox",) if os.geteuid() == 0 else ()),
+)
 
 
 class Browser:

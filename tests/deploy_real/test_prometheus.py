@@ -20,7 +20,7 @@ pytestmark = pytest.mark.deploy
 
 PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 NAME = 'a "quoted" job'
-EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_")
+EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottleneck")
 """Metrics that exist only in asynchronous, stalled or MoE jobs, or with table servers."""
 
 

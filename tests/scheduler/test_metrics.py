@@ -14,10 +14,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Leave
 from gradsum.proto.expert_counts import MAX_EXPERTS, MAX_LAYERS, ExpertReporter
-from gradsum.scheduler.coordinator.monitoring import JobView, ServiceView
+from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
+from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.members.member import MAX_INFO, ROLES
 from gradsum.scheduler.monitoring import answers, metrics
 from gradsum.scheduler.monitoring.exposition import Family, Sample, render
+from gradsum.worker.training.local_sgd.schedule import StalenessHistogram
 
 from .cast import Cast, hello
 from .house import House
@@ -113,6 +115,17 @@ def test_missing_steps_are_a_histogram(cast: Cast) -> None:
     assert bounds == {"0": 3, "1": 5, "2": 5, "+Inf": 6}
     assert found["gradsum_missing_steps_count", *worker] == 6
     assert found["gradsum_missing_steps_sum", *worker] == 6
+
+
+def test_the_sum_of_missing_steps_is_that_of_the_observations(cast: Cast) -> None:
+    histogram = StalenessHistogram()
+    for missing in (3, 5, 0):
+        histogram.add(missing)
+    beat(
+        cast, b"w0", {"missing_steps": tuple(histogram.counts), "missing_sum": tuple(histogram.sum)}
+    )
+    worker = ("job_name=job", "role=worker", "number=0")
+    assert scrape(cast.core.status())["gradsum_missing_steps_sum", *worker] == 8
 
 
 def test_expert_counts_of_a_large_model_are_summed_once_all_layers_have_arrived(cast):
@@ -245,7 +258,10 @@ def queries() -> Iterator[str]:
 def test_the_dashboard_asks_for_metrics_and_labels_that_exist(cast: Cast) -> None:
     labels: dict[str, set[str]] = {}
     beat(cast, b"w0", WORKER | {"experts": (1, {"mlp": (0, 1, 2)})})
+    beat(cast, b"s0", SERVER | {"busy_seconds": 1.0})
     (snapshot,) = JobView(cast.core).snapshots(1000)
+    snapshot = CoordinatorMonitoring(None, JobView(cast.core), TableDirectory(1.0)).extend(snapshot)
+    snapshot["bottleneck"] = {"kind": "link"}
     for name, *pairs in scrape(snapshot | {"table_servers": entries(report(0))}):
         labels.setdefault(name, set()).update(pair.partition("=")[0] for pair in pairs)
     asked = list(queries())

@@ -35,6 +35,8 @@ from gradsum.worker.calls.client import Client, pool_of
 from gradsum.worker.calls.entry import Sum
 from gradsum.worker.calls.pushpull import HIGHEST_PRIORITY
 from gradsum.worker.interfaces import Handle, Session
+from gradsum.worker.protocol.handle import NULL_TIMER
+from gradsum.worker.protocol.handle import Handle as TimedHandle
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.profiler import profiled
 from gradsum.worker.tensors.staging import inbound_stream
@@ -197,10 +199,13 @@ def future_of_all(
     accelerators: list[Any] = [each for each in dict.fromkeys(devices) if each.type != "cpu"]
     raw: torch.futures.Future[Any] = torch.futures.Future(devices=accelerators)
     ended = itertools.count(1)
+    timer = next((each.timer for each in handles if isinstance(each, TimedHandle)), NULL_TIMER)
+    since = timer.clock()
 
     def complete() -> None:
         if next(ended) < len(handles):
             return
+        timer.add_deferred(since)
         previous, _thread.completing = _thread.completing, True
         try:
             for handle in handles:

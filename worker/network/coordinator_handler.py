@@ -79,6 +79,7 @@ class CoordinatorHandler:
                 "load": machine_limits.load(),
                 "memory": machine_limits.resident(),
                 "waited": round(job.waited.seconds, 3),
+                "deferred": round(job.waited.deferred, 3),
             }
             self._coordinator_protocol.tick(
                 now, job.step_gate.step, table, digest, job.idle_for(now), info

@@ -60,14 +60,26 @@ class Future:
 
 
 class WaitTimer:
-    """Accumulates the seconds that training threads spend waiting for sums."""
+    """Accumulates the seconds that training threads spend waiting for sums.
 
-    __slots__ = ("blocked", "clock", "seconds")
+    ``deferred`` is the seconds in which sums were pending as futures. PyTorch waits for those, so
+    the waiting itself cannot be timed.
+    """
+
+    __slots__ = ("_deferred_until", "blocked", "clock", "deferred", "seconds")
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.clock = clock
         self.seconds = 0.0
         self.blocked: dict[int, Op | None] = {}  # what each thread is waiting for
+        self.deferred = 0.0
+        self._deferred_until = 0.0
+
+    def add_deferred(self, since: float) -> None:
+        """Count a future that was pending from ``since`` until now. Overlaps count once."""
+        now = self.clock()
+        self.deferred += max(now - max(since, self._deferred_until), 0.0)
+        self._deferred_until = now
 
 
 NULL_TIMER: Final = WaitTimer()
@@ -106,6 +118,11 @@ class Handle:
     def name(self) -> str:
         """The tensor's name."""
         return self.op.name
+
+    @property
+    def timer(self) -> WaitTimer:
+        """The timer that counts the waits for this operation."""
+        return self._waited
 
     @property
     def summed(self) -> int:

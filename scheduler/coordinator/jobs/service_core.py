@@ -43,7 +43,7 @@ from gradsum.scheduler.coordinator.jobs.service_limits import (
     unknown_job_error,
 )
 from gradsum.scheduler.coordinator.jobs.service_status import overview
-from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingRoom
+from gradsum.scheduler.coordinator.jobs.waiting_room import WaitingProcess, WaitingRoom
 from gradsum.scheduler.members.admission import is_late_restart, refuse_malformed
 from gradsum.scheduler.members.events import (
     Action,
@@ -57,7 +57,7 @@ from gradsum.scheduler.members.events import (
     Tick,
 )
 from gradsum.scheduler.members.gather import failed
-from gradsum.scheduler.members.member import SERVER, WORKER
+from gradsum.scheduler.members.member import ROLES, SERVER, WORKER
 
 PULSE_PREFIX: Final = b"pulse"  # routing ID prefix reserved for liveness probe connections
 MAX_FINISHED_JOBS: Final = 64  # finished jobs whose outcome can still be queried
@@ -108,10 +108,21 @@ class ServiceCore:
         due = min((hosted.deadline for hosted in self.active), default=math.inf)
         return None if due == math.inf else due
 
+    @property
+    def evicted(self) -> dict[str, int]:
+        """The members lost from all jobs so far, by role. The jobs share these counters."""
+        counters = (hosted.core.members.evicted for hosted in self._jobs.values())
+        return dict(next(counters, dict.fromkeys(ROLES, 0)))
+
+    @property
+    def idle_servers(self) -> list[WaitingProcess]:
+        """The server processes that wait for a job."""
+        return list(self._room.servers().values())
+
     def status(self) -> dict[str, Any]:
         """Return the service-wide data that ``gradsum status`` shows when no job is named."""
         about = {"coordinator": self.name, "turned_away": self._turned_away}
-        return overview(self.active, self._room, self.terms) | about
+        return {"evicted": self.evicted} | overview(self.active, self._room, self.terms) | about
 
     def step(self, event: Event, now: float) -> list[Action]:
         """Process one event and return the resulting actions in order."""
@@ -305,6 +316,8 @@ class ServiceCore:
                     )
             if isinstance(action, Log) and not action.text.startswith("job "):
                 action = action._replace(text=f"job {hosted.job!r}: {action.text}")
+            if isinstance(action, Log):  # a finished job's name may be that of a running one
+                action = action._replace(job="" if hosted.over else hosted.job)
             yield action
         if hosted.over:
             return

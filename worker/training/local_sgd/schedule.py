@@ -61,10 +61,12 @@ class StalenessHistogram:
 
     def __init__(self) -> None:
         self.counts = [0] * _BUCKETS  # read by another thread, so it keeps its length
+        self.sum = [0]  # of all observations; a list, so that the other thread sees changes
         self.maximum = 0
 
     def add(self, missing: int) -> None:
         """Record a step whose weights are ``missing`` steps behind the other ranks' updates."""
         self.maximum = max(self.maximum, missing)
+        self.sum[0] += missing
         bucket = (missing - 1).bit_length() + 1 if missing else 0
         self.counts[min(bucket, _BUCKETS - 1)] += 1

@@ -83,6 +83,7 @@ class Synchronizer(StepListener, ABC):
         wrap_once(torch.nn.Module, "load_state_dict", _load_module)
         _active[id(self)] = self
         client.session.notes["missing_steps"] = self.staleness.counts
+        client.session.notes["missing_sum"] = self.staleness.sum
         client.outer[self.group.name] = self
 
     def close(self) -> None:

@@ -107,6 +107,7 @@ class WavePolicy:
         self._minibatches: dict[int, _Minibatch] = {}  # by the loop's index
         self._buckets: list[DeltaBucket] = []
         client.session.notes["missing_steps"] = self.staleness.counts
+        client.session.notes["missing_sum"] = self.staleness.sum
         self._state = WaveState(client.session, model, optimizer)
 
     def step(self, parts: Iterable[Microbatch]) -> Tensor:

@@ -1,0 +1,66 @@
+"""The summation servers of a coordinator, whether or not they serve a job.
+
+``gradsum server --jobs`` runs one process per job and an idle one. Together they are one server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from gradsum.proto.control import Hello
+from gradsum.scheduler.coordinator.jobs.waiting_room import HELLO_TIMEOUT, WaitingProcess
+from gradsum.scheduler.members.member import Member
+
+STATES: Final = ("serving", "idle", "draining", "silent")
+MAX_LISTED: Final = 256  # servers that are listed, since a status reply has at most 1 MiB
+MAX_TEXT: Final = 255  # characters of a host name or address
+
+
+class ServerProcess(NamedTuple):
+    """One process of a server. Processes with the same nonempty ``agent`` belong together."""
+
+    hello: Hello
+    agent: str
+    heard: float
+    responds: bool
+    serving: bool
+    draining: bool = False
+
+    @classmethod
+    def of(cls, member: Member, agent: str, *, serving: bool) -> ServerProcess:
+        """Describe a server that is a member of a job, or waits at a single-job coordinator."""
+        responds = member.closed is None and member.told != "silent"
+        return cls(member.hello, agent, member.heard, responds, serving, member.is_draining)
+
+    @classmethod
+    def waiting(cls, entry: WaitingProcess, now: float) -> ServerProcess:
+        """Describe a server that waits for a job of a multi-job service."""
+        responds = now - entry.heard < HELLO_TIMEOUT
+        return cls(entry.hello, entry.hello.launcher, entry.heard, responds, serving=False)
+
+
+def describe_pool(processes: Iterable[ServerProcess], now: float) -> dict[str, Any]:
+    """Return the number of servers in each of ``STATES``, and a list with silent ones first."""
+    servers: dict[str | int, list[ServerProcess]] = {}
+    for number, process in enumerate(processes):
+        servers.setdefault(process.agent or number, []).append(process)
+    rows = [_describe_server(group, now) for group in servers.values()]
+    rows.sort(key=lambda row: (row["state"] != "silent", row["host"], row["address"]))
+    counts = {state: sum(row["state"] == state for row in rows) for state in STATES}
+    return {"pool": rows[:MAX_LISTED], "pool_counts": counts}
+
+
+def _describe_server(group: list[ServerProcess], now: float) -> dict[str, Any]:
+    """Return a server's row. Its address is that of its oldest process that responds."""
+    alive = [each for each in group if each.responds]
+    shown, jobs = (alive or group)[0], sum(each.serving for each in group)
+    state = "draining" if any(each.draining for each in group) else "serving" if jobs else "idle"
+    return {
+        "host": shown.hello.host[:MAX_TEXT],
+        "address": shown.hello.data[:MAX_TEXT],
+        "state": state if alive else "silent",
+        "jobs": jobs,
+        "available": any(not each.serving for each in alive),
+        "age": round(max(now - shown.heard, 0.0), 3),
+    }

@@ -1,0 +1,54 @@
+"""Measures for how long a process was limited by a processor."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+TASKS: Final = Path("/proc/self/task")
+
+
+class BusyTime:
+    """Accumulates the time in which this process's busiest thread ran or waited for a core.
+
+    One saturated thread limits a process, however many cores are idle. So does a core that other
+    processes occupy, which CPU time alone would not show.
+    """
+
+    def __init__(self, tasks: Path = TASKS) -> None:
+        self._tasks = tasks
+        self._threads: dict[str, float] = {}
+        self._seconds = 0.0
+
+    def read(self) -> float:
+        """Return the busy seconds so far. Between two calls, only the busiest thread counts."""
+        before, self._threads = self._threads, self._scheduled() or _cpu_times()
+        gains = [now - before[name] for name, now in self._threads.items() if name in before]
+        self._seconds += max([0.0, *gains])
+        return self._seconds
+
+    def _scheduled(self) -> dict[str, float]:
+        """Return each thread's seconds on a core and in the run queue, if the kernel has them."""
+        found = {}
+        try:
+            folders = list(self._tasks.iterdir())
+        except OSError:
+            return {}
+        for folder in folders:
+            try:
+                ran, queued, _ = map(int, (folder / "schedstat").read_bytes().split())
+            except (OSError, ValueError):  # the thread has ended
+                continue
+            if ran:
+                found[folder.name] = (ran + queued) / 1e9
+        return found
+
+
+def _cpu_times() -> dict[str, float]:
+    try:
+        threads = psutil.Process().threads()
+    except (psutil.Error, OSError):
+        return {}
+    return {str(thread.id): thread.user_time + thread.system_time for thread in threads}
