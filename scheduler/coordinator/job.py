@@ -25,8 +25,8 @@ from gradsum.proto.plans import AtFence, Consumed, FenceAck, PlanMessage, Replan
 from gradsum.scheduler.changes.hook_reports import HookReports
 from gradsum.scheduler.changes.reconfiguration import Reconfiguration, admission_error
 from gradsum.scheduler.changes.registry import Registry, Rejected, pages, relay_room, room
-from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members import reopening
+from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.gather import Gathers, Joins, failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import gradsum
-from gradsum.errors import GradsumError, PeerLost, UsageError
+from gradsum.errors import GradsumError, PeerLost
 from tests.e2e.models import (
     batch,
     mean_gradients,
