@@ -38,7 +38,8 @@ def reopen(client: Client, last: int, windows_differ: bool) -> None:
 
 def _obstacle(client: Client, optimizers: list[Any]) -> str:
     """Return the feature that prevents sums after ``join()``, or an empty string."""
-    sparse = client.sparse_sums or any(each.sparse_model for each in client.gradient_owners)
+    models = [each.sparse_model for each in client.gradient_owners]
+    sparse = client.sparse_sums or any(model is not None for model in models)
     features = {
         "an elastic job": client.session.elastic,
         "LocalSGD, DiLoCo or slack": client.outer,

@@ -9,128 +9,63 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from gradsum.horovod import elastic
-from gradsum.horovod.collectives import (
-    allgather,
-    allgather_async,
-    allreduce,
-    allreduce_,
-    allreduce_async,
-    allreduce_async_,
-    alltoall,
-    alltoall_async,
-    broadcast,
-    broadcast_,
-    broadcast_async,
-    broadcast_async_,
-    grouped_allgather,
-    grouped_allgather_async,
-    grouped_allreduce,
-    grouped_allreduce_,
-    grouped_allreduce_async,
-    grouped_allreduce_async_,
-    grouped_reducescatter,
-    grouped_reducescatter_async,
-    reducescatter,
-    reducescatter_async,
-    sparse_allreduce_async,
-)
-from gradsum.horovod.errors import HorovodInternalError
-from gradsum.horovod.gathers import barrier
-from gradsum.horovod.handles import Handle, poll, synchronize
-from gradsum.horovod.membership import (
-    ProcessSet,
-    add_process_set,
-    cross_rank,
-    cross_size,
-    global_process_set,
-    init,
-    is_homogeneous,
-    rank,
-    remove_process_set,
-    size,
-)
-from gradsum.horovod.reductions import Adasum, Average, Max, Min, Product, ReduceOp, Sum
-from gradsum.horovod.training import (
-    DistributedOptimizer,
-    allgather_object,
-    broadcast_object,
-    broadcast_optimizer_state,
-    broadcast_parameters,
-    join,
-)
-from gradsum.worker.api import is_initialized, local_rank, local_size, shutdown
-from gradsum.worker.tensors.compression import Compression
-
-__all__ = [
-    "Adasum",
-    "Average",
-    "Compression",
-    "DistributedOptimizer",
-    "Handle",
-    "HorovodInternalError",
-    "Max",
-    "Min",
-    "ProcessSet",
-    "Product",
-    "ReduceOp",
-    "Sum",
-    "add_process_set",
-    "allgather",
-    "allgather_async",
-    "allgather_object",
-    "allreduce",
-    "allreduce_",
-    "allreduce_async",
-    "allreduce_async_",
-    "alltoall",
-    "alltoall_async",
-    "barrier",
-    "broadcast",
-    "broadcast_",
-    "broadcast_async",
-    "broadcast_async_",
-    "broadcast_object",
-    "broadcast_optimizer_state",
-    "broadcast_parameters",
-    "ccl_built",
-    "cross_rank",
-    "cross_size",
-    "cuda_built",
-    "ddl_built",
-    "elastic",
-    "global_process_set",
-    "gloo_built",
-    "gloo_enabled",
-    "grouped_allgather",
-    "grouped_allgather_async",
-    "grouped_allreduce",
-    "grouped_allreduce_",
-    "grouped_allreduce_async",
-    "grouped_allreduce_async_",
-    "grouped_reducescatter",
-    "grouped_reducescatter_async",
-    "init",
-    "is_homogeneous",
-    "is_initialized",
-    "join",
-    "local_rank",
-    "local_size",
-    "mpi_built",
-    "mpi_enabled",
-    "mpi_threads_supported",
-    "nccl_built",
-    "poll",
-    "rank",
-    "reducescatter",
-    "reducescatter_async",
-    "remove_process_set",
-    "rocm_built",
-    "shutdown",
-    "size",
-    "sparse_allreduce_async",
-    "synchronize",
-]
+from gradsum.horovod import elastic as elastic
+from gradsum.horovod.collectives import allgather as allgather
+from gradsum.horovod.collectives import allgather_async as allgather_async
+from gradsum.horovod.collectives import allreduce as allreduce
+from gradsum.horovod.collectives import allreduce_ as allreduce_
+from gradsum.horovod.collectives import allreduce_async as allreduce_async
+from gradsum.horovod.collectives import allreduce_async_ as allreduce_async_
+from gradsum.horovod.collectives import alltoall as alltoall
+from gradsum.horovod.collectives import alltoall_async as alltoall_async
+from gradsum.horovod.collectives import broadcast as broadcast
+from gradsum.horovod.collectives import broadcast_ as broadcast_
+from gradsum.horovod.collectives import broadcast_async as broadcast_async
+from gradsum.horovod.collectives import broadcast_async_ as broadcast_async_
+from gradsum.horovod.collectives import grouped_allgather as grouped_allgather
+from gradsum.horovod.collectives import grouped_allgather_async as grouped_allgather_async
+from gradsum.horovod.collectives import grouped_allreduce as grouped_allreduce
+from gradsum.horovod.collectives import grouped_allreduce_ as grouped_allreduce_
+from gradsum.horovod.collectives import grouped_allreduce_async as grouped_allreduce_async
+from gradsum.horovod.collectives import grouped_allreduce_async_ as grouped_allreduce_async_
+from gradsum.horovod.collectives import grouped_reducescatter as grouped_reducescatter
+from gradsum.horovod.collectives import grouped_reducescatter_async as grouped_reducescatter_async
+from gradsum.horovod.collectives import reducescatter as reducescatter
+from gradsum.horovod.collectives import reducescatter_async as reducescatter_async
+from gradsum.horovod.collectives import sparse_allreduce_async as sparse_allreduce_async
+from gradsum.horovod.errors import HorovodInternalError as HorovodInternalError
+from gradsum.horovod.gathers import barrier as barrier
+from gradsum.horovod.handles import Handle as Handle
+from gradsum.horovod.handles import poll as poll
+from gradsum.horovod.handles import synchronize as synchronize
+from gradsum.horovod.membership import ProcessSet as ProcessSet
+from gradsum.horovod.membership import add_process_set as add_process_set
+from gradsum.horovod.membership import cross_rank as cross_rank
+from gradsum.horovod.membership import cross_size as cross_size
+from gradsum.horovod.membership import global_process_set as global_process_set
+from gradsum.horovod.membership import init as init
+from gradsum.horovod.membership import is_homogeneous as is_homogeneous
+from gradsum.horovod.membership import rank as rank
+from gradsum.horovod.membership import remove_process_set as remove_process_set
+from gradsum.horovod.membership import size as size
+from gradsum.horovod.reductions import Adasum as Adasum
+from gradsum.horovod.reductions import Average as Average
+from gradsum.horovod.reductions import Max as Max
+from gradsum.horovod.reductions import Min as Min
+from gradsum.horovod.reductions import Product as Product
+from gradsum.horovod.reductions import ReduceOp as ReduceOp
+from gradsum.horovod.reductions import Sum as Sum
+from gradsum.horovod.training import DistributedOptimizer as DistributedOptimizer
+from gradsum.horovod.training import allgather_object as allgather_object
+from gradsum.horovod.training import broadcast_object as broadcast_object
+from gradsum.horovod.training import broadcast_optimizer_state as broadcast_optimizer_state
+from gradsum.horovod.training import broadcast_parameters as broadcast_parameters
+from gradsum.horovod.training import join as join
+from gradsum.worker.api import is_initialized as is_initialized
+from gradsum.worker.api import local_rank as local_rank
+from gradsum.worker.api import local_size as local_size
+from gradsum.worker.api import shutdown as shutdown
+from gradsum.worker.tensors.compression import Compression as Compression
 
 _ALTERNATIVES: Final = {
     "SyncBatchNorm": "use torch.nn.SyncBatchNorm with a torch.distributed process group",

@@ -183,7 +183,7 @@ def start_broadcast(
             )
         if source != domain.place:
             with torch.inference_mode(tensor.is_inference()):
-                tensor.detach().copy_(parts[source])
+                tensor.data.copy_(parts[source])
         return tensor
 
     def send(header: Header) -> Stage:

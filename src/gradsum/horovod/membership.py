@@ -162,17 +162,18 @@ def domain_of(process_set: ProcessSet | None) -> Domain:
     return Domain(client, tuple(process_set.ranks), True)
 
 
-def init(comm: Any = None, process_sets: Any = None, *_: Any, **settings: Any) -> None:
+def init(*_: Any, **settings: Any) -> None:
     """Join the job configured in the environment; see ``gradsum.init``.
 
-    Args:
-        comm: None, or a list of all ranks.
-        process_sets: ProcessSets to register. More can always be added later.
-        **settings: As for ``gradsum.init``.
+    Horovod's two arguments may be passed by position or by name: ``comm`` is None or a list of all
+    ranks, and ``process_sets`` lists ProcessSets to register. Other keywords are settings.
 
     Raises:
         UsageError: If ``comm`` is a subset of the ranks or an MPI communicator.
     """
+    given = dict(zip(("comm", "process_sets"), _, strict=False))
+    comm = settings.pop("comm", given.get("comm"))
+    process_sets = settings.pop("process_sets", given.get("process_sets"))
     api.init(**settings)
     ranks = sorted(comm) if isinstance(comm, Iterable) else comm
     if ranks not in (None, [], list(range(size()))):

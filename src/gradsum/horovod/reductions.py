@@ -137,13 +137,16 @@ def start(
             if not direct or how.postscale != 1.0:
                 for tensor, result in zip(given, results, strict=True):
                     with torch.inference_mode(tensor.is_inference()):
-                        tensor.detach().copy_(result)
+                        tensor.data.copy_(result)
             return given
 
         return sums, finish
 
     device = given[0].device if given else None
-    return Call(domain, label, description, send, waits=waits, device=device)
+    call = Call(domain, label, description, send, waits=waits, device=device)
+    for tensor in () if waits else given:  # the second stage will use this memory
+        domain.client.memory.add(label, tensor, inplace, call.header.handle)
+    return call
 
 
 def _gather_and_reduce(
