@@ -2,7 +2,7 @@
 
 sum:NAME:ELEMENTS  push rank + 1 + index and print the sum;  print:TEXT;  touch:FILE;  await:FILE
 exit:RANK:CODE, raise:RANK, kill:RANK  on that rank only;  barrier;  push:NAME  without waiting
-train:NAME:FILE  make steps, each with a sum, until FILE exists on any rank
+train:NAME:FILE[:ELEMENTS]  make steps, each with a sum, until FILE exists on any rank
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ def submit(session: Session, name: str, elements: int, turn: int):  # type: igno
     return handle, result, source
 
 
-def train(session: Session, name: str, file: str) -> None:
-    spec = TensorSpec(name, "float32", "float32", (50_000,), Policy(), 1)
+def train(session: Session, name: str, file: str, elements: str = "50000") -> None:
+    spec = TensorSpec(name, "float32", "float32", (int(elements),), Policy(), 1)
     (key,) = session.register([spec])
-    result, version = np.zeros(50_000, np.float32), 0
+    result, version = np.zeros(int(elements), np.float32), 0
     while not result[0]:
         version += 1
         source = np.full_like(result, Path(file).exists())

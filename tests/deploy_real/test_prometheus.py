@@ -20,13 +20,14 @@ pytestmark = pytest.mark.deploy
 
 PAGE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 NAME = 'a "quoted" job'
+ELEMENTS = 1 << 25  # bandwidth is measured only while a link is busy for 20 ms
 EMPTY = ("missing_steps", "awaited_rounds", "expert_", "gradsum_table_", "bottleneck")
 """Metrics that exist only in asynchronous, stalled or MoE jobs, or with table servers."""
 
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedJob]:
-    with watched_job(tmp_path_factory.mktemp("job"), NAME) as found:
+    with watched_job(tmp_path_factory.mktemp("job"), NAME, ELEMENTS) as found:
         yield found
 
 
@@ -75,6 +76,7 @@ def test_promtool_has_nothing_to_say(job: WatchedJob) -> None:
 def test_every_query_of_the_dashboard_runs(prometheus: str) -> None:
     until(lambda: read(f"{prometheus}/-/ready"), "Prometheus")
     until(lambda: ask(prometheus, "rate(gradsum_steps_total[10s]) > 0"), "two scrapes with steps")
+    until(lambda: ask(prometheus, "gradsum_uplink_bytes_per_second > 0"), "a measured bandwidth")
     name = json.dumps(NAME)
     for query in queries():
         if query.startswith("label_values"):

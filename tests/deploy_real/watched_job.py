@@ -35,7 +35,7 @@ def read(url: str) -> str:
 class WatchedJob:
     """Two workers, a server and a coordinator, which can be restarted."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, elements: int = 50_000) -> None:
         self.port = free_port()
         self.root = f"http://127.0.0.1:{self.port}"
         self._address = f"127.0.0.1:{free_port()}"
@@ -56,7 +56,7 @@ class WatchedJob:
             "--",
             "python",
             MEMBER,
-            f"train:weights:{self._stop}",
+            f"train:weights:{self._stop}:{elements}",
         )
         self._started = [self._processes.gradsum(*words), server]
         until(lambda: "gradsum_step_seconds" in read(f"{self.root}/metrics"), "steps")
@@ -96,9 +96,9 @@ class WatchedJob:
 
 
 @contextmanager
-def watched_job(folder: Path, name: str) -> Iterator[WatchedJob]:
+def watched_job(folder: Path, name: str, elements: int = 50_000) -> Iterator[WatchedJob]:
     """A job for the length of a block."""
-    job = WatchedJob(folder, name)
+    job = WatchedJob(folder, name, elements)
     try:
         yield job
     finally:
