@@ -194,8 +194,9 @@ def _average_integers(
         ranks = int(sums[-1]) if domain.client.session.elastic else len(domain.ranks)
         quotient, remainder = sums[:-1].view(2, *tensor.shape)
         rest = quotient % ranks * base + remainder
-        floor: torch.Tensor = quotient // ranks * base + rest // ranks
-        return (floor + ((floor < 0) & (rest % ranks != 0))).to(tensor.dtype)
+        floor = quotient // ranks * base + rest // ranks
+        mean: torch.Tensor = floor + ((floor < 0) & (rest % ranks != 0))
+        return mean.to(tensor.dtype)
 
     def finish() -> list[torch.Tensor]:
         sums: list[Any] = [handle.wait() for handle in handles]

@@ -89,7 +89,8 @@ def means_fit_their_type_where_sums_do_not(stage: Stage) -> None:
         first = float(exact) if dtype.is_floating_point else math.floor(exact)
         mean, own = torch.tensor([first, 1], dtype=dtype), rows[stage.rank]
         equal(gradsum.push_pull(own, name=f"{dtype}"), mean)
-        equal(hvd.allreduce(own, name=f"{dtype}"), mean)
+        truncated = first if dtype.is_floating_point else math.trunc(exact)  # as in Horovod
+        equal(hvd.allreduce(own, name=f"{dtype}"), torch.tensor([truncated, 1], dtype=dtype))
         for name, act in (("list", gradsum.push_pull), ("inplace", gradsum.push_pull_inplace)):
             for got in act([own.clone(), own.clone()], name=f"{name} {dtype}"):
                 equal(got, mean)
