@@ -2,7 +2,7 @@
 
 The job continues through the loss of a rank, so nothing is rolled back. At the commit that follows
 a change, all ranks have the same state and are numbered from 0 again. They run the reset callbacks,
-and ``run`` calls the training function anew.
+and ``run`` calls the training function again.
 """
 
 from __future__ import annotations
