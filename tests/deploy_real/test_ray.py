@@ -24,6 +24,7 @@ def run(way: str, folder: Path) -> tuple[str, str]:
     words = ["unshare", "--net", "--kill-child", "bash", "-c", program]
     try:
         quiet = {"RAY_USAGE_STATS_ENABLED": "0", "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"}
+        quiet["RAY_worker_niceness"] = "0"  # at the default of 15, a busy machine starves the job
         code, out, err = processes.end(processes.spawn(words, **quiet))
         assert code == 0, out + err
         assert "daemons 3\n" in out
