@@ -68,7 +68,7 @@ class Member:
     def order(self, order: str, reached: Path) -> None:
         """Fail at a point soon; ``reached`` is a link to the pid of the process that has."""
         self._orders.write_text(f"{order}\n{reached}")
-        self.signal(signal.SIGUSR2)
+        self.signal(signal.SIGRTMIN)
 
     @property
     def armed(self) -> bool:

@@ -2,8 +2,8 @@
 
 ``python -m tests.chaos.failing [--from HOST] [--orders FILE] [ORDER ...] -- PROGRAM ARGUMENTS``,
 where the program is ``gradsum`` or a script, and an order POINT:NTH:ACTION: ``sum.sent:3:kill``.
-While the program runs, SIGUSR2 makes it read an order from FILE, and in the next line the name of a
-link to be made to its pid when the point is reached. Of several processes with one such name only
+While the program runs, SIGRTMIN makes it read an order from FILE, and in the next line the name of
+a link to be made to its pid when the point is reached. Of several processes with one such name only
 the first fails. ``--from``: connect from this address, by which the proxy knows the process.
 ``--machine``: the process takes itself for one on this machine.
 
@@ -197,7 +197,7 @@ def main(words: list[str]) -> None:
     for order in options.order:
         arm(order, None)
     if options.orders is not None:
-        signal.signal(signal.SIGUSR2, lambda *_: obey(options.orders))
+        signal.signal(signal.SIGRTMIN, lambda *_: obey(options.orders))
     sys.argv = words[cut + 1 :]
     if sys.argv[0] == "gradsum":
         sys.exit(importlib.import_module("gradsum.cli.entry_point").main())

@@ -267,7 +267,7 @@ def test_addresses_that_cannot_be_bound(idle: Daemons) -> None:
     ]
     started = [(idle.gradsum(words[0], *words), texts) for words, texts in cases]
     for process, texts in started:
-        ended(process, 2, START, *texts, "hint: ")
+        ended(process, 5 if "already in use" in texts else 2, START, *texts, "hint: ")
 
 
 def test_a_script_that_does_not_exist(idle: Daemons) -> None:

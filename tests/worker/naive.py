@@ -199,7 +199,7 @@ class NaiveSession:
         self.alone = False
         self.local_rank, self.local_size = rank, cluster.size
         self.settings = cluster.settings
-        self.closed = False
+        self.closed = self.joined = False
         self.handles: list[NaiveHandle] = []
         self.steps = 0
         self.pack_bytes = cluster.settings.pack_bytes
@@ -334,7 +334,7 @@ class NaiveSession:
         return 0
 
     def join(self) -> int:
-        cluster = self.cluster
+        cluster, self.joined = self.cluster, True
         with cluster.changed:
             cluster.joined.append(self.rank)
             for key, version in list(cluster.rounds):
@@ -342,6 +342,18 @@ class NaiveSession:
             cluster.changed.notify_all()
         cluster.await_(lambda: len(cluster.joined) == cluster.size, "join")
         return cluster.joined[-1]
+
+    def counters(self):
+        return {}
+
+    def raise_counters(self, theirs):
+        pass
+
+    def refuse_sums(self, obstacle):
+        pass
+
+    def reopen(self):
+        return False  # this cluster has no sums after join(); the scenarios test those
 
     def find_wait(self, threads):
         return None

@@ -30,8 +30,8 @@ def test_when_the_giver_is_lost_all_take_the_next_ones_state(
     """Rank 1 did not get everything of rank 0, rank 2 did."""
     real = broadcast.value
 
-    def value(client: Client, mine: Any, root: int, name: str, ranks: tuple[int, ...]) -> Any:
-        found = real(client, mine, root, name, ranks)
+    def value(client, mine, root, name, ranks, **options):
+        found = real(client, mine, root, name, ranks, **options)
         if root == 0 and client.session.rank == 1:
             raise PeerLost("rank 0 has left the job")
         return found
@@ -44,11 +44,11 @@ def test_givers_that_are_lost_together_are_passed_over(monkeypatch: pytest.Monke
     """Ranks 0 and 1 were on one machine: the plan without them is in force when 1 is asked."""
     real, left = broadcast.value, (2, 3)  # ranks that the plan has by then
 
-    def value(client: Client, mine: Any, root: int, name: str, ranks: tuple[int, ...]) -> Any:
+    def value(client, mine, root, name, ranks, **options):
         if root == 0:
             monkeypatch.setattr(client.session, "ranks", left)
             raise PeerLost("rank 0 has left the job")
-        return real(client, mine, root, name, ranks)
+        return real(client, mine, root, name, ranks, **options)
 
     monkeypatch.setattr(broadcast, "value", value)
     assert NaiveCluster(4).run(begin) == [(12, [0, 1, 2])] * 4

@@ -250,7 +250,7 @@ def metrics(stage: Stage) -> None:
     p = parameter(2.0)
     loss = (p * stage.mine(3.0, 5.0)).sum()
     seen = gradsum.push_pull(loss, name="live loss")
-    equal((seen.item(), seen.requires_grad), (8.0, False))
+    equal((seen.item(), seen.requires_grad), (8.0, True))
     loss.backward()
     assert p.grad is not None
     equal(p.grad.item(), stage.mine(3.0, 5.0))

@@ -265,7 +265,8 @@ def a_suspended_job_resumes_with_the_same_optimizer(stage: Stage) -> None:
     train(model, optimizer, square_loss, stage.rank, range(5))
     raises(UsageError, lambda: gradsum.resume(stage.size, 2), "without suspend()")
     gradsum.suspend()
-    raises(UsageError, gradsum.rank, "init()")
+    equal(gradsum.rank(), stage.rank)  # BytePS's elastic example reads it here
+    raises(UsageError, gradsum.barrier, "init()")
     stage.meet()
     gradsum.resume(stage.size, 2, global_rank=stage.size - 1 - stage.rank)
     equal((gradsum.rank(), gradsum.size()), (stage.size - 1 - stage.rank, stage.size))
