@@ -51,7 +51,7 @@ def classify(members: Sequence[Usage]) -> Bottleneck:
     workers = [member for member in members if member.is_worker]
     slowest = min(workers, key=lambda worker: worker.pending)
     usual = median_high(worker.pending for worker in workers)
-    # The slowest worker waits for nobody, so its waiting is the cost of communication.
+    # The slowest worker waits for no other, so its waiting is the cost of communication.
     cost = slowest.pending
     if usual - cost >= max(NOTICEABLE, cost):
         text = f"{slowest.name} waits for sums {cost:.0%} of the time, others {usual:.0%}"

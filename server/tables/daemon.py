@@ -61,8 +61,6 @@ def run(settings: Settings, memory: int | None, port_file: Path | None) -> int:
     with contextlib.closing(TableServer(settings, limit)) as server:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: server.stop())
-        for number in (signal.SIGUSR1, signal.SIGUSR2):  # meant for other processes of a job
-            signal.signal(number, signal.SIG_IGN)
         if port_file is not None:
             textfile.announce(port_file, str(server.address))
         sys.stdout.write(f"table server ready on {server.address}\n")
