@@ -93,7 +93,9 @@ class RunningJob:
             self.gathers.restore(*gathered)
         for taught in durable.taught.values():
             self.hook_reports.restore(*taught)
-        for seat in durable.seats.values():
+        if (request := durable.answers.get(reopening.REOPEN)) is not None:
+            self._reopen(request.values)  # ranks that have their answer do not ask again
+        for seat in () if self.plans.reopening else durable.seats.values():
             if seat.state == MemberState.EXHAUSTED.value:
                 self.joins.add(seat.rank, 0)
         self.plans.resume(durable.fence)
@@ -217,7 +219,9 @@ class RunningJob:
         """Let the ranks sum again if all have called ``join()`` and can continue (rule E7)."""
         table = self.registry.table
         if not (self._members.training_ranks or self._config.elastic or table.running):
-            self.plans.reopening = reopening.merge(requests.values(), len(table))
+            start = reopening.merge(requests.values(), len(table))
+            if start is not None and start.fence >= self.plans.current.fence:
+                self.plans.reopening = start
 
     def _window(self, member: Member, message: WindowReport) -> None:
         if not self.hook_reports.knows(message):

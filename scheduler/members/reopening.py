@@ -1,8 +1,8 @@
 """The request to sum again after all ranks have called ``join()`` (protocol rule E7).
 
-It is a gather, so it is retried and journaled like any other. Each rank's value has its step, and
-the version of each tensor as runs of equal versions in key order. A rank that cannot continue sends
-the reason instead.
+It is a gather, so it is retried and journaled like any other. Each rank's value has its step, the
+version of each tensor as runs of equal versions in key order, and the fence number of its plan. A
+rank that cannot continue sends the reason instead.
 """
 
 from __future__ import annotations
@@ -20,32 +20,38 @@ REOPEN: Final = "join: reopen"
 
 
 class Reopening(NamedTuple):
-    """The step and the tensor versions, by key, from which all ranks continue."""
+    """The step and the tensor versions, by key, from which all ranks continue.
+
+    The request has been granted once the job's plan has a higher ``fence``.
+    """
 
     step: int
     versions: dict[int, int]
+    fence: int
 
 
-def describe(step: int, versions: Mapping[int, int]) -> tuple[int, list[tuple[int, int]]]:
+def describe(
+    step: int, versions: Mapping[int, int], fence: int
+) -> tuple[int, list[tuple[int, int]], int]:
     """Return a rank's value for the gather."""
     by_key = (versions.get(key, 0) for key in range(max(versions, default=-1) + 1))
-    return step, [(version, len(list(run))) for version, run in itertools.groupby(by_key)]
+    return step, [(version, len(list(run))) for version, run in itertools.groupby(by_key)], fence
 
 
 def merge(values: Iterable[bytes], tensors: int) -> Reopening | None:
-    """Return the highest step and versions of all ranks, or None if any value is not a request."""
-    step, versions = 0, dict.fromkeys(range(tensors), 0)
+    """Return the highest numbers of all ranks, or None if any value is not a request."""
+    step, fence, versions = 0, 0, dict.fromkeys(range(tensors), 0)
     for raw in set(values):
         try:
-            own, runs = unpack(raw)
-            step, start = max(step, _number(own)), 0
+            own, runs, passed = unpack(raw)
+            step, fence, start = max(step, _number(own)), max(fence, _number(passed)), 0
             for version, length in runs:
                 end, reached = min(start + _number(length), tensors), _number(version)
                 versions.update({key: max(versions[key], reached) for key in range(start, end)})
                 start = end
         except (ProtocolError, TypeError, ValueError):
             return None
-    return Reopening(step, versions)
+    return Reopening(step, versions, fence)
 
 
 def _number(value: Any) -> int:

@@ -5,18 +5,25 @@ from __future__ import annotations
 import pytest
 
 from gradsum.proto.codec import pack
+from gradsum.proto.control import Gather, Gathered, Joined
+from gradsum.proto.plans import Go, PlanMessage
 from gradsum.scheduler.members.gather import Joins
-from gradsum.scheduler.members.reopening import Reopening, describe, merge
+from gradsum.scheduler.members.reopening import REOPEN, Reopening, describe, merge
+
+from .cast import spec
+from .kept import Kept
 
 
 def test_the_highest_step_and_versions_are_taken() -> None:
-    values = [pack(describe(7, {0: 5, 1: 5, 3: 1})), pack(describe(9, {0: 2, 2: 4, 9: 1}))]
-    assert merge(values, 5) == Reopening(9, {0: 5, 1: 5, 2: 4, 3: 1, 4: 0})
+    values = [pack(describe(7, {0: 5, 1: 5, 3: 1}, 2)), pack(describe(9, {0: 2, 2: 4, 9: 1}, 1))]
+    assert merge(values, 5) == Reopening(9, {0: 5, 1: 5, 2: 4, 3: 1, 4: 0}, 2)
 
 
-@pytest.mark.parametrize("value", ["a running value", None, (1, [(-1, 2)]), (1.5, []), (1, [3])])
+@pytest.mark.parametrize(
+    "value", ["a running value", None, (1, [(-1, 2)], 0), (1.5, [], 0), (1, [3], 0), (1, [], "")]
+)
 def test_one_objection_or_invalid_value_prevents_it(value: object) -> None:
-    assert merge([pack(describe(1, {0: 1})), pack(value)], 2) is None
+    assert merge([pack(describe(1, {0: 1}, 0)), pack(value)], 2) is None
 
 
 def test_a_late_copy_of_an_answered_join_is_ignored() -> None:
@@ -25,3 +32,49 @@ def test_a_late_copy_of_an_answered_join_is_ignored() -> None:
     joins.close(0, 9)
     assert joins.is_stale(0, 4) and not joins.is_stale(0, 10)
     assert joins.complete_pending(set()) == []
+
+
+def _all_joined() -> Kept:
+    cast = Kept(2, 2)
+    cast.start()
+    cast.register(b"w0", 1, spec("w", 4))
+    for peer in cast.worker_peers:
+        cast.send(peer, Joined(2))
+    return cast
+
+
+def _ask_to_reopen(cast: Kept) -> None:
+    for rank, peer in enumerate(cast.worker_peers):
+        cast.send(peer, Gather(3, REOPEN, 1, pack(describe(4 + rank, {0: 6 - rank}, 0))))
+    assert all(cast.last(peer, Gathered).req == 3 for peer in cast.worker_peers)
+
+
+def _restart(cast: Kept) -> None:
+    cast.restart()
+    cast.back(*cast.everybody)
+
+
+@pytest.mark.parametrize("waiting", [False, True], ids=["proposed", "behind another plan"])
+def test_an_answered_request_survives_a_restart(waiting: bool) -> None:
+    cast = _all_joined()
+    if waiting:
+        _restart(cast)  # nothing is proposed until the servers have confirmed the current plan
+    _ask_to_reopen(cast)
+    _restart(cast)
+    cast.acknowledge()
+    cast.acknowledge()
+    plan = cast.last(b"w1", Go).plan
+    assert (plan.joined, plan.step, plan.versions) == ((0, 1), 5, ((0, 6),))
+
+
+def test_a_restart_during_the_next_join_does_not_grant_a_request_twice() -> None:
+    cast = _all_joined()
+    _ask_to_reopen(cast)
+    cast.acknowledge()
+    epoch = cast.last(b"w0", Go).plan.epoch
+    for peer in cast.worker_peers:
+        cast.send(peer, Joined(4))
+    _restart(cast)
+    cast.acknowledge()
+    cast.wait(1.0, beat=cast.everybody)
+    assert cast.last(b"s0", PlanMessage).epoch == epoch

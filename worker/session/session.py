@@ -555,11 +555,11 @@ class Session:
             return True
 
         self.wait_until(read_versions, limit, "the tensors' versions")
-        request = reopening.describe(self.job.step_gate.step, versions)
+        before = self.job.roster.fence
+        request = reopening.describe(self.job.step_gate.step, versions, before)
         running = any(spec.policy.op == STATE for spec, _ in list(self._specs.values()))
         fits = len(pack(request)) <= min(MAX_GATHER, MAX_CONTROL // (2 * self.size))
         obstacle = "a running value" if running else "" if fits else "so many tensor names"
-        before = self.job.roster.fence
         seen = self.gather(reopening.REOPEN, obstacle or request)
         self._obstacle = next((each for each in seen.values() if isinstance(each, str)), "")
         if self._obstacle:
