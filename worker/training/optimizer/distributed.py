@@ -38,7 +38,12 @@ from gradsum.worker.training.sharded.patches import mark_sparse, mark_split
 from gradsum.worker.training.sparse import option as sparse
 from gradsum.worker.training.steps.distributed_checkpoint import is_probe_step
 from gradsum.worker.training.steps.patching import unwrap_optimizer
-from gradsum.worker.training.steps.tracker import observe_scalers, parameters_of, run_step
+from gradsum.worker.training.steps.tracker import (
+    find_last_scaler,
+    observe_scalers,
+    parameters_of,
+    run_step,
+)
 from gradsum.worker.training.wrapping import (
     add_mixin,
     original_class,
@@ -194,6 +199,10 @@ class Distributed(torch.optim.Optimizer):
     def catch_up(self) -> None:
         """Set the count of gradient accumulation windows to the job's, after joining it late."""
         self._gradients.catch_up()
+
+    def find_scaler(self) -> Any:
+        """Return the GradScaler of the last step, or None."""
+        return find_last_scaler(self)
 
     def settle(self) -> None:
         """Apply the parameter updates that ``cross_barrier`` has delayed."""

@@ -211,6 +211,7 @@ class _Record:
         self.loading = False
         self.steps = 0
         self.scaler: GradScaler | None = None  # set inside GradScaler.step()
+        self.last_scaler: weakref.ref[GradScaler] | None = None
         self.loaded: SavedEntry = {}  # checkpoint state that no listener has claimed yet
         self.inherited: SavedEntry = {}  # set inside load_state_dict() of a wrapper
         self.scaler_key = 0  # the id of the optimizer or wrapper that GradScaler was given
@@ -364,10 +365,17 @@ def _prepare_for_scaler(scaler: GradScaler, optimizer: Optimizer) -> list[Optimi
     scaled = set(parameters_of(outer) if inner else ())  # not a wrapper's private master weights
     covered = [*(each for each in inner if scaled.issuperset(parameters_of(each))), outer]
     for each in covered:
-        _record_of(each).scaler_key = id(optimizer)
+        record = _record_of(each)
+        record.scaler_key, record.last_scaler = id(optimizer), weakref.ref(scaler)
         if synchronize := getattr(type(each), "_synchronize_once", None):  # DistributedOptimizer
             synchronize(each)
     return covered
+
+
+def find_last_scaler(optimizer: Optimizer) -> GradScaler | None:
+    """Return the enabled GradScaler that has last unscaled or stepped an optimizer, if any."""
+    reference = _record_of(optimizer).last_scaler
+    return None if reference is None else reference()
 
 
 def _read_scale(scaler: GradScaler | None) -> torch.Tensor | None:
