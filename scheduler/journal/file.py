@@ -18,6 +18,7 @@ from typing import Any, Final
 from gradsum.errors import ConfigError
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
 from gradsum.scheduler.members.durable_state import DurableState, Named
+from gradsum.system.durability import sync_directory
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
@@ -135,7 +136,7 @@ class JournalFile:
         os.close(self._file)
         self._file = file
         self._size, self._limit = size, 2 * size + SLACK
-        _sync_directory(self._path.parent)
+        sync_directory(self._path.parent)
 
 
 def _open(path: Path) -> int:
@@ -149,15 +150,6 @@ def _write(file: int, data: bytes) -> int:
         view = view[os.write(file, view) :]
     os.fsync(file)
     return len(data)
-
-
-def _sync_directory(directory: Path) -> None:
-    """Fsync a directory to make a rename in it durable."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _locked(path: Path) -> int:

@@ -24,6 +24,7 @@ from torch.distributed.checkpoint.utils import _create_file_view
 from torch.utils._pytree import tree_map_only
 
 from gradsum.errors import UsageError
+from gradsum.system.durability import sync_directory
 from gradsum.worker.training.sharded.state_dict import Rows, find_missing_row, get_full_shape
 
 METADATA: Final = ".metadata"
@@ -124,11 +125,7 @@ def commit(directory: Path, save_id: str, offsets: Mapping[int, int]) -> None:
         pickle.dump(metadata, file)
         _sync(file)
     temporary.replace(directory / METADATA)
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_directory(directory)
     for path in set(directory.glob(get_data_path(directory, "*", "*").name)) - files.keys():
         path.unlink(missing_ok=True)
     for path in directory.glob(f"gradsum-{'[0-9a-f]' * len(save_id)}-*.npz"):

@@ -21,6 +21,7 @@ from numpy.lib import format as npy
 
 from gradsum.errors import MismatchError, UsageError
 from gradsum.proto.tables import Positions, TableSpec, Values
+from gradsum.system.durability import sync_directory
 from gradsum.worker.training.tables.collective import Work, run_on_root
 from gradsum.worker.training.tables.resharding import COPY_BYTES
 from gradsum.worker.training.tables.table import Table
@@ -72,11 +73,7 @@ def _write(table: Table, path: Path) -> Work:
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(path.parent)
 
 
 @contextlib.contextmanager
