@@ -81,6 +81,7 @@ def run_case(stage):
             stage.meet()
             return {"refusal": str(error)}
         train(script, [stage.rank], way.no_sync)
+        assert not script.model.table._gradient._has_reported_change
         found = script.model.table.fetch_weight()
         stage.meet()
     train(plain, range(stage.size), contextlib.nullcontext)

@@ -154,7 +154,7 @@ def run_habits(model, optimizer, ranks, habit, device="cpu"):
         "cross_barrier",
     ],
 )
-def test_habits_of_training_loops(habit):
+def test_habits_of_training_loops(habit, caplog):
     def make_optimizer(model):
         return torch.optim.SGD(model.parameters(), lr=0.1, fused="fused" in habit or None)
 
@@ -170,6 +170,39 @@ def test_habits_of_training_loops(habit):
         trace = run_habits(model, make_optimizer(model), [0, 1], habit)
         assert trace[1] == (4 if "scaler" in habit else 1)
         assert_close(found, (trace, dict(model.state_dict())), rtol=0, atol=1e-7)
+    assert "was modified" not in caplog.text
+
+
+@pytest.mark.parametrize("then", ["step", "unscale", "clip"])
+@pytest.mark.parametrize("in_place", [True, False])
+def test_manual_scaling_of_the_gradient_is_reported_once(in_place, then, caplog):
+    def work(client):
+        model, optimizer = build(client)
+        scaler = torch.amp.GradScaler("cpu", enabled=then == "unscale")
+        for step in range(3):
+            optimizer.zero_grad()
+            scaler.scale(model(draw_ids(client.session.rank, step))).backward()
+            optimizer.synchronize()
+            for parameter in model.parameters():
+                parameter.grad = parameter.grad.div_(4) if in_place else parameter.grad / 4
+            if then == "clip":
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+            scaler.step(optimizer)
+            scaler.update()
+
+    World(1).run(2, work)
+    assert caplog.text.count("gradient of table 'items' was modified") == 2  # by each rank
+
+
+def test_manual_scaling_is_reported_with_an_unwrapped_optimizer(caplog):
+    def work(client):
+        table = make_table(client)
+        table(torch.tensor([1])).sum().backward()
+        table.anchor.grad /= 2
+        torch.optim.SGD(table.parameters(), 1).step()
+
+    World(1).run(1, work)
+    assert "gradient of table 'items' was modified" in caplog.text
 
 
 def test_zeroing_a_module_in_place_discards_the_gradient():

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import torch
@@ -36,6 +37,17 @@ def find_tables(tensors: Iterable[torch.Tensor]) -> list[Any]:
     """Return the tables whose anchors are among ``tensors``, in that order."""
     found = (_tables.get(id(tensor)) for tensor in tensors) if _tables else ()
     return list(dict.fromkeys(filter(None, found)))
+
+
+@contextlib.contextmanager
+def rewrite_gradients(tensors: Iterable[torch.Tensor]) -> Iterator[None]:
+    """Permit changes to the anchors' gradients, for code that applies them to the rows as well."""
+    tables = find_tables(tensors)
+    for table in tables:
+        table.warn_if_modified()
+    yield
+    for table in tables:
+        table.record_version()
 
 
 def refuse_tables(tables: Iterable[Any], feature: str, hint: str) -> None:

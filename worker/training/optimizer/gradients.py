@@ -29,6 +29,7 @@ from gradsum.errors import StallTimeout, UsageError
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.row_sums import header_spec
+from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
@@ -427,10 +428,11 @@ class Gradients:
             groups: The optimizer's parameter groups.
             stepping: Whether the step follows immediately, with no backward pass in between.
         """
-        rounds = self.close_async(groups)
-        present = [round_ for round_ in rounds if round_.wait()]
-        for round_ in present:  # after all waits, so that a device's sums are copied together
-            round_.finish()
+        with rewrite_gradients(tracked.parameter for tracked in self._tracked):
+            rounds = self.close_async(groups)
+            present = [round_ for round_ in rounds if round_.wait()]
+            for round_ in present:  # after all waits, so that a device's sums are copied together
+                round_.finish()
         if self._compression.stateful:
             self._compression.discard(r.tracked.parameter for r in rounds if not r.wait())
             for round_ in () if stepping else present:

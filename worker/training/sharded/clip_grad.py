@@ -15,7 +15,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from gradsum.worker.calls.allgather import gather_floats
 from gradsum.worker.calls.client import Client
-from gradsum.worker.tensors.anchors import find_tables, list_tables
+from gradsum.worker.tensors.anchors import find_tables, list_tables, rewrite_gradients
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.holders import find_holders
 from gradsum.worker.training.steps.tracker import parameters_of
@@ -63,8 +63,9 @@ def clip_grad_norm_(
     factor = float((float(max_norm) / (total + 1e-6)).clamp(max=1.0))
     grads = [to_local(p.grad) for p in parameters if p.grad is not None]
     if factor != 1:
-        for group in _group_tensors(list(map(_get_values, grads))):
-            torch._foreach_mul_(group, factor)
+        with rewrite_gradients(parameters):
+            for group in _group_tensors(list(map(_get_values, grads))):
+                torch._foreach_mul_(group, factor)
         for table in tables:
             table.multiply(factor)
     return total.to(grads[0].device) if grads else total

@@ -32,6 +32,7 @@ from torch.optim.optimizer import (
 )
 
 from gradsum.worker.interfaces import Session
+from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.dynamo import untraced, untraced_frame
 from gradsum.worker.tensors.saved_state import (
     KEY,
@@ -353,7 +354,8 @@ def _unscale(
     original: Callable[..., Any], scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any
 ) -> Any:
     _prepare_for_scaler(scaler, optimizer)
-    return original(scaler, optimizer, *args, **kwargs)
+    with rewrite_gradients(parameters_of(optimizer)):
+        return original(scaler, optimizer, *args, **kwargs)
 
 
 def _prepare_for_scaler(scaler: GradScaler, optimizer: Optimizer) -> list[Optimizer]:

@@ -78,6 +78,8 @@ class TableGradient(StepListener):
         self._is_applied = self._has_warned = False
         self._skipping: Optimizer | None = None  # a wrapper around it will report the same skip
         self._consumed: int | None = None  # the version of the anchor's gradient, until it is reset
+        self._expected: tuple[Tensor, int] | None = None  # the anchor's gradient and its version
+        self._has_reported_change = False
         self._tracker = StepTracker(self, None)
         mark_hosted()
         wrap_once(Optimizer, "zero_grad", _zero_grad)
@@ -121,13 +123,35 @@ class TableGradient(StepListener):
             self._parts = [(ids, grad * self._factor) for ids, grad in self._parts]
         self._parts += [part for each, part in self._arriving if each == task]
         self._arriving[:] = [entry for entry in self._arriving if entry[0] != task]
-        self._merged, self._factor = None, 1.0
+        self._merged, self._factor, self._expected = None, 1.0, None
+        # The nested callback runs after DDP's, which writes the mean to the anchor's gradient.
+        queue = torch.autograd.Variable._execution_engine.queue_callback
+        queue(lambda: queue(self.record_version))
         if len(self._parts) > _MERGE_AFTER:
             self._merge_parts()
         self._passes += 1
         if self._passes == _WARN_AFTER:
             text = "table %r has had %d backward passes but no step: is its anchor in an optimizer?"
             _log.warning(text, self.name, _WARN_AFTER)
+
+    def record_version(self) -> None:
+        """Record the anchor's gradient, in order to detect changes that the rows would miss."""
+        grad = self.anchor.grad
+        if grad is not None and torch._C._current_autograd_node() is None:  # not in a backward pass
+            self._expected = grad, grad._version
+
+    def warn_if_modified(self) -> None:
+        """Warn once if the anchor's gradient has changed since ``record_version``."""
+        grad, expected, self._expected = self.anchor.grad, self._expected, None
+        if grad is None or expected is None or not self._parts or self._has_reported_change:
+            return
+        if grad is not expected[0] or grad._version != expected[1]:
+            self._has_reported_change = True
+            _log.warning(
+                "the gradient of table %r was modified through its anchor's .grad, which does not "
+                "affect the rows: scale the loss instead, or use clip_grad_norm_ or zero_grad()",
+                self.name,
+            )
 
     @property
     def is_pending(self) -> bool:
@@ -185,6 +209,7 @@ class TableGradient(StepListener):
         if outer is None or step.optimizer not in find_inner_optimizers(outer):
             self._stepping, self._is_applied = step.optimizer, not step.has_closure
             if self._is_applied:  # overlaps with the sums of the dense gradients
+                self.warn_if_modified()
                 self._apply(step)
 
     def end_step(self, step: Step) -> None:
