@@ -1,33 +1,60 @@
 """Lets the ranks sum again once all of them have called ``join()`` (protocol rule E7).
 
 The ranks have made different numbers of calls and steps. Every counter by which they match their
-calls therefore takes its highest value, and the wrapped optimizers take the state that belongs to
-the final weights. If any rank uses a feature whose state cannot be aligned, sums stay refused.
+calls therefore takes its highest value, and the wrapped optimizers and their GradScalers take the
+state that belongs to the final weights. If any rank uses a feature whose state cannot be aligned,
+sums stay refused.
 """
 
 from __future__ import annotations
 
 import hashlib
-from typing import Any
+from typing import Any, NamedTuple
 
 from gradsum.proto.codec import pack
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.client import Client
+from gradsum.worker.tensors.compression import require_compressor
 
 
-def reopen(client: Client, last: int, windows_differ: bool) -> None:
+class _Report(NamedTuple):
+    """What a rank tells the others before the sums resume."""
+
+    obstacle: str
+    digest: bytes  # of its counters
+    scalers: list[dict[str, Any] | None]  # the state of each optimizer's GradScaler
+    compression: str | None  # the choice of compression="auto", if this rank has taken part in it
+
+
+def reopen(client: Client, last: int, steps_differ: bool) -> None:
     """Align this rank with the others and resume its sums. ``last`` has the final weights."""
     session = client.session
     if not session.joined:  # training alone
         return
-    optimizers = client.optimizers() if windows_differ else []
+    optimizers = client.optimizers() if steps_differ else []
     counters = _counters(client)
     digest = hashlib.blake2b(pack(sorted(counters.items())), digest_size=8).digest()
-    seen = session.gather("join: counters", (_obstacle(client, optimizers), digest))
-    if obstacle := next((text for text, _ in seen.values() if text), ""):
-        session.refuse_sums(obstacle)
+    scalers = [optimizer.find_scaler() for optimizer in optimizers]
+    mine = _Report(
+        _obstacle(client, optimizers),
+        digest,
+        [None if scaler is None else scaler.state_dict() for scaler in scalers],
+        getattr(client.auto_compressor, "name", None),
+    )
+    gathered = session.gather("join: counters", tuple(mine))
+    seen = {rank: _Report(*each) for rank, each in gathered.items()}
+    obstacles = [each.obstacle for each in seen.values() if each.obstacle]
+    if len({tuple(map(bool, each.scalers)) for each in seen.values()}) > 1:
+        obstacles.append("a GradScaler that some ranks have not used yet")
+    if obstacles:
+        session.refuse_sums(obstacles[0])
         return
-    senders = {digest: rank for rank, (_, digest) in sorted(seen.items(), reverse=True)}
+    for scaler, state in zip(scalers, seen[last].scalers, strict=True):
+        if scaler is not None:  # ranks with different scales would unscale one mean differently
+            scaler.load_state_dict(state)
+    if chosen := next((each.compression for each in seen.values() if each.compression), None):
+        client.auto_compressor = require_compressor(chosen)
+    senders = {each.digest: rank for rank, each in sorted(seen.items(), reverse=True)}
     for root in sorted(senders.values()) if len(senders) > 1 else ():
         _raise_counters(client, broadcast.value(client, counters, root, "counters after join"))
     for optimizer in optimizers:

@@ -10,6 +10,7 @@ Rules:
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 import weakref
@@ -115,6 +116,9 @@ class Client:
         try:
             self.apply_delayed_steps()
             self.session.check()
+            if self.negotiator is not None:  # other ranks may wait for the data of these calls
+                with contextlib.suppress(GradsumError):
+                    self.negotiator.settle(self.session.settings.shutdown_timeout)
             for each in list(self.closing):
                 each.close()
         except GradsumError:  # the failure has been reported already
@@ -161,6 +165,14 @@ class Client:
             entry.catch_up(self.session.begun(entry.key))
         for gradients in list(self.gradient_owners):
             gradients.catch_up()
+
+    def count_sums(self) -> int:
+        """Return how many sums of all ranks this one has started since ``catch_up``."""
+        return sum(
+            entry.count - max(entry.spec.first - 1, self.session.begun(entry.key))
+            for entry in list(self._entries.values())
+            if entry.spec.policy == _DEFAULT
+        )
 
     def optimizers(self) -> list[Any]:
         """Return the wrapped optimizers, in the order of wrapping."""

@@ -55,22 +55,26 @@ def join(client: Client, states: tuple[Any, ...]) -> int:
     chosen = states or (*optimizers, *(steps.optimizer for steps in synchronizers))
     chosen += tuple(owner.get_buffers() for owner in client.buffer_owners.values())
     named = [pair for i, state in enumerate(chosen) for pair in _tensors(f"join.{i}.", state)]
-    last, uneven = _furthest(
-        client, client.session.join(), sum(o.windows for o in [*optimizers, *synchronizers])
-    )
+    progress = _measure_progress(client, [*optimizers, *synchronizers])
+    caller = client.session.join()
+    seen = {rank: tuple(each) for rank, each in client.session.gather("join", progress).items()}
+    last = max(seen, key=lambda rank: (seen[rank], rank == caller, -rank))
     require_same(client, "join()", entries(named), last)
     broadcast.tensors(client, named, last)
-    after_join.reopen(client, last, uneven)
+    after_join.reopen(client, last, len({each[:2] for each in seen.values()}) > 1)
     return last
 
 
-def _furthest(client: Client, last: int, windows: int) -> tuple[int, bool]:
-    """Return the rank that took the most optimizer steps, preferring ``last`` in a tie, and whether
-    any took fewer."""
-    seen = client.session.gather("join", windows)
-    return max(seen, key=lambda rank: (seen[rank], rank == last, -rank)), len(
-        set(seen.values())
-    ) > 1
+def _measure_progress(client: Client, trainers: list[Any]) -> tuple[int, int, int]:
+    """Return this rank's accumulation windows, optimizer steps and sums, to compare in this order.
+
+    ``join`` closes an unfinished window without a step. The sums decide if no optimizer is wrapped,
+    since the calls of ``join`` reach a restarted coordinator in any order.
+    """
+    windows = sum(each.windows for each in trainers)
+    if client.session.elastic:  # new ranks take over only the windows
+        return windows, 0, 0
+    return windows, sum(o.rates.steps for o in list(client.gradient_owners)), client.count_sums()
 
 
 def _tensors(prefix: str, state: Any) -> list[tuple[str, torch.Tensor]]:

@@ -19,6 +19,7 @@ import contextlib
 import hashlib
 import struct
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -133,12 +134,16 @@ class Negotiator:
         with contextlib.suppress(RuntimeError):  # the interpreter is exiting
             self._thread.submit(self.advance, channel)
 
-    def settle(self) -> None:
-        """Block until all calls have entered their second stage."""
+    def settle(self, timeout: float | None = None) -> None:
+        """Block until all calls have entered their second stage.
+
+        Raise StallTimeout after ``timeout`` seconds; by default, ``stall_timeout`` for each call.
+        """
+        deadline = None if timeout is None else time.monotonic() + timeout
         with self.lock:
-            last = [calls[-1] for calls in self.channels.values() if calls]
-        for call in last:
-            call.wait_for_header()
+            pending = [call for calls in self.channels.values() for call in calls]
+        for call in pending:
+            call.wait_for_header(None if deadline is None else max(deadline - time.monotonic(), 0))
 
 
 class Call:
@@ -243,10 +248,10 @@ class Call:
 
         return [domain.sum(rows, f"{self._channel}/descriptions/{len(rows)}")], fail
 
-    def wait_for_header(self) -> None:
+    def wait_for_header(self, timeout: float | None = None) -> None:
         """Block until the call has entered its second stage."""
         if self._stage is None and self._error is None:
-            self.header.handle.wait()
+            self.header.handle.wait(timeout)
             self._negotiator.advance(self._channel)
 
     def poll(self) -> bool:
