@@ -17,6 +17,7 @@ from torch.utils.data import Sampler
 
 from gradsum.horovod import membership
 from gradsum.horovod.errors import HostsUpdatedInterrupt
+from gradsum.worker.interfaces import Session
 from gradsum.worker.session.global_session import default
 from gradsum.worker.training.elastic.checkpoint import Stateful
 from gradsum.worker.training.elastic.state import State
@@ -160,7 +161,7 @@ class ObjectState:
         if roster.fence == self._fence:
             return False
         self._fence = roster.fence
-        self._ranks = tuple(sorted(session.gather(f"horovod: ranks at fence {roster.fence}", None)))
+        self._ranks = _agree_on_ranks(session)
         if self._ranks == before and roster.joined in ((), roster.ranks):  # or all, after join()
             return False
         membership.renumber(self._ranks)
@@ -168,6 +169,16 @@ class ObjectState:
             if isinstance(part, ElasticSampler):
                 part.reset()
         return bool(before)
+
+
+def _agree_on_ranks(session: Session) -> tuple[int, ...]:
+    """Return the ranks whose loss no rank has heard of, including those that wait in ``join()``."""
+    known = set(session.ranks)
+    gaps = [rank for rank in range(max(known)) if rank not in known]
+    seen = session.gather(f"horovod: ranks at fence {session.roster.fence}", (max(known), gaps))
+    lost = {rank for _, theirs in seen.values() for rank in theirs}
+    end = min(highest for highest, _ in seen.values()) + 1
+    return tuple(rank for rank in range(end) if rank not in lost)
 
 
 class TorchState(ObjectState):

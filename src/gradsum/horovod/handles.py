@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 
+from gradsum.worker.calls.negotiation import digest
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.tensors.wire_bytes import dtype_name
+
+_MAX_NAME_BYTES: Final = 128  # leaves room for the suffixes of a call's tensor names
 
 
 class Handle(Protocol):
@@ -55,6 +58,8 @@ def synchronize(handle: Handle) -> Any:
 
 def label_of(kind: str, name: str | None) -> str:
     """Return the channel of a call. Calls of one kind without a name share one, in call order."""
+    if name and len(str(name).encode(errors="replace")) > _MAX_NAME_BYTES:
+        name = f"{name[: _MAX_NAME_BYTES // 4]}...{digest(name)}"
     return f"{kind}.{name}" if name else f"{kind} without a name"
 
 

@@ -54,6 +54,16 @@ def size() -> int:
     return len(_renumbered()) or api.size()
 
 
+def rank_after_join(last: int) -> int:
+    """Return Horovod's number for gradsum's rank ``last``. All ranks call it after ``join()``."""
+    if not _renumbered() or not (session := default.get().session).elastic:
+        return last
+    # A rank that has called join() misses the commits at which others are lost or admitted.
+    ranks = tuple(sorted({last, *session.gather("horovod: ranks after join", None)}))
+    renumber(ranks)
+    return ranks.index(last)
+
+
 def job_rank(root_rank: Any) -> int:
     """Return gradsum's rank for the ``root_rank`` of a call, or raise UsageError."""
     ranks, root = _renumbered(), require_int(root_rank, "root_rank")
@@ -165,16 +175,19 @@ def domain_of(process_set: ProcessSet | None) -> Domain:
 def init(*_: Any, **settings: Any) -> None:
     """Join the job configured in the environment; see ``gradsum.init``.
 
-    Horovod's two arguments may be passed by position or by name: ``comm`` is None or a list of all
-    ranks, and ``process_sets`` lists ProcessSets to register. Other keywords are settings.
+    Horovod's two arguments may be passed by position or by name: ``comm`` is None, or a list or MPI
+    communicator of all ranks, and ``process_sets`` lists ProcessSets to register. Other keywords
+    are settings.
 
     Raises:
-        UsageError: If ``comm`` is a subset of the ranks or an MPI communicator.
+        UsageError: If ``comm`` is a subset of the ranks.
     """
     given = dict(zip(("comm", "process_sets"), _, strict=False))
     comm = settings.pop("comm", given.get("comm"))
     process_sets = settings.pop("process_sets", given.get("process_sets"))
     api.init(**settings)
+    if hasattr(comm, "Get_size") and comm.Get_size() == size():  # such as mpi4py's COMM_WORLD
+        comm = None
     ranks = sorted(comm) if isinstance(comm, Iterable) else comm
     if ranks not in (None, [], list(range(size()))):
         raise UsageError(

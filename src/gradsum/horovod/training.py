@@ -10,7 +10,7 @@ import torch
 from gradsum.horovod.collectives import allgather
 from gradsum.horovod.errors import Unsupported
 from gradsum.horovod.gathers import root_of
-from gradsum.horovod.membership import ProcessSet, domain_of, is_global, job_rank
+from gradsum.horovod.membership import ProcessSet, domain_of, is_global, job_rank, rank_after_join
 from gradsum.horovod.reductions import Average, ReduceOp, choose_op
 from gradsum.worker import api
 from gradsum.worker.calls import broadcast
@@ -117,4 +117,4 @@ def join(device: int = -1) -> int:
     Returns:
         The rank that took the most steps, whose weights all ranks receive.
     """
-    return api.join()
+    return rank_after_join(api.join())

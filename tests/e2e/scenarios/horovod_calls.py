@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import copy
 import io
+import itertools
+import time
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -155,3 +158,156 @@ def features_that_cannot_continue_after_join_are_named(stage):
     raises(UsageError, lambda: hvd.allreduce(torch.ones(1)), "join() with sparse_gradients")
     equal(hvd.allgather(torch.tensor(stage.rank)).tolist(), [0, 1])
     equal(hvd.broadcast(torch.tensor(stage.rank), 1).item(), 1)
+
+
+@scenario(long=True)
+def an_unfinished_accumulation_does_not_count_as_a_step_in_join(stage):
+    for late in (0, 1):  # either rank may be the last to call join()
+        model = seeded(mlp, 0)
+        inner = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+        optimizer = hvd.DistributedOptimizer(inner, backward_passes_per_step=2)
+        for batches in (3 + stage.rank, 2):
+            optimizer.zero_grad()
+            for step in range(batches):
+                square_loss(model, stage.rank, step).backward()
+                if step % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+            if batches > 2:
+                time.sleep(0.2 * (stage.rank == late))  # the order of the calls is the case
+                equal(hvd.join(), 1)
+        stage.same(*model.parameters())
+        stage.again()
+
+
+def _scaled_step(stage, model, optimizer, scaler, step):
+    optimizer.zero_grad()
+    scaler.scale(square_loss(model, stage.rank, step)).backward()
+    scaler.step(optimizer)
+    scaler.update()
+
+
+@scenario(long=True)
+def join_aligns_the_loss_scale_or_names_the_scaler(stage):
+    for fewest in (1, 0):
+        model, scaler = seeded(mlp, 0), torch.amp.GradScaler("cpu", growth_interval=3)
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.05))
+        for step in range(stage.mine(fewest, 4)):
+            _scaled_step(stage, model, optimizer, scaler, step)
+        hvd.join()
+        if not fewest:
+            raises(UsageError, lambda: hvd.allreduce(torch.ones(1)), "join() with a GradScaler")
+            return
+        for step in range(4):
+            _scaled_step(stage, model, optimizer, scaler, step)
+        stage.same(*model.parameters())
+        equal(scaler.get_scale(), 2.0**18)
+        stage.again()
+
+
+@scenario(long=True)
+def a_compression_that_was_chosen_during_join_holds_for_all_ranks(stage):
+    if stage.rank:
+        gradsum.push_pull(torch.ones(3), name="x", compression="auto")
+    gradsum.join()
+    mean = gradsum.push_pull(torch.full((3,), stage.rank + 1.0), name="x", compression="auto")
+    equal(mean.tolist(), [1.5] * 3)
+
+
+@scenario(long=True)
+def a_call_that_is_pending_at_shutdown_still_sends_its_data(stage):
+    given = torch.full((3,), stage.rank + 1.0)
+    if stage.rank == 0:
+        hvd.allreduce_async(given, name="metric")
+        hvd.broadcast_async(given, 0, "flag")
+        hvd.shutdown()
+    else:
+        time.sleep(0.3)  # being late is the case
+        equal(hvd.allreduce(given, name="metric").tolist(), [1.5] * 3)
+        equal(hvd.broadcast(given, 0, "flag").tolist(), [1.0] * 3)
+    stage.again()
+
+
+@scenario(long=True)
+def horovods_calls_take_long_names_and_a_communicator_of_all_ranks(stage):
+    given, name = torch.tensor([stage.rank + 1.0]), "é" * 120
+    handles = [
+        hvd.allreduce_async(given * i, name=f"{name}{i}") for i in stage.mine((1, 2), (2, 1))
+    ]
+    equal(sorted(hvd.synchronize(handle).item() for handle in handles), [1.5, 3.0])
+    equal(hvd.allgather(given, name).tolist(), [1.0, 2.0])
+    settings = stage.session.settings
+    hvd.init(SimpleNamespace(Get_size=lambda: 2), settings=settings)
+    subset = SimpleNamespace(Get_size=lambda: 1)
+    raises(UsageError, lambda: hvd.init(subset, settings=settings), "is not supported")
+
+
+@scenario(services=("plain", "keys elastic"), long=True)
+def ranks_that_wait_in_join_keep_their_numbers(stage):
+    model = seeded(mlp, 0)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.05))
+    state = hvd.elastic.TorchState(model, optimizer)
+    state.sync()
+    fence, step = stage.session.roster.fence, 0
+    while stage.rank and stage.session.roster.fence == fence:  # until the gradients are packed
+        assert step < 2000, "the plan did not change"
+        optimizer.zero_grad()
+        square_loss(model, stage.rank, step).backward()
+        optimizer.step()
+        state.commit()
+        step += 1
+    equal(hvd.join(), 1)
+    equal((hvd.rank(), hvd.size()), (stage.rank, 2))
+
+
+@scenario(ranks=(1,), services=("alone",), long=True)
+@scenario(ranks=(3,), services=("plain", "keys relay"), long=True)
+def horovods_calls_take_every_dtype_and_layout(stage):
+    dtypes = (torch.float16, torch.bfloat16, torch.float64, torch.int8, torch.uint8, torch.int64)
+    layouts = (lambda t: t, lambda t: t.T, lambda t: t[:, ::2], lambda t: t[:0], lambda t: t[1, 1])
+    ranks, last = range(stage.size), stage.size - 1
+    for dtype, layout in itertools.product(dtypes, layouts):
+
+        def part(rank, dtype=dtype, layout=layout):
+            return layout(((own(rank, 3, 4) * 2).abs() % 4).floor().to(dtype))
+
+        rows = torch.stack([part(rank) for rank in ranks]).double()
+        results = {hvd.Sum: rows.sum(0), hvd.Min: rows.amin(0), hvd.Max: rows.amax(0)}
+        results |= {hvd.Product: rows.prod(0), hvd.Average: rows.mean(0)}
+        for op, result in results.items():
+            equal(hvd.allreduce(part(stage.rank), op=op), result.to(dtype), f"{op} {dtype}")
+            target = part(stage.rank)
+            hvd.synchronize(hvd.allreduce_async_(target, op=op, postscale_factor=2.0))
+            equal(target, result.to(dtype) * 2, f"{op} {dtype} in place")
+        doubled = hvd.grouped_allreduce([part(stage.rank)] * 2, op=hvd.Sum, prescale_factor=2.0)
+        equal(torch.stack(doubled), torch.stack([2 * rows.sum(0).to(dtype)] * 2))
+        whole = torch.cat([torch.atleast_1d(part(rank)) for rank in ranks])
+        equal(hvd.allgather(part(stage.rank)), whole)
+        target = part(stage.rank)
+        hvd.broadcast_(target, last)
+        equal(target, part(last))
+    equal(hvd.grouped_allreduce([]), [])
+    parameter = torch.nn.Parameter(own(stage.rank, 3))
+    mean = torch.stack([own(rank, 3) for rank in ranks]).mean(0)
+    close(hvd.allreduce_(parameter).detach(), mean)
+    with torch.inference_mode():
+        close(hvd.allreduce_(own(stage.rank, 3), prescale_factor=2.0), 2 * mean)
+        handle = hvd.broadcast_async_(torch.tensor([stage.rank == last, False]), last)
+    equal(hvd.synchronize(handle).tolist(), [True, False])
+
+
+@scenario(ranks=(3,), long=True)
+def gradients_of_horovods_calls_equal_those_of_one_process(stage):
+    """Horovod's gradients are those of the sum of all ranks' losses, times a factor."""
+    cases = (
+        (lambda x: hvd.allgather(x[: stage.rank]), lambda xs, _: xs[[1, 2, 2], [0, 0, 1]], 1 / 3),
+        (lambda x: hvd.broadcast(x.T, 1), lambda xs, _: xs[1].T, 1 / 3),
+        (lambda x: hvd.allreduce(x, postscale_factor=3), lambda xs, _: xs.sum(0), 1),
+        (hvd.reducescatter, lambda xs, rank: xs.mean(0).tensor_split(3)[rank], 3),
+    )
+    for call, alone, factor in cases:
+        x = own(stage.rank, 4, 2).requires_grad_()
+        xs = torch.stack([own(rank, 4, 2) for rank in range(3)]).requires_grad_()
+        (call(x).square().sum() * (stage.rank + 1)).backward()
+        sum(alone(xs, rank).square().sum() * (rank + 1) for rank in range(3)).backward()
+        close(x.grad, xs.grad[stage.rank] * factor, 1e-4)
