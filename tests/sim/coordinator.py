@@ -10,13 +10,16 @@ import random
 from functools import partial
 
 from gradsum.proto.plans import PlanMessage, ServerInfo
-from gradsum.scheduler.changes.next_plan import orphaned, without_servers
+from gradsum.scheduler.changes.next_plan import orphaned, rebalance_servers, without_servers
+from gradsum.scheduler.members.member import DRAINS
+from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import Table, TensorSpec
 from gradsum.server.protocol import events as serving
 from gradsum.server.protocol.coordinator_protocol import place_in
 from gradsum.worker.protocol import events as working
+from tests.scheduler.cast import hello
 from tests.sim.machines import InsidePort, Machines
 from tests.sim.network import Clock
 from tests.sim.ports import JOB, Port, ServerPort, WorkerPort
@@ -250,19 +253,29 @@ class Coordinator:
         self._consumed.clear()
         self.fence = 0
 
-    def _drain_server(self) -> None:
-        """The next plan leaves out a server that runs. It exits soon, with or without the news."""
+    def _drain_server(self, plan: PlanMessage) -> None:
+        """A server asks to leave, and the real code chooses the servers of the next plan.
+
+        It exits soon, with or without the news, and no forced epoch follows.
+        """
         place = next((place for place in self.job.drains if place in self.alive), None)
-        if place is not None and len(self.alive) > 1:
-            self.alive.remove(place)
-            self.clock.after(self.rng.random(), self.ports[place].kill)
+        if place is None or len(self.alive) == 1:
+            return
+        members = Membership(self.job.workers, self.job.servers, bytes)
+        members.enter(0, b"w", hello("worker", 0), self.clock.now)
+        for index in sorted(self.alive):
+            server = members.enter(index, b"%d" % index, hello("server", index), self.clock.now)
+            server.info = {DRAINS: index == place}
+        chosen = rebalance_servers(plan, members, None, changed=False)
+        self.alive = {info.number for info in chosen if info.incarnation}
+        self.clock.after(self.rng.random(), self.ports[place].kill)
 
     def _go(self, versions: dict[int, int]) -> None:
         """GO: a new plan with packing and other slices, to servers and workers in any order."""
         rng, table, plan = self.rng, self.table, self.plan
         if plan is None:
             return
-        self._drain_server()
+        self._drain_server(plan)
         coming = sorted(self.outside - self.gone)
         self.came |= dict.fromkeys(coming, versions)
         members = sorted((*plan.members, *((rank, 10 + rank) for rank in coming)))

@@ -12,6 +12,7 @@ from tests.sim.cluster import run
 from tests.sim.machines import settle
 from tests.sim.mutants import MUTANTS as REST
 from tests.sim.mutants import go_on_when_stored
+from tests.sim.mutants_drain import DRAIN
 from tests.sim.mutants_recovery import RECOVERY
 from tests.sim.mutants_relay import RELAYS
 from tests.sim.mutants_running import RUNNING
@@ -19,7 +20,7 @@ from tests.sim.mutants_takeover import TAKEOVER
 from tests.sim.running import running as with_values
 from tests.sim.workload import Job, draw
 
-MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY
+MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN
 SEEDS = 1_000
 
 FIRST = {
@@ -94,6 +95,7 @@ EPOCHS = LATE | {"faults": "epochs"}
 ORDERED = {"deterministic": True, "park": 100_000}
 FOCUS = {
     "s6_parked": (ORDERED, ""),
+    "drain": ({}, "fences drains"),
     "i5_": (EPOCHS, ""),
     "v5_mask": (LATE, "fences absent"),
     "e3_parked": (LATE | ORDERED, "losses"),
@@ -132,6 +134,9 @@ def job_of(name: str, seed: int) -> Job:
         job = with_values(seed, losses=True)
     elif name in RELAYS:
         job = settle(draw(seed, losses=True), seed)
+    elif name in DRAIN:
+        job = draw(seed)
+        job.drains = tuple(range(job.servers - 1))
     else:
         job = draw(seed, losses=any(part in name for part in LOSSES))
     return replace(job, **{"faults": "all"} | focus_of(name)[0])
