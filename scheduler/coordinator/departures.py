@@ -5,7 +5,7 @@
 - Once a worker has left a non-elastic job, losing a server is fatal, unless the job has a running
   value, which does not need all ranks.
 - A draining server is released once no plan gives it slices, which is not an eviction. If no fence
-  can relieve it, it counts as lost at once.
+  can relieve it, it counts as lost at once, unless the service is about to assign a successor.
 - If a relay is lost, its workers wait for a replacement until a timeout (L4).
 - Before the job starts, losing a member only frees its rank or index.
 """
@@ -68,8 +68,9 @@ class Departures:
                 workers = (self._members.workers[rank] for rank in self._members.training_ranks)
                 if all(worker.epoch >= job.plans.current.epoch for worker in workers):
                     self.leave(server, Leave("drained"), now)
-            elif job.plans.proposal is None and (obstacle := job.plans.drain_obstacle()):
-                self.leave(server, Leave(f"not drained: {obstacle}"), now)
+            elif job.plans.proposal is None and not self._members.expects_server:
+                if obstacle := job.plans.drain_obstacle():
+                    self.leave(server, Leave(f"not drained: {obstacle}"), now)
 
     def evict_replaced_relay(self, hello: Hello, now: float) -> None:
         """Evict a disconnected relay immediately if ``hello`` comes from its replacement."""

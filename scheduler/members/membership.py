@@ -49,6 +49,7 @@ class Membership:
         self.sealed = False
         self.ending = False
         self.stopped = False  # an administrator has ended the job
+        self.expects_server = False  # the service may soon assign another one
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}

@@ -126,6 +126,36 @@ def test_an_idle_server_of_the_pool_replaces_the_only_one() -> None:
     assert (shares(plan), plan.lost) == ({1: 1.0}, ())
 
 
+def test_several_jobs_wait_for_their_turn_at_the_agent_that_replaces_it() -> None:
+    house = House()
+    for number, job in enumerate("ab"):
+        house.server(number, "old")
+        house.run(job)
+    house.server(2, "new")
+    for peer in (b"s0", b"s1"):
+        drain(house, peer)
+    for _ in range(4):
+        tick(house)
+    assert not house.got(b"s1", Left), "the agent has not started its next process yet"
+    house.server(3, "new")
+    house.come_to_fence(b"b0", b"b1")
+    house.send(b"s3", PlanAck(house.last(b"s3", PlanMessage).epoch))
+    plan = house.last(b"b0", Go).plan
+    assert (shares(plan), plan.lost) == ({1: 1.0}, ())
+
+
+def test_no_job_waits_for_an_agent_that_is_draining_too() -> None:
+    house = House()
+    for number, job in enumerate("ab"):
+        house.server(number, job)
+        house.run(job)
+    for peer in (b"s0", b"s1"):
+        drain(house, peer)
+    for _ in range(4):
+        tick(house)
+    assert house.got(b"s0", Left) and house.got(b"s1", Left)
+
+
 def test_a_stopped_job_refuses_restarted_workers_but_can_be_launched_again() -> None:
     cast = Cast(2, 1, min_workers=1)
     cast.start("launcher")

@@ -331,6 +331,17 @@ class ServiceCore:
         found = self._room.server(hosted.agents, now) if hosted.missing_servers else None
         if found is not None:
             yield from self._hand_over(hosted, *found, now)  # recurses for the next server
+        members = hosted.core.members
+        members.expects_server = not members.staying_servers and self._has_other_agent(hosted)
+
+    def _has_other_agent(self, hosted: HostedJob) -> bool:
+        """Return whether an agent that is not draining serves other jobs, but not this one.
+
+        An agent offers one idle process at a time, so several jobs get theirs in turn.
+        """
+        servers = (server for each in self.active for server in each.core.members.servers.values())
+        agents = {server.hello.launcher for server in servers if not server.is_draining}
+        return bool(agents - hosted.agents - {""})
 
     def _finish_job(self, hosted: HostedJob, now: float) -> Iterator[Action]:
         """Release a finished job's servers and journal, and retry the admissions it deferred."""
