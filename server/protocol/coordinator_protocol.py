@@ -33,6 +33,8 @@ IDLE_SHARD: Final = (
     "this relay shard is idle in job {!r}: several shards are used only while every worker of the "
     "job pushes to a relay (GRADSUM_LOCAL=relay)"
 )
+RELEASED: Final = "the coordinator has released this server"
+NOT_DRAINED: Final = "not drained: the job cannot move its slices; see the coordinator's log"
 WAITS: Final = "waits for a job"
 SERVES: Final = "serves a job"
 ALONE: Final = "serves a coordinator of one job"
@@ -69,6 +71,7 @@ class ServerProtocol(MemberProtocol):
         self._reminder = Reminder()
         self._drain_until = math.inf
         self._is_released = False  # the coordinator has removed this server from the job
+        self._is_in_plan = False  # the last plan gives it slices
         self.start(now)
 
     def claim_shard(self, shard: int, shards: int) -> None:
@@ -176,7 +179,7 @@ class ServerProtocol(MemberProtocol):
                     self.events.append(Parted(frozenset(message.left)))
             case control.Left() if self._drain_until < math.inf:
                 self._is_released = True
-                self._log_once("released", "the coordinator has released this server")
+                self._log_once("released", NOT_DRAINED if self._is_in_plan else RELEASED)
             case control.Dump():
                 self.dump = message.reason
             case control.JobEnd():
@@ -207,6 +210,7 @@ class ServerProtocol(MemberProtocol):
             self.events.append(Reset())  # the previous job's JobEnd was lost
         self._members = frozenset(message.members)
         event = place_in(message, welcome.incarnation)
+        self._is_in_plan = event is not None
         if event is None:
             if self.hello.role == "relay":  # until a worker of its machine joins the job
                 self.events.append(Reset())

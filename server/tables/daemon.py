@@ -137,6 +137,11 @@ class TableServer:
                 listeners.guard.check(now)
             if now >= self._next_report or self._engine.used != self._reported:
                 self._report(now)
+        if tables := sorted(self._engine.list_tables()):
+            _LOG.warning(
+                "discarding the rows of %s; a job whose table has no other replica ends",
+                ", ".join(map(repr, tables[:_LISTED])),
+            )
 
     def close(self) -> None:
         """Close all sockets."""

@@ -150,6 +150,7 @@ def test_table_servers_are_replaced_in_turn(tmp_path):
             start_server()
             old.popen.terminate()
             assert old.wait(START) == 0
+            assert "discarding the rows of 'default/items'" in old.err
             until(lambda n=count: worker.err.count("all rows are in place") >= n, START, "a copy")
 
     with contextlib.closing(daemons.start(2, 1)):

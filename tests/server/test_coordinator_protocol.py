@@ -216,3 +216,12 @@ def test_a_drain_ends_with_its_timeout_its_job_or_its_coordinator() -> None:
     idle = member()
     idle.drain(1.0, 20.0)
     assert idle.is_drain_over(1.0)
+
+
+@pytest.mark.parametrize("handed_over", [False, True])
+def test_a_released_server_logs_whether_it_has_handed_over(handed_over: bool) -> None:
+    found = draining()
+    if handed_over:
+        found.receive(plan(incarnation=0), 1, 0, 1.2)
+    found.receive(control.Left(1), 1, 0, 1.5)
+    assert found.notes[-1].startswith("not drained") != handed_over
