@@ -6,13 +6,14 @@ nothing, and uses a timeout for all network access. The exit code is 1 if any fi
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import json
 import os
 import resource
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ import zmq
 from gradsum.deploy.commands.status import ask, columns, format_bytes, summarize_pool
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import paint, printable, use_color
-from gradsum.errors import ConfigError, GradsumError, Unreachable
+from gradsum.errors import ConfigError, GradsumError, Unreachable, UsageError
 from gradsum.proto import kernels
 from gradsum.proto.address import (
     check_bind_address,
@@ -231,27 +232,30 @@ def _service(context: CheckContext) -> Iterator[Finding]:
     start = time.monotonic()
     try:
         status = ask(address, context.timeout, keys_of(context.settings, "admin"))
+        took = (time.monotonic() - start) * 1000
+        statuses = list(_job_statuses(status, address, context))
     except GradsumError as error:
         yield Finding("coordinator", FAIL, error.message, error.hint or "")
         return
-    took = (time.monotonic() - start) * 1000
     count = len(status.get("jobs", ()))
     job = f"job {status['job']}" if status["job"] else f"{count} jobs" if count else "no job"
     yield Finding("coordinator", OK, f"{address} answers in {took:.0f} ms ({job})")
     service = status.get("service") or {}
+    if status["missing"]:
+        yield _members(status)
+    for each in statuses:
+        suffix = "" if each is status else f" of job {each['job']}"
+        servers = [_server(server, address, context) for server in each["servers"]]
+        relays = [_relay(relay, context) for relay in each.get("relays", ())]
+        yield from (found._replace(name=found.name + suffix) for found in servers + relays)
     if service.get("multi_job"):
-        yield from _pool(service, address, context)
-        yield from map(_job, service["running"])
-    else:
-        if status["missing"]:
-            yield Finding("members", WARN, f"waiting for {status['missing']}", "start them")
-        for server in status["servers"]:
-            yield _server(server, address, context)
+        checked = {server["address"] for each in statuses for server in each["servers"]}
+        yield from _pool(service, checked, address, context)
+    if not status["missing"]:
+        yield from map(_job, service.get("running", ()))
     if service.get("finished"):
         counts = ", ".join(f"{n} {how}" for how, n in service["finished_counts"].items() if n)
         yield Finding("finished jobs", OK, f"{counts}; gradsum jobs lists the latest")
-    for relay in status.get("relays", ()):
-        yield _relay(relay, context)
     tables, wanted = status.get("table_servers", ()), context.settings.table_servers
     for server in tables:
         yield _server(server, address, context)
@@ -260,25 +264,51 @@ def _service(context: CheckContext) -> Iterator[Finding]:
         yield Finding("table servers", WARN, f"{len(tables)} of {wanted} are registered", hint)
 
 
-def _pool(service: dict[str, Any], coordinator: str, context: CheckContext) -> Iterator[Finding]:
-    """Check that a multi-job service has enough servers for a job, and check each of them."""
+def _members(status: dict[str, Any]) -> Finding:
+    """Report the members that a job lacks. An idle service is expected to have no workers."""
+    servers, needed = len(status["servers"]), status["servers_expected"]
+    if not status["job"] and servers >= needed:
+        return Finding("members", OK, f"{servers} of {needed} servers wait for a job")
+    return Finding("members", WARN, f"waiting for {status['missing']}", "start them")
+
+
+def _job_statuses(
+    status: dict[str, Any], coordinator: str, context: CheckContext
+) -> Iterator[dict[str, Any]]:
+    """Yield the status of each job. That of the service lists members only if it has one job."""
+    if len(status.get("jobs", ())) < 2:
+        yield status
+        return
+    keys = keys_of(context.settings, "admin")
+    for job in status["jobs"]:
+        with contextlib.suppress(UsageError):  # it has ended meanwhile
+            yield ask(coordinator, context.timeout, keys, job["job"])
+
+
+def _pool(
+    service: dict[str, Any], checked: Container[str], coordinator: str, context: CheckContext
+) -> Iterator[Finding]:
+    """Check that a multi-job service has enough servers for a job, and check each of them whose
+    address is not in ``checked``.
+    """
     counts, needed = service["pool_counts"], service["servers_per_job"]
     level = OK if counts["serving"] + counts["idle"] >= needed else WARN
     hint = f"start more with: gradsum server --jobs {service['most_jobs']} --coordinator "
     text = f"{summarize_pool(counts)}; a job needs {needed}"
     yield Finding("server pool", level, text, hint + coordinator)
     for server in service["pool"]:
-        name = f"server {server['address'].removeprefix('tcp://')}"
-        yield _reach(server, name, coordinator, context, silent=server["state"] == "silent")
+        if server["address"] not in checked:
+            name = f"server {server['address'].removeprefix('tcp://')}"
+            yield _reach(server, name, coordinator, context, silent=server["state"] == "silent")
 
 
 def _job(job: dict[str, Any]) -> Finding:
-    """Report a job of a multi-job service. Its failure is no fault of the service."""
+    """Report a job. Its failure is no fault of the service."""
     name = f"job {job['job']}"
     if job["state"] == "failed":
         return Finding(name, WARN, f"failed: {job['about']}", "see the output of its workers")
     if job["about"]:
-        return Finding(name, WARN, f"waiting for {job['about']}", "start them")
+        return Finding(name, WARN, f"waiting for {job['about']}", "start what is missing")
     servers = f"{job['servers']} of {job['servers_expected']} servers"
     text = f"{job['state']}, step {job['step']}, {job['workers']} workers, {servers}"
     if job["bottleneck"]:

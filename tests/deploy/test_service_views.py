@@ -14,11 +14,14 @@ from gradsum.deploy.top import run
 from gradsum.deploy.top.render import Viewport, render
 from gradsum.deploy.top.tracker import JobTracker
 from gradsum.proto.control import Abort, Leave, StopJob
-from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, ServiceView
+from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.scheduler.coordinator.monitoring import CoordinatorMonitoring, JobView, ServiceView
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.members.events import Action, Event, JobOver, Log
 from gradsum.scheduler.members.member import ROLES
+from tests.scheduler.cast import Cast, hello
 from tests.scheduler.house import House
+from tests.scheduler.test_core_relays import relay
 from tests.scheduler.test_metrics import scrape
 
 SETTINGS = load({"coordinator": "127.0.0.1:1"}, {})
@@ -47,8 +50,9 @@ class Service(House):
             self.server(number, "agent")
             self.run(job)
 
-    def status(self) -> dict[str, Any]:
-        return self.monitoring.extend(self.core.status())
+    def status(self, job: str = "") -> dict[str, Any]:
+        (core,) = [each.core for each in self.core.active if each.job == job] or [self.core]
+        return self.monitoring.extend(core.status())
 
     def metrics(self) -> dict[tuple[str, ...], float]:
         return scrape(*self.monitoring._snapshots())
@@ -68,7 +72,7 @@ def service(monkeypatch: pytest.MonkeyPatch) -> Service:
     monkeypatch.setattr(time, "monotonic", lambda: found.now)
     monkeypatch.setattr(doctor, "reachable", lambda *_: None)
     for command in (doctor, jobs, run):
-        monkeypatch.setattr(command, "ask", lambda *_: found.status())
+        monkeypatch.setattr(command, "ask", lambda *words: found.status(*words[3:]))
     return found
 
 
@@ -145,3 +149,41 @@ def test_a_lost_server_is_down_until_its_job_ends(service: Service) -> None:
     service.send(b"s0", Leave("shutdown"))
     assert service.metrics()["gradsum_member_up", "job_name=a", "role=server", "number=0"] == 0
     assert service.doctor()["job a"].level == "warn"
+
+
+def test_a_job_without_a_server_says_what_it_waits_for(service: Service) -> None:
+    service.start_two_jobs()
+    service.send(b"s0", Leave("shutdown"))
+    assert service.doctor()["job a"].text == "waiting for a replacement server"
+    assert "a 2 0 - running: a replacement server" in service.top()
+
+
+def test_doctor_checks_the_servers_and_relays_of_every_job(service: Service) -> None:
+    service.server(0, "agent")
+    service.run("a")
+    assert service.doctor()["server 0"].level == "ok"
+    service.server(1, "agent")
+    service.send(b"r", relay(1, job="b"))
+    service.worker("b", 0, 1, machine="one", local="relay")
+    for peer in (b"s1", b"r"):
+        service.send(peer, PlanAck(service.last(peer, PlanMessage).epoch))
+    assert {finding.level for finding in service.doctor().values()} == {"ok"}
+    service.close(b"r")
+    service.close(b"s1")
+    failed = {name for name, finding in service.doctor().items() if finding.level == "fail"}
+    assert failed == {"server 0 of job b", "relay 0 of job b"}
+
+
+def test_doctor_reports_the_job_of_a_coordinator_without_jobs(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cast = Cast(2, 1)
+    monitoring = CoordinatorMonitoring(None, JobView(cast.core), TableDirectory(9.0))
+    monkeypatch.setattr(doctor, "ask", lambda *_: monitoring.extend(cast.core.status()))
+    assert service.doctor()["members"].level == "warn"
+    cast.send(b"s0", hello("server", 0))
+    assert {finding.level for finding in service.doctor().values()} == {"ok"}
+    cast.start()
+    assert service.doctor()["job job"].level == "ok"
+    cast.send(b"s0", Leave("shutdown"))
+    assert service.doctor()["job job"].level == "warn"

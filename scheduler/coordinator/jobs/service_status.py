@@ -42,6 +42,7 @@ def overview(jobs: Sequence[HostedJob], room: WaitingRoom, terms: ServiceLimits)
 def summary(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return a job's row in the output of ``gradsum jobs``."""
     members = status["members"]
+    awaited = status["missing"] or ("" if status["servers"] else "a replacement server")
     return {
         "job": status["job"] or "",
         "state": status["state"],
@@ -52,5 +53,5 @@ def summary(status: Mapping[str, Any]) -> dict[str, Any]:
         "step": max((member["step"] for member in members), default=0),
         "tensors": status.get("tensors", 0),
         "bytes": status.get("bytes", 0),
-        "about": status["failure"] or status["missing"],
+        "about": status["failure"] or awaited,
     }
