@@ -31,10 +31,12 @@ def daemons(tmp_path: Path) -> Iterator[Daemons]:
         yield found.start(2, 0, 1)
 
 
-def measure(daemons: Daemons, front_end: str, elements: int, *pauses: float) -> dict[str, Any]:
+def measure(
+    daemons: Daemons, front_end: str, elements: int, *pauses: float, **env: str
+) -> dict[str, Any]:
     """Run a job, and return its bottleneck once the first steps have stopped dominating."""
     words = [sys.executable, WORKER, str(daemons.folder / "stop"), front_end, str(elements)]
-    place = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2"}
+    place = {"GRADSUM_COORDINATOR": daemons.address, "WORLD_SIZE": "2", **env}
     ranks = [daemons.spawn("w", [*words, *map(str, pauses)], RANK=r, **place) for r in "01"]
     deadline, seen = time.monotonic() + START, 0
     while time.monotonic() < deadline:
@@ -76,6 +78,27 @@ def test_latency_is_not_taken_for_bandwidth(daemons: Daemons) -> None:
         proxy.listen(*{port for _, port in server.ports})
         proxy.rules(Rule(Fault(latency=0.1)))
         assert measure(daemons, "push_pull", 1000, 0.02, 0.02)["kind"] == "unclear"
+
+
+@pytest.mark.parametrize(
+    ("elements", "pauses", "kind", "members"),
+    [
+        (1000, (0.3, 0.3), "computation", {""}),
+        (1000, (0.02, 0.33), "straggler", {"worker 1"}),
+        (750_000, (0.02, 0.02), "link", {"relay 0", "server 0"}),
+    ],
+)
+def test_behind_a_relay(
+    daemons: Daemons, elements: int, pauses: tuple[float, float], kind: str, members: set[str]
+) -> None:
+    with closing(Proxy()) as proxy:
+        server = daemons.add_server("--advertise", TOLD)
+        proxy.listen(*{port for _, port in server.ports})
+        proxy.rules(Rule(Fault(rate=5e6)))
+        daemons.gradsum("relay", "server", "--relay", "--coordinator", daemons.address)
+        found = measure(daemons, "push_pull", elements, *pauses, GRADSUM_LOCAL="relay")
+        assert ask(daemons.address, START)["relays"][0]["ranks"]
+    assert found["kind"] == kind and found["member"] in members
 
 
 @FRONT_ENDS
