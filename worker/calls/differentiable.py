@@ -5,6 +5,8 @@ The backward pass of a collective is a collective too, so all ranks must run it.
 
 from __future__ import annotations
 
+import functools
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
@@ -66,31 +68,23 @@ def apply(
     return list(forward(list(tensors)))
 
 
-class Reduced(torch.Tensor):
-    """A result that requires grad, but is converted, copied and saved like a detached tensor.
-
-    Programs pass a loss to ``push_pull`` only to log the mean. Operations return plain tensors.
-    """
-
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
-
-    def numpy(self, *, force: bool = False) -> Any:
-        return self.detach().numpy(force=force)
-
-    def cpu(self, *args: Any, **kwargs: Any) -> torch.Tensor:
-        return convertible(super().cpu(*args, **kwargs))
-
-    def __format__(self, format_spec: str) -> str:
-        return format(self.detach(), format_spec)
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
-        return self.detach().clone()
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.detach().__reduce_ex__(protocol)
-
-
 def convertible(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a dense tensor that requires grad as a ``Reduced``, and any other unchanged."""
-    plain = type(tensor) is torch.Tensor and tensor.requires_grad and not tensor.is_sparse
-    return tensor.as_subclass(Reduced) if plain else tensor
+    """Let a dense result that requires grad be converted, copied and saved like a detached tensor.
+
+    Programs pass a loss to ``push_pull`` only to log the mean. The methods are set on the instance,
+    since ``torch.compile`` and ``nn.Parameter`` reject subclasses. They must not keep it alive.
+    """
+    if not tensor.requires_grad or tensor.is_sparse:
+        return tensor
+    if tensor.device.type != "cpu":
+        base, tensor = tensor, tensor.view_as(tensor)
+        vars(tensor)["cpu"] = lambda **options: convertible(base.cpu(**options))
+    reference, detached = weakref.ref(tensor), tensor.detach()
+
+    def call_detached(method: str, *args: Any, **kwargs: Any) -> Any:
+        alive = reference()  # a temporary is freed before its method runs
+        return getattr(detached if alive is None else alive.detach(), method)(*args, **kwargs)
+
+    for method in ("numpy", "__deepcopy__", "__reduce_ex__"):
+        vars(tensor)[method] = functools.partial(call_detached, method)
+    return tensor

@@ -6,6 +6,7 @@ import copy
 import io
 import itertools
 import time
+import weakref
 from types import SimpleNamespace
 
 import numpy as np
@@ -311,3 +312,76 @@ def gradients_of_horovods_calls_equal_those_of_one_process(stage):
         (call(x).square().sum() * (stage.rank + 1)).backward()
         sum(alone(xs, rank).square().sum() * (rank + 1) for rank in range(3)).backward()
         close(x.grad, xs.grad[stage.rank] * factor, 1e-4)
+
+
+@scenario(long=True, limit=90.0)
+def a_result_that_requires_grad_is_a_plain_tensor(stage):
+    def loss(x):
+        return (gradsum.push_pull(x * 2, name="x") * (stage.rank + 1) + x).sum()
+
+    x = torch.nn.Parameter(own(stage.rank, 3))
+    torch.compile(loss, backend="aot_eager")(x).backward()
+    equal(x.grad, torch.full((3,), 4.0))
+    mean = (own(0, 3) + own(1, 3)) / 2
+    close(torch.nn.Parameter(gradsum.push_pull(x, name="x")).detach(), mean)
+    close(gradsum.push_pull(x, name="x").numpy(), mean)
+    result = hvd.grouped_allreduce([x])[0].unsqueeze_(0)
+    close(result.numpy(), mean[None])
+    freed = weakref.ref(result)
+    del result
+    assert freed() is None, "a reference cycle keeps the graph alive"
+
+
+@scenario(ranks=(3,), services=("keys elastic",), long=True)
+def join_returns_horovods_number_of_a_rank(stage):
+    model = seeded(mlp, 0)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.05))
+    sampler = hvd.elastic.ElasticSampler(range(10), shuffle=False)
+    state = hvd.elastic.TorchState(model, optimizer, sampler=sampler, steps=0)
+
+    def step():
+        optimizer.zero_grad()
+        square_loss(model, stage.rank, state.steps).backward()
+        optimizer.step()
+        state.steps += 1
+
+    @hvd.elastic.run
+    def train(state):
+        while stage.rank and hvd.size() == 3:  # until the others have noticed that rank 0 has left
+            assert state.steps < 2000, "the ranks were not renumbered"
+            step()
+            state.commit()
+
+    sampler.record_batch(0, 1)
+    train(state)
+    if stage.rank:
+        steps, weight = state.steps, model[0].weight.detach().clone()
+        step()
+        sampler.record_batch(1, 1)
+        state.restore()
+        equal(model[0].weight.detach(), weight)
+        equal((state.steps, list(sampler)), (steps, [[3, 5, 7, 9], [4, 6, 8, 3]][hvd.rank()]))
+        if stage.rank == 2:
+            step()
+        equal((hvd.join(), hvd.rank()), (1, stage.rank - 1))
+    stage.again()
+
+
+@scenario(ranks=(3,), services=("keys",), long=True)
+def compressed_and_delayed_steps_continue_after_join(stage):
+    formats = ("fp16", "int8", "topk:0.1+ef", "randomk:0.1+ef", "int8+ef+nesterov:0.9")
+    for options in (*({"compression": each} for each in formats), {"cross_barrier": True}):
+        model = seeded(lambda: mlp(2048), 0)
+        inner = torch.optim.Adam(model.parameters(), lr=0.001)
+        optimizer = gradsum.DistributedOptimizer(inner, model=model, **options)
+        for batches in ((0, 3, 1), (4, 0, 2), (2, 2, 2)):
+            for step in range(batches[stage.rank]):
+                optimizer.zero_grad()
+                square_loss(model, stage.rank, step).backward()
+                optimizer.step()
+            if len(set(batches)) > 1:
+                equal(gradsum.join(), batches.index(max(batches)))
+        optimizer.flush()
+        stage.same(*model.parameters())
+        equal(int(optimizer.state[model[0].weight]["step"]), 9)
+        stage.again()
