@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 TIMEOUT = 1800  # seconds for each step
@@ -17,12 +18,16 @@ DAEMONS = (
 )
 
 
-def list_requirements() -> list[str]:
-    """Return gradsum's requirements other than torch."""
+def read_project(field: str) -> Any:
+    """Return a field of this clone's metadata."""
     import tomllib  # not at the top: an old Python must reach the version check
 
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    return [each for each in project["dependencies"] if not re.match(r"torch(?![\w.-])", each)]
+    return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"][field]
+
+
+def list_requirements() -> list[str]:
+    """Return gradsum's requirements other than torch."""
+    return [each for each in read_project("dependencies") if not re.match(r"torch(?![\w.-])", each)]
 
 
 def run(what: str, hint: str, *command: object) -> None:
@@ -64,6 +69,10 @@ def main() -> None:
         parser.error("gradsum needs Python 3.11 or newer: run this script with such a Python")
     if args.wheel and not args.wheel.is_file():
         parser.error(f"--wheel {args.wheel} is not a file")
+    # The requirements are this clone's, and a wrong wheel would replace a working installation.
+    wanted = f"gradsum-{read_project('version')}-*.whl"
+    if args.wheel and not args.wheel.match(wanted):
+        parser.error(f"--wheel {args.wheel} is not of this clone's release: expected {wanted}")
     install(args.folder.expanduser().absolute(), args.wheel.absolute() if args.wheel else ROOT)
 
 

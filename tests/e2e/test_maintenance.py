@@ -211,8 +211,12 @@ def test_a_server_is_installed_without_torch_and_upgraded(house):
     clone, target = house.folder / "clone", house.folder / "opt" / "gradsum"
     skipped = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "*.so", "build", "tests")
     shutil.copytree(ROOT, clone, symlinks=True, ignore=skipped)
-    for _ in range(2):
+    for is_upgrade in (False, True):
         command = [sys.executable, clone / "scripts/install_server.py", target]
+        if is_upgrade:
+            build = [target / "bin/pip", "wheel", "--no-deps", "--wheel-dir", house.folder, clone]
+            subprocess.run(build, check=True, timeout=500)
+            command += ["--wheel", *house.folder.glob("*.whl")]
         done = subprocess.run(command, capture_output=True, text=True, timeout=500)
         assert done.returncode == 0, done.stderr
         assert "ERROR" not in done.stderr
@@ -229,6 +233,16 @@ def test_a_server_is_installed_without_torch_and_upgraded(house):
         start(name, "--coordinator", house.address)
     sums(house.plain("a", "forever:x"))
     until(lambda: house.status()["table_servers"], START, "the table server is registered")
+
+
+@pytest.mark.parametrize("name", ["gradsum-0.1.0-py3-none-any.whl", "README.md"])
+def test_a_wheel_of_another_release_is_refused_before_anything_is_installed(tmp_path, name):
+    (tmp_path / name).touch()
+    words = [sys.executable, ROOT / "scripts/install_server.py", "opt", "--wheel", name]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 2
+    assert "is not of this clone's release" in done.stderr
+    assert not (tmp_path / "opt").exists()
 
 
 def test_a_coordinator_with_keys_reports_a_port_that_is_taken(house):
