@@ -24,6 +24,7 @@ RUN pip install --no-cache-dir -c /wheels/constraints.txt setuptools \
 USER 1000:1000
 ENTRYPOINT ["gradsum"]
 
+# In a derived image, switch to USER root to install packages, such as g++ for torch.compile.
 FROM base AS worker-cuda
 RUN pip install --no-cache-dir -c /wheels/constraints.txt torch
 USER 1000:1000
