@@ -287,6 +287,7 @@ def a_subgroup_keeps_its_device(stage):
         with group(stage):
             device = torch.device("cuda", stage.rank)
             assert dist.new_group(device_id=device).bound_device_id == device
+            stage.meet()  # a rank that frees the group would close Gloo's connection to a slow one
 
 
 @scenario()
