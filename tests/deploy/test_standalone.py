@@ -132,6 +132,7 @@ pathlib.Path("over").touch()
 """
 
 
+@pytest.mark.long
 def test_a_worker_that_is_started_again_too_late_ends_in_peace(processes: Processes) -> None:
     """By the coordinator's word, and not by the launcher's."""
     (processes.folder / "train.py").write_text(LATE)
@@ -282,6 +283,7 @@ def test_one_worker_has_its_process_to_itself(processes: Processes) -> None:
     assert processes.end(served)[:2] == (0, "[w0] " + expected)
 
 
+@pytest.mark.long
 def test_a_service_outlives_a_killed_job_and_forgets_it(
     processes: Processes, eventually: Eventually
 ) -> None:
@@ -298,6 +300,7 @@ def test_a_service_outlives_a_killed_job_and_forgets_it(
     assert time.monotonic() - start < 8
 
 
+@pytest.mark.long
 def test_a_second_job_meanwhile_is_refused_by_name(
     processes: Processes, eventually: Eventually
 ) -> None:

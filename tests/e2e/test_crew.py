@@ -58,13 +58,13 @@ def crew(tmp_path_factory):
     assert not crew.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "act, message",
     [
         (raises, "rank 1 ended with 1.*a wrong value"),
         (hangs, r"no progress for 3 s; ranks \[0, 1\].* in hangs"),
-        pytest.param(loses_a_server, "server plain 2 0 ended with -9", marks=pytest.mark.long),
+        (loses_a_server, "server plain 2 0 ended with -9"),
     ],
     ids=["raises", "hangs", "loses a server"],
 )
@@ -74,7 +74,7 @@ def test_a_failed_scenario_does_not_affect_the_next(crew, act, message):
     assert crew.play(*sums.scenarios) == [3.0, 3.0]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_scenario_may_outlast_its_limit_while_sums_arrive(crew):
     assert crew.play(*outlasts_its_limit.scenarios) == [3.0, 3.0]
 

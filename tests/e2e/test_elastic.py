@@ -50,9 +50,8 @@ def test_e2_survivors_go_on_within_three_seconds_with_equal_weights(how: str) ->
     assert lost is (how != "term"), done.stderr
 
 
-@pytest.mark.parametrize(
-    "victims", [(1,), pytest.param((0,), marks=pytest.mark.long)], ids=["other", "lowest"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("victims", [(1,), (0,)], ids=["other", "lowest"])
 def test_e1_a_worker_that_starts_again_comes_with_the_state_of_the_others(
     victims: tuple[int, ...],
 ) -> None:

@@ -235,6 +235,7 @@ def test_unnamed_jobs_get_their_own_sums(house, tmp_path, launcher):
     until(lambda: not house.jobs, START, "both jobs are over")
 
 
+@pytest.mark.long
 def test_jobs_with_relays_share_a_machine(house: House) -> None:
     script = str(Path(__file__).with_name("plain_worker.py"))
     launchers = [

@@ -160,6 +160,7 @@ def test_a_worker_that_is_busy_in_c_for_longer_than_the_lease_goes_on(service: D
     require_next_job(service)
 
 
+@pytest.mark.long
 def test_a_server_that_is_busy_in_c_for_longer_than_the_lease_keeps_its_slices(
     tmp_path: Path,
 ) -> None:

@@ -183,7 +183,7 @@ def test_a_relay_that_nobody_replaces_ends_a_fixed_job_and_its_machine_in_an_ela
             outcomes(*(plain.close for plain in job))
 
 
-@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.long)])
 def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without_a_worker(
     tmp_path: Path, shards: int
 ) -> None:
@@ -243,6 +243,7 @@ def test_the_launcher_replaces_a_killed_relay_and_an_elastic_job_goes_on_without
     assert "Traceback" not in err
 
 
+@pytest.mark.long
 def test_of_two_launchers_on_one_machine_the_second_ones_relay_waits(tmp_path: Path) -> None:
     """As when somebody tries a job of several machines on one."""
     processes, script = Processes(tmp_path), str(Path(__file__).with_name("plain_worker.py"))

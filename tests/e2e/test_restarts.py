@@ -225,6 +225,7 @@ def test_a_coordinator_that_comes_back_under_its_name_with_another_address_is_fo
             require_sums("after")
 
 
+@pytest.mark.long
 def test_nobody_is_lost_by_a_coordinator_that_was_stopped_for_longer_than_the_lease(
     tmp_path: Path,
 ) -> None:

@@ -93,7 +93,8 @@ def test_a_late_shard_gets_its_slices_at_a_fence(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("mode", "group", "count"), [("--relay", "relays", 2), ("--jobs=1", "servers", 4)]
+    ("mode", "group", "count"),
+    [("--relay", "relays", 2), pytest.param("--jobs=1", "servers", 4, marks=pytest.mark.long)],
 )
 def test_shards_take_two_ports_each_until_the_range_is_used_up(tmp_path, mode, group, count):
     ports, option = free_ports(4)

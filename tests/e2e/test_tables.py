@@ -25,16 +25,15 @@ def daemons(tmp_path, repository):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Sparse invariant")
 @pytest.mark.parametrize(
     ("ways", "env"),
     [
         (["optimizer", "attach"], {}),
-        pytest.param(["ddp", "backend", "gradsum_ddp", "compiled"], {}, marks=pytest.mark.long),
-        pytest.param(["optimizer"], {"GRADSUM_LOCAL": "relay"}, marks=pytest.mark.long),
-        pytest.param(
-            ["optimizer"], {"GRADSUM_ENCRYPT": "0", "GRADSUM_CHECKSUM": "1"}, marks=pytest.mark.long
-        ),
+        (["ddp", "backend", "gradsum_ddp", "compiled"], {}),
+        (["optimizer"], {"GRADSUM_LOCAL": "relay"}),
+        (["optimizer"], {"GRADSUM_ENCRYPT": "0", "GRADSUM_CHECKSUM": "1"}),
     ],
 )
 def test_each_way_equals_one_process(daemons, tmp_path, ways, env):

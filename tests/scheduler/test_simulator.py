@@ -179,7 +179,9 @@ def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None
     assert {len(reader.sums) for reader in readers} == {2}
 
 
-@pytest.mark.parametrize("name", ["vgg16", "resnet50", "gpt2"])
+@pytest.mark.parametrize(
+    "name", ["vgg16", *(pytest.param(n, marks=pytest.mark.long) for n in ("resnet50", "gpt2"))]
+)
 @pytest.mark.parametrize("busy", [0.5, 1.0, 2.0])
 def test_nothing_beats_the_fluid_model_and_small_slices_come_near_it(
     name: str, busy: float

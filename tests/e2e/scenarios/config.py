@@ -30,7 +30,8 @@ from tests.e2e.stage import Stage, equal, scenario, within
 ODD = ("slices of 10", "slices of 4097", "slices of 3", "slices of 64", "huge")
 
 
-@scenario(services=ODD, limit=40.0)
+@scenario(services=ODD[:2], limit=40.0)
+@scenario(services=ODD[2:], limit=40.0, long=True)
 def slices_are_whole_elements(stage: Stage) -> None:
     for dtype, count in (
         (torch.float32, 7),

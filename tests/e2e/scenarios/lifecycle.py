@@ -141,7 +141,7 @@ def thousands_of_results_outstanding(stage: Stage) -> None:
     assert not wrong, f"{len(wrong)} results are wrong, the first is number {wrong[0]}"
 
 
-@scenario(services=("one server",), limit=60.0)
+@scenario(services=("one server",), limit=60.0, long=True)
 def thousands_of_small_tensors(stage: Stage) -> None:
     def timed(parameters: list[nn.Parameter]) -> tuple[float, float, int]:
         """Processor seconds of the first step and of a later one, and the latter's messages."""

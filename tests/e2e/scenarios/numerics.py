@@ -135,7 +135,7 @@ def all_ranks_get_the_same_bits(stage: Stage) -> Any:
     return sorted(seen) if "ordered" in stage.name else None
 
 
-@scenario(ranks=(4,), services=("ordered",), limit=40.0)
+@scenario(ranks=(4,), services=("ordered",), limit=40.0, long=True)
 def the_same_bits_on_every_run_with_four_ranks(stage: Stage) -> Any:
     delays = random.Random(stage.rank)
     sizes = (1, 1000, 300_000)

@@ -55,7 +55,8 @@ def _train(stage: Stage) -> dict[str, Any]:
     }
 
 
-@scenario(ranks=(3,), services=("relay", "relay shards"))
+@scenario(ranks=(3,), services=("relay",))
+@scenario(ranks=(3,), services=("relay shards",), long=True)
 def weights_are_those_of_a_job_without_relays_and_of_one_process(stage: Stage) -> None:
     found = []
     for settings in ({"local": "relay"}, {"local": "off"}, {"share_gradients": True}):
