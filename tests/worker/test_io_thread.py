@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import socket
+import threading
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -12,6 +14,7 @@ import pytest
 from gradsum.config import load
 from gradsum.errors import GradsumError, ProtocolError
 from gradsum.proto.control import Welcome
+from gradsum.proto.plans import Fence
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.session.session import Session
@@ -84,3 +87,28 @@ def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> N
     assert [round(seconds, -1) for seconds in told] == [600.0]
     assert round(protocol.last_heard - heard, -1) == 600.0
     comm._close()
+
+
+def test_e1_a_sum_submitted_just_before_a_fence_is_not_deferred(unanswered, eventually) -> None:
+    """A deferred sum would start under the next plan, and wait for the ranks that it admits."""
+    session = Session(load({"coordinator": unanswered}, {}, None))
+    session._specs[0] = SPEC, (SPEC.nbytes, SPEC.held)
+    io_thread, gate, fed = session.io_thread, session.job.step_gate, []
+    io_thread.server_io.core = Mock(operations=Mock(broadcasts_delivered=lambda: False))
+    io_thread.server_io.feed = lambda event, now: fed.append(type(event).__name__)
+    io_thread._coordinator_protocol.next_deadline = lambda: math.inf
+    io_thread._stall_check_due = math.inf
+    gate.announce(Fence(1, 1, 1))
+    session.submit(0, 1, memoryview(bytes(8)), None)
+    training = threading.Thread(target=session.pass_fence_point)
+    training.start()
+    try:
+        eventually(lambda: len(io_thread._inbox) == 2, 30.0, "the training thread has paused")
+        io_thread._tick(0.0)  # the end of a turn that had already emptied the inbox
+        io_thread._turn()
+        assert fed == ["Submit", "Pause"]
+    finally:
+        gate.release()
+        training.join()
+        io_thread.server_io.core = None
+        io_thread._close()

@@ -54,6 +54,7 @@ class CoordinatorHandler:
         self._watchdog = watchdog
         self._refresh_address = refresh_address
         self._fence_progress = FenceProgress()
+        self._reached_fence = 0
         self._started_at = time.monotonic()
         self._reminder = Reminder()
         self._expert_reporter = ExpertReporter()
@@ -171,13 +172,21 @@ class CoordinatorHandler:
             self._fence_progress.reset()
             self._server_io.feed(protocol.Resume(), now)
 
+    def reach_fence(self) -> None:
+        """Let the fence at which training is paused proceed, now that earlier sums have started.
+
+        A sum that was still in the inbox would be deferred to the next plan, and wait for the ranks
+        that this plan admits (protocol rule E1).
+        """
+        self._reached_fence = self._job.step_gate.blocking_fence()
+
     def _advance_fence(self, now: float) -> None:
         number, progress, core = (
             self._job.step_gate.blocking_fence(),
             self._fence_progress,
             self._server_io.core,
         )
-        if not number or core is None:
+        if not number or number != self._reached_fence or core is None:
             progress.reset()
             return
         if not progress.begun:

@@ -126,6 +126,10 @@ class IOThread(threading.Thread):
         self._job.handles.add(op.handle)
         self.post(op)
 
+    def reach_fence(self) -> None:
+        """Report that training has paused for a plan change, after the work posted so far."""
+        self.post(lambda now: self._coordinator.reach_fence())
+
     @property
     def relayed(self) -> bool:
         """Whether this machine's ranks send to a relay, a local process that sums them first."""

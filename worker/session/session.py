@@ -502,7 +502,7 @@ class Session:
     def _wait_at_fence(self, release: threading.Event) -> None:
         """Pause training until the new plan takes effect, or raise StallTimeout."""
         self.check()  # an earlier failure set a previous event, not this one
-        self.io_thread.post(lambda now: None)
+        self.io_thread.reach_fence()
         limit = self.settings.stall_timeout
         if not release.wait(limit):
             raise StallTimeout(
