@@ -44,7 +44,7 @@ def seconds(daemons: Daemons, versions: int) -> float:
     return float(ranks[0].out)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sums_are_exact_when_striped_encrypted_connections_break(tmp_path: Path) -> None:
     generate(tmp_path / "keys")
     env = {"GRADSUM_KEYS": str(tmp_path / "keys"), "GRADSUM_CONNECTIONS": "2"}

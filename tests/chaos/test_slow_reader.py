@@ -70,7 +70,7 @@ def rounds(name: str, plains: list[Plain], count: int) -> float:
     return time.monotonic() - begun
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_that_never_reads_costs_a_server_its_credit_and_no_more(tmp_path: Path) -> None:
     settings = {"GRADSUM_SLICE_BYTES": str(SLICE), "GRADSUM_PACK_BYTES": "0"}
     with (

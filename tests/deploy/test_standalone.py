@@ -59,6 +59,7 @@ def test_a_good_job_ends_with_0_soon_after_the_last_worker(processes: Processes)
     assert "gradsum launch" not in err
 
 
+@pytest.mark.long
 def test_workers_that_end_apart(processes: Processes) -> None:
     process = standalone(processes, "sum:a:1", "exit:0:0", "print:late")
     status, out, err = processes.end(process)
@@ -66,6 +67,7 @@ def test_workers_that_end_apart(processes: Processes) -> None:
     assert "[w1] late" in out
 
 
+@pytest.mark.long
 def test_daemons_by_hand_stay_and_end_with_0_on_sigterm(
     processes: Processes, eventually: Eventually
 ) -> None:

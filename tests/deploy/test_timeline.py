@@ -218,6 +218,7 @@ def test_a_folder_that_cannot_be_written_ends_the_job_with_its_name(
     assert said in err
 
 
+@pytest.mark.long
 def test_without_the_setting_nothing_is_written(processes: Processes) -> None:
     code, _, err = launched(processes, MEMBER, "sum:a:3")
     assert code == 0, err

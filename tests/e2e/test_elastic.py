@@ -75,6 +75,7 @@ def test_e1_a_worker_that_starts_again_comes_with_the_state_of_the_others(
     assert "starting it again" in done.stderr
 
 
+@pytest.mark.long
 def test_a_worker_joins_a_job_whose_ranks_train_alone() -> None:
     """It gets the outer parameters and the outer optimizer's state: all end with the same."""
     script = str(Path(__file__).with_name("local_steps_worker.py"))

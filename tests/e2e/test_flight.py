@@ -110,6 +110,7 @@ def test_a_stopped_rank_is_named_though_it_cannot_write(
     assert said["failure"].startswith("worker rank 2 (")
 
 
+@pytest.mark.long
 def test_sigusr1_asks_one_process_or_by_the_coordinator_all(
     service: Daemons, records: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

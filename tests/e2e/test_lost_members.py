@@ -290,7 +290,8 @@ def test_a_killed_coordinator_is_named_and_servers_end_when_told(tmp_path: Path)
         assert time.monotonic() - start < 5.0
 
 
-@pytest.mark.parametrize("style", [pytest.param("hook", marks=pytest.mark.long), "backend"])
+@pytest.mark.long
+@pytest.mark.parametrize("style", ["hook", "backend"])
 def test_a_killed_rank_ends_stock_ddp_by_name(service: Daemons, style: str) -> None:
     script = Path(__file__).with_name("torch_worker.py")
     words = [sys.executable, str(script), style, str(service.folder)]

@@ -399,6 +399,7 @@ def test_f6_weights_are_those_of_a_run_without_the_outage(tmp_path: Path) -> Non
     assert len(digests) == 1
 
 
+@pytest.mark.long
 def test_e4_a_server_that_died_meanwhile_is_replaced(tmp_path: Path) -> None:
     with serving(tmp_path) as service:
         quick = {"heartbeat": 0.2, "suspect": 1, "lease": LEASE}

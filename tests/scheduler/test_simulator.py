@@ -206,6 +206,7 @@ def test_schedules_differ_as_they_should() -> None:
     assert ours < large
 
 
+@pytest.mark.long
 def test_work_for_each_frame_and_latency_cost_time() -> None:
     shape = shaped("resnet50", 4, 4)
     free = simulate_baseline(shape)

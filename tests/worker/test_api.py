@@ -192,6 +192,7 @@ def test_missing_variables_are_listed_together() -> None:
     assert not gradsum.is_initialized()
 
 
+@pytest.mark.long
 def test_use_in_a_forked_child_is_refused() -> None:
     done = python("""
         import os, torch, gradsum
