@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from gradsum.errors import PeerLost
 from gradsum.proto.address import Address
-from gradsum.worker.exchange import nccl
+from gradsum.worker.exchange import gloo, nccl
 from gradsum.worker.exchange.peers import CHECK_INTERVAL, Peers
 
 _INTERVAL: Final = timedelta(seconds=CHECK_INTERVAL)
@@ -109,13 +109,11 @@ class Backends:
         if gpus:
             torch.cuda.set_device(device)
             return nccl.connect(store, ranks.index(rank), len(ranks), device, timeout)
-        gloo: Any = dist.ProcessGroupGloo
-        options = gloo._Options()
-        options._devices = [gloo.create_device(hostname=self._host)]
+        kind: Any = dist.ProcessGroupGloo
+        options = kind._Options()
+        options._devices = [kind.create_device(hostname=self._host)]
         options._timeout, options._threads = timeout, 1
-        backend = gloo(store, ranks.index(rank), len(ranks), options)
-        backend.barrier().wait()  # the first member must not exit while others use its store
-        return backend
+        return gloo.connect(store, ranks.index(rank), len(ranks), options)
 
     def abort(self, lost: set[int] | None = None) -> None:
         """Abort this process's Gloo and NCCL backends: all, or those with a ``lost`` rank."""

@@ -287,7 +287,17 @@ def a_subgroup_keeps_its_device(stage):
         with group(stage):
             device = torch.device("cuda", stage.rank)
             assert dist.new_group(device_id=device).bound_device_id == device
-            stage.meet()  # a rank that frees the group would close Gloo's connection to a slow one
+
+
+@scenario(ranks=(4,), limit=60.0, long=True)
+def a_subgroup_can_be_destroyed_right_after_its_creation(stage):
+    """On a busy machine, Gloo returns on some ranks while others are still connecting."""
+    with group(stage):
+        for _ in range(100):
+            dist.destroy_process_group(dist.new_group())
+        total = torch.tensor([1.0 + stage.rank])
+        dist.all_reduce(total)
+        assert total.item() == 10
 
 
 @scenario()

@@ -29,11 +29,12 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
-from torch.distributed import ProcessGroup, ProcessGroupGloo, ReduceOp
+from torch.distributed import ProcessGroup, ReduceOp
 
 from gradsum.errors import UsageError
 from gradsum.worker.calls.allreduce import AllReduce, require_fixed
 from gradsum.worker.calls.client import Client
+from gradsum.worker.exchange.gloo import connect as connect_gloo
 from gradsum.worker.tensors.dynamo import untraced
 from gradsum.worker.training.backend import devices
 from gradsum.worker.training.backend.callers import find_argument, is_called_by_powersgd
@@ -133,7 +134,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._batch_remaining = 0
         self._plain: Any = ProcessGroup(*_group_arguments(store, rank, size))
         self._gloo: Any = ProcessGroup(*_group_arguments(store, rank, size))
-        gloo = ProcessGroupGloo(store, rank, size, timeout)
+        gloo = connect_gloo(store, rank, size, timeout)
         for backend in (gloo, nccl):
             if _NEEDS_SEQUENCE_NUMBER and backend is not None:
                 backend._set_sequence_number_for_group()

@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Store
+from torch._C._distributed_c10d import PrefixStore, Store
 from torch.distributed.distributed_c10d import _get_default_store
 
-from gradsum.worker.exchange import nccl
+from gradsum.worker.exchange import gloo, nccl
 from gradsum.worker.training.hierarchical.ranks import MachineRanks
 
 _ABORT_TIMEOUT = 10.0
@@ -58,7 +58,7 @@ class Collectives:
 
     def _open(self, store: Store, timeout: timedelta) -> Any:
         if self.device.type != "cuda":
-            return ProcessGroupGloo(store, self.local_rank, self.size, timeout)
+            return gloo.connect(store, self.local_rank, self.size, timeout)
         return nccl.connect(store, self.local_rank, self.size, self.device, timeout)
 
     def close(self) -> None:
