@@ -55,6 +55,7 @@ def measure(name: str) -> list[float]:
         sink = TensorSink(mean, wire_of(name), average=True)
         for index, reply in enumerate(replies):
             sink.write(index * rows * coding.block_bytes, reply.data, 1, 0)
+        sink.mark_complete()
         times.append(np.diff([*clock, time.process_time()]))
     return [float(each) * 1e9 / gradient.nbytes for each in np.min(times, axis=0)]
 

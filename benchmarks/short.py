@@ -75,7 +75,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _group_key(row: Row) -> object:
     """Return a key that lets adjacent rows with the same workload and links share jobs."""
-    return (row.ours.mbit, row.ours.workload) if row.ours.mbit else row.name
+    spec = row.ours
+    return (spec.mbit, spec.workers, spec.workload, spec.beside) if spec.mbit else row.name
 
 
 def _measure_rows(rows: Sequence[Row], before: Path | None, args: argparse.Namespace) -> None:
@@ -109,12 +110,13 @@ def describe_row(
             "time": ours.seconds / other.seconds,
             "cpu": ours.cpu_per_gb / other.cpu_per_gb,
             "speedup": other.seconds / ours.seconds,
+            "kept": ours.median.kept,
         }[row.figure]
         compared = f"{'plain' if other.spec.system == 'gradsum' else other.spec.system:10}{other}"
     verdict = ""
     if row.target is not None:
-        relation = {"speedup": ">=", "plan": "1 +-"}.get(row.figure, "<=")
-        verdict = f"  {relation} {row.target:g}  {'ok' if row.meets_target(ratio) else 'MISSED'}"
+        word = "ok" if row.meets_target(ratio) else "MISSED"
+        verdict = f"  {row.relation} {row.target:g}  {word}"
     yield f"{row.name:14}{row.title:62}{ratio:5.2f}{verdict}"
     yield f"{'':14}{'gradsum':10}{ours}"
     yield f"{'':14}{compared}"

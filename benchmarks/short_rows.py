@@ -11,27 +11,37 @@ from gradsum.deploy.plan.run import GOODPUT
 KIB: Final = 1 << 10
 MB: Final = 1_000_000
 
+Figure = Literal["time", "cpu", "speedup", "kept", "plan"]
+
 
 @dataclass(frozen=True, slots=True)
 class Row:
     """Compares a job of gradsum with the fastest of ``others``.
 
     figure: ``time`` and ``cpu`` are ours / theirs, at most ``target``. ``speedup`` is their time /
-    ours, at least ``target``. ``plan`` is predicted / measured time, within ``target`` of 1.
+    ours, and ``kept`` the share of its speed that a busy thread keeps, at least ``target``.
+    ``plan`` is predicted / measured time, within ``target`` of 1.
     """
 
     name: str
     title: str
     ours: Spec
     others: tuple[Spec, ...]
-    figure: Literal["time", "cpu", "speedup", "plan"]
+    figure: Figure
     target: float | None
+
+    @property
+    def relation(self) -> str:
+        """How the figure must compare with the target."""
+        if self.figure == "plan":
+            return "1 +-"
+        return ">=" if self.figure in ("speedup", "kept") else "<="
 
     def meets_target(self, ratio: float) -> bool:
         """Return whether a measured ratio is good enough."""
         if self.target is None:
             return True
-        if self.figure == "speedup":
+        if self.relation == ">=":
             return ratio >= self.target
         return (abs(ratio - 1) if self.figure == "plan" else ratio) <= self.target
 
@@ -52,15 +62,16 @@ def _gloo(
     title: str,
     ours: Spec,
     target: float | None,
-    figure: Literal["time", "cpu", "speedup"] = "speedup",
+    figure: Figure = "speedup",
 ) -> Row:
     other = "DDP" if ours.model else "Gloo"
     ratio = {
         "time": f"time / {other}'s",
         "cpu": f"CPU time per GB / {other}'s",
         "speedup": f"{other}'s time / ours",
+        "kept": "speed that the thread keeps",
     }[figure]
-    gloo = replace(ours, system="gloo", keys=False, settings=())
+    gloo = replace(ours, system="gloo", keys=False, relays=False, compression="none", settings=())
     return Row(name, f"{title}: {ratio}", ours, (gloo,), figure, target)
 
 
@@ -80,6 +91,8 @@ _SHARED: Final = replace(_SHM, workload="gradients").with_settings(SHARE_GRADIEN
 _VGG: Final = replace(  # computation takes as long as communication
     in_lab(200), workload="profile", model="vgg16", compute=32 * MB / (200e6 / 8 * GOODPUT)
 )
+_PYTHON: Final = Spec(32 * MB, workload="overlap", beside="python", servers=2, mbit=1000)
+_LAUNCHES: Final = replace(_PYTHON, beside="launches")
 
 ROWS: Final = (
     _floor("s64", "100 MB, 64 KiB slices", replace(_LARGE, slice_bytes=64 * KIB), (64,), 1.6),
@@ -103,5 +116,11 @@ ROWS: Final = (
     _gloo("10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True), 1.7, "cpu"),
     _plan("plan-10g", "10 Gbit/s", in_lab(10_000)),
     _plan("plan-10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True)),
+    _gloo("python", "beside Python", _PYTHON, 0.85),
+    _gloo("python-keys", "beside Python, with keys", replace(_PYTHON, keys=True), 0.85),
+    _gloo("python-int8", "beside Python, as int8", replace(_PYTHON, compression="int8"), None),
+    _gloo("launch", "beside launches", _LAUNCHES, 0.93, "kept"),
+    _gloo("launch-keys", "beside launches, with keys", replace(_LAUNCHES, keys=True), 0.93, "kept"),
+    _gloo("launch-relay", "beside launches, relays", replace(_LAUNCHES, relays=True), 0.93, "kept"),
     _gloo("vgg", "VGG-16 profile, cross-barrier, 200 Mbit/s", _VGG, 1.65),
 )

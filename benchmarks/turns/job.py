@@ -17,6 +17,7 @@ import psutil
 
 from benchmarks.links import Lab
 from benchmarks.place import Failed
+from benchmarks.turns.cores import choose_cores
 from benchmarks.turns.rank import run_rank
 from benchmarks.turns.spec import ROOT, Spec
 from gradsum.proto.transport.keys import generate
@@ -26,7 +27,10 @@ WITHIN: Final = 180.0  # seconds for a start or a round
 
 
 class Round(NamedTuple):
-    """Seconds of the slowest rank, and CPU seconds of all processes of each role."""
+    """Seconds of the slowest rank, and CPU seconds of all processes of each role.
+
+    Relays count as workers, whose machines they run on.
+    """
 
     seconds: float
     workers: float
@@ -34,6 +38,7 @@ class Round(NamedTuple):
     coordinator: float
     workers_io: float = 0.0  # the part of ``workers`` in ZeroMQ's threads
     servers_io: float = 0.0
+    kept: float = 0.0  # the share of its speed that a busy training thread keeps
 
 
 class Job:
@@ -43,6 +48,7 @@ class Job:
         self.spec = spec
         self.nbytes = 0
         self._lab = lab
+        self._cores = choose_cores()[1:] if spec.beside else os.sched_getaffinity(0)
         self._stack = stack
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gradsum-")))
         self._env = self._create_environment()
@@ -85,12 +91,11 @@ class Job:
         used = [now - then for now, then in zip(self._read_clocks(), before, strict=True)]
         if wrong := sum(self._call_ranks("check_round")):
             raise self._failure(f"{wrong} wrong elements")
-        return Round(seconds, *used)
+        return Round(seconds, *used)._replace(**self._call_first_rank("read_details"))
 
     def read_status(self) -> dict[str, Any]:
         """Return the status of gradsum's coordinator."""
-        self._ranks[0].send("read_status")
-        return dict(self._receive(self._ranks[0]))
+        return dict(self._call_first_rank("read_status"))
 
     def read_peak_memory(self) -> int:
         """Return the most bytes that a rank has used for a table and its steps, or else 0."""
@@ -106,6 +111,8 @@ class Job:
         spec = self.spec
         settings = {"TRANSPORT": "tcp", "LOCAL": "off", "LOG_LEVEL": "WARNING"}
         settings["FLIGHT"] = str(self._folder)
+        if spec.relays:
+            settings |= {"TRANSPORT": "auto", "LOCAL": "relay"}
         if spec.slice_bytes:
             settings["SLICE_BYTES"] = str(spec.slice_bytes)
         if spec.keys:
@@ -131,6 +138,8 @@ class Job:
             if spec.hosted:
                 words = ["gradsum", "table-server", "--bind", self._host(node), *common[1:]]
                 self._start("servers", node, words)
+        for rank in range(spec.workers if spec.relays else 0):
+            self._start("workers", f"w{rank}", ["gradsum", "server", "--relay", "--once"])
         self._env["GRADSUM_TABLE_SERVERS"] = str(spec.servers * spec.hosted)
 
     def _host(self, node: str) -> str:
@@ -138,13 +147,18 @@ class Job:
 
     def _start(self, role: str, node: str, module: list[str]) -> subprocess.Popen[bytes]:
         words, parent = [sys.executable, "-m", *module], os.getpid()
+
+        def prepare_child() -> None:
+            end_with_parent(parent)
+            os.sched_setaffinity(0, self._cores)
+
         with (self._folder / "log").open("ab") as log:
             process = subprocess.Popen(
                 self._lab.command(node, words) if self._lab else words,
                 stdout=log,
                 stderr=log,
                 env=os.environ | self._env,
-                preexec_fn=lambda: end_with_parent(parent),
+                preexec_fn=prepare_child,
             )
         self._stack.callback(process.wait, WITHIN)
         self._stack.callback(process.kill)
@@ -175,6 +189,10 @@ class Job:
         self._stack.callback(process.kill)
         assert process.pid is not None
         self._pids["workers"].append(process.pid)
+
+    def _call_first_rank(self, method: str) -> Any:
+        self._ranks[0].send(method)
+        return self._receive(self._ranks[0])
 
     def _call_ranks(self, method: str) -> list[Any]:
         for rank in self._ranks:

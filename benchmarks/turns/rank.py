@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
+from benchmarks.turns.cores import choose_cores
 from benchmarks.turns.spec import Spec
 
 _CLONE_NEWUTS: Final = 0x04000000
@@ -31,6 +32,8 @@ def run_rank(
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
     os.environ.update(env)
+    if spec.beside:
+        os.sched_setaffinity(0, choose_cores()[1:])
     if namespace:
         _enter_namespace(namespace)
     sys.path.insert(0, str(spec.tree / "src"))

@@ -15,7 +15,9 @@ class Spec:
 
     nbytes: int = 0  # of one rank's tensors; a real model has its own size
     system: Literal["gradsum", "gloo", "floor"] = "gradsum"
-    workload: Literal["sum", "gradients", "model", "profile", "table"] = "sum"
+    workload: Literal["sum", "gradients", "model", "profile", "table", "overlap"] = "sum"
+    beside: Literal["", "python", "launches"] = ""  # what rank 0 does during an overlapped sum
+    compression: str = "none"  # of an overlapped sum
     model: str = ""
     compute: float = 0.0  # seconds of computation in a step of a profile
     ids: int = 0  # that each rank looks up in a step of a table
@@ -27,6 +29,7 @@ class Spec:
     tensors: int = 1
     workers: int = 2
     servers: int = 1
+    relays: bool = False  # whether each worker's machine has one; needs shaped links
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
     slice_bytes: int = 0  # 0 is automatic
     keys: bool = False

@@ -43,7 +43,8 @@ class Timing(NamedTuple):
 
     def __str__(self) -> str:
         slices = f"  slices of {self.slice_bytes >> 10} KiB" if self.slice_bytes else ""
-        return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}"
+        kept = f"  thread keeps {self.median.kept:.2f}" if self.spec.beside else ""
+        return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}{kept}"
 
 
 def time_in_turns(
@@ -96,6 +97,8 @@ def _warm_up(job: Job) -> None:
         for _ in range(10 if spec.workload == "model" else 2):
             _take_turn(job)
     if spec.system != "gradsum" or spec.slice_bytes or not spec.mbit:
+        return
+    if spec.workload == "overlap":  # it has let the size adapt beside an idle thread
         return
     size = job.read_slice_bytes()
     start = changed = time.monotonic()

@@ -44,6 +44,10 @@ class Workload(ABC):
     def check_round(self) -> int:
         """Return the number of wrong elements."""
 
+    def read_details(self) -> dict[str, float]:
+        """Return further measurements of the last round, by their names in ``Round``."""
+        return {}
+
     def read_status(self) -> dict[str, Any]:
         """Return the status of gradsum's coordinator."""
         return fetch_status(default.get().session.settings, 30.0)
@@ -171,6 +175,10 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
         from benchmarks.turns import table  # older checkouts lack what it imports
 
         return (table.HostedStep if spec.hosted else table.TableStep)(spec, rank)
+    if spec.workload == "overlap":
+        from benchmarks.turns.overlap import BusySum
+
+        return BusySum(spec, rank)
     if spec.workload == "model":
         return ModelStep(spec)
     return ProfileSteps(spec, rank) if spec.workload == "profile" else Sum(spec, rank)

@@ -1,0 +1,15 @@
+"""Divides the cores between a busy training thread and the rest of its job."""
+
+from __future__ import annotations
+
+import os
+
+from benchmarks.commands import Unavailable
+
+
+def choose_cores(pid: int = 0) -> tuple[int, int]:
+    """Return a core for the training thread and one for all else, of those that ``pid`` may use."""
+    cores = sorted(os.sched_getaffinity(pid))
+    if len(cores) < 2:
+        raise Unavailable("a busy training thread needs a second core")
+    return cores[0], cores[1]

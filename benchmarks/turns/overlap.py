@@ -1,0 +1,105 @@
+"""A sum in the background while rank 0's training thread is busy.
+
+On a GPU the training thread does not sleep: it launches kernels, or runs Python. Here it has a core
+to itself, and the rest of the job has another, so that it competes only for the GIL.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from benchmarks.turns.cores import choose_cores
+from benchmarks.turns.spec import Spec
+from benchmarks.turns.workloads import Workload
+from gradsum.worker import api
+
+ALONE: Final = 0.1  # seconds for which the thread's speed is measured without a sum
+IDLE_SUMS: Final = 20  # blocking sums before the first round, in which the slice size adapts
+
+
+def measure_speed(work: Callable[[], object], is_done: Callable[[], bool]) -> float:
+    """Repeat ``work`` until ``is_done``, and return the repetitions per second."""
+    count, start = 0, time.perf_counter()
+    while not is_done():
+        work()
+        count += 1
+    return count / (time.perf_counter() - start)
+
+
+def _create_work(kind: str) -> Callable[[], object]:
+    if kind == "python":
+        return lambda: sum(i * i for i in range(20_000))
+    blocks = (nn.Sequential(nn.Linear(8, 8), nn.LayerNorm(8), nn.GELU()) for _ in range(8))
+    net, inputs = nn.Sequential(*blocks), torch.randn(2, 8)
+    return lambda: net(inputs).sum().backward()
+
+
+class BusySum(Workload):
+    """Sums one tensor asynchronously. Rank 0 works meanwhile, and the others wait."""
+
+    def __init__(self, spec: Spec, rank: int) -> None:
+        self.nbytes = spec.nbytes
+        self._spec, self._rank, self._round = spec, rank, 0
+        self._pattern = (torch.arange(spec.nbytes // 4) % 255 - 127).float()  # exact in int8
+        self._tensor = torch.zeros_like(self._pattern)
+        self._work = _create_work(spec.beside)
+        self._alone, self._beside = 1.0, 0.0
+
+    def prepare_round(self) -> None:
+        if not self._round and self._spec.system == "gradsum":
+            for _ in range(IDLE_SUMS):
+                api.push_pull_inplace(
+                    self._tensor, average=False, name="bench", compression=self._spec.compression
+                )
+        self._round += 1
+        torch.mul(self._pattern, self._choose_factor(self._rank), out=self._tensor)
+        if self._rank == 0:
+            self._pin_threads()
+            end = time.perf_counter() + ALONE
+            self._alone = measure_speed(self._work, lambda: time.perf_counter() > end)
+
+    def _choose_factor(self, rank: int) -> int:
+        return 1 + rank + self._round % 7
+
+    def _pin_threads(self) -> None:
+        """Give this thread its own core, and move away the threads that have inherited it."""
+        own, shared = choose_cores(os.getppid())
+        for thread in psutil.Process().threads():
+            with suppress(ProcessLookupError):
+                is_own = thread.id == threading.get_native_id()
+                os.sched_setaffinity(thread.id, {own if is_own else shared})
+
+    def time_round(self) -> float:
+        start = time.perf_counter()
+        is_done, wait = self._start_sum()
+        if self._rank == 0:
+            self._beside = measure_speed(self._work, is_done)
+        wait()
+        return time.perf_counter() - start
+
+    def _start_sum(self) -> tuple[Callable[[], bool], Callable[[], object]]:
+        if self._spec.system == "gloo":
+            work = dist.all_reduce(self._tensor, async_op=True)
+            return work.is_completed, work.wait
+        handle = api.push_pull_async_inplace(
+            self._tensor, average=False, name="bench", compression=self._spec.compression
+        )
+        return partial(api.poll, handle), partial(api.synchronize, handle)
+
+    def check_round(self) -> int:
+        expected = self._pattern * sum(map(self._choose_factor, range(self._spec.workers)))
+        return int((~self._tensor.isclose(expected)).sum())
+
+    def read_details(self) -> dict[str, float]:
+        return {"kept": self._beside / self._alone}
