@@ -20,11 +20,18 @@ from unittest import mock
 
 import gradsum
 from gradsum import cli, config, settings_table
-from tests.promises.calls import CALLS
+from tests.promises.calls import CALLS, NOT_CALLED
 from tests.promises.monitoring import monitored_job, read_metrics, read_routes
 from tests.promises.shapes import Shape, of_name, of_value, public_names
 
-MODULES = ("gradsum", "gradsum.errors", "gradsum.horovod", "gradsum.torch")
+MODULES = (
+    "gradsum",
+    "gradsum.errors",
+    "gradsum.horovod",
+    "gradsum.horovod.elastic",
+    "gradsum.moe",
+    "gradsum.torch",
+)
 
 LAUNCHERS = {
     "torchrun": "RANK=3 WORLD_SIZE=4 LOCAL_RANK=1 LOCAL_WORLD_SIZE=2 GROUP_RANK=1 "
@@ -143,7 +150,7 @@ def _without_call(found: dict[str, Shape]) -> list[str]:
     functions = {
         id(value): name for name in reversed(found) if inspect.isfunction(value := _resolve(name))
     }
-    return sorted(set(functions.values()) - CALLS.keys())
+    return sorted(set(functions.values()) - CALLS.keys() - NOT_CALLED)
 
 
 def _resolve(name: str) -> Any:

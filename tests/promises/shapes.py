@@ -15,12 +15,19 @@ from typing import Any, TypeVar
 Shape = Any
 """What JSON holds."""
 
+INTERNAL = {
+    *("begin_step", "end_step", "load_state", "prepare_load", "save_state", "state_name"),
+    *("get_batch", "get_buffers", "get_client"),
+}
+"""Undocumented members of public classes, which only gradsum itself uses."""
+
 
 def public_names(module: ModuleType) -> list[str]:
-    """What a module defines or, by ``import x as x``, hands on."""
+    """What a module defines or, by ``import x as x`` or ``__all__``, hands on."""
     tree = ast.parse(inspect.getsource(module))
     blocks = [tree, *(node for node in tree.body if isinstance(node, ast.If))]
     found = {name for block in blocks for node in block.body for name in _bound(node)}
+    found.update(vars(module).get("__all__", ()))
     return sorted(
         name
         for name in found
@@ -80,7 +87,7 @@ def _members(kind: type) -> dict[str, Shape]:
     found: dict[str, Shape] = {}
     for base in reversed([base for base in kind.__mro__ if _ours(base)]):
         for name, value in vars(base).items():
-            if not name.startswith("_"):
+            if not name.startswith("_") and name not in INTERNAL:
                 plain = getattr(value, "__func__", value)
                 found[name] = _parameters(plain) if inspect.isfunction(plain) else "value"
     return dict(sorted(found.items()))
