@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 IO_THREAD: Final = "gradsum-io"
 """Name of the thread that owns the worker's sockets, writes sums and polls device events."""
 
+COMPLETION_THREAD: Final = "gradsum-completion"
+"""Name of the thread that decodes sums, starts their copies to devices and runs callbacks."""
+
 
 class JobRanks(NamedTuple):
     """The job's membership as of the last fence (the step at which a new plan took effect): the
@@ -57,9 +60,9 @@ class Handle(Protocol):
         """
 
     def add_done_callback(self, call: Callable[[], None]) -> None:
-        """Register a callback to run on the I/O thread when the operation completes or fails.
+        """Register a callback to run on a background thread when the operation completes or fails.
 
-        If it already has, the callback runs immediately. It must not raise or block, since the I/O
+        If it already has, the callback runs immediately. It must not raise or block, since that
         thread serves all tensors. The operation fails after ``stall_timeout`` seconds.
         """
 

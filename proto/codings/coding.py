@@ -82,10 +82,13 @@ class Coding(ABC):
         """Return whether compressed blocks received from another process are well formed."""
         return True
 
-    def valid_sum(self, payload: Array, blocks: int) -> bool:
-        """Return whether the payload is a well-formed compressed sum of ``blocks`` blocks."""
+    def valid_sum(self, payload: Array | memoryview, blocks: int) -> bool:
+        """Return whether the payload is a well-formed compressed sum of ``blocks`` blocks.
+
+        A worker's I/O thread calls this for each slice, so it must not release the GIL.
+        """
         coding = self.reply_coding
-        return payload.size == blocks * self.block // coding.block * coding.block_bytes
+        return payload.nbytes == blocks * self.block // coding.block * coding.block_bytes
 
     def add(self, coded: Array, total: Array) -> None:
         """Decompress blocks and add their values to ``total``."""
@@ -119,8 +122,14 @@ class Coding(ABC):
 
     def read(self, payload: Array, out: Array | None = None) -> Array:
         """Decode a valid reply to rows of float32, in the flat array ``out`` if it is given."""
-        layout, elements, fields = self.split_reply(payload)
-        total = np.empty(elements, "f4") if out is None else out
+        reply = self.split_reply(payload)
+        total = np.empty(reply.elements, "f4") if out is None else out
+        self.decode_reply(reply, total)
+        return total.reshape(-1, self.block)
+
+    def decode_reply(self, reply: Reply, total: Array) -> None:
+        """Decode the fields of a valid reply to the flat float32 array ``total``."""
+        layout, elements, fields = reply
         if layout is ReplyLayout.BLOCKS:
             coding = self.reply_coding
             coding.decode_into(
@@ -132,7 +141,6 @@ class Coding(ABC):
             starts = np.repeat(np.arange(0, elements, self.block), fields[0].view("<u2"))
             total.view(np.uint8).fill(0)
             total[starts + fields[1].view("<u2")] = fields[2].view("<f4")
-        return total.reshape(-1, self.block)
 
 
 def make_block_seeds(blocks: int, seed: int) -> Array:

@@ -85,7 +85,7 @@ class CodingSpec(NamedTuple):
     def valid_sum(self, payload: Any, length: int) -> bool:
         """Return whether the payload is a well-formed sum of pushes of ``length`` bytes."""
         return self.coding.valid_sum(
-            np.frombuffer(payload, np.uint8), length // self.coding.block_bytes
+            memoryview(payload).cast("B"), length // self.coding.block_bytes
         )
 
     @property

@@ -60,10 +60,10 @@ class RandomK(Coding):
             return pack_sum(total)
         return np.concatenate((np.zeros(4, np.uint8), coded.reshape(-1)))
 
-    def valid_sum(self, payload: Array, blocks: int) -> bool:
-        if payload[:4].any():
+    def valid_sum(self, payload: Array | memoryview, blocks: int) -> bool:
+        if any(payload[:4]):
             return valid_sum(payload, blocks, self.block)
-        return payload.size == 4 + blocks * self.block_bytes
+        return payload.nbytes == 4 + blocks * self.block_bytes
 
     def split_reply(self, payload: Array) -> Reply:
         if payload[:4].any():

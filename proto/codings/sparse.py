@@ -5,6 +5,7 @@ The first four bytes are the number of blocks, negative if all values follow.
 
 from __future__ import annotations
 
+import struct
 from typing import Final
 
 import numpy as np
@@ -28,17 +29,22 @@ def _join(*parts: Array | np.int32) -> Array:
     return np.concatenate([np.frombuffer(np.ascontiguousarray(p), np.uint8) for p in parts])
 
 
-def valid_sum(payload: Array, blocks: int, block: int) -> bool:
-    """Return whether the payload is a well-formed encoding of a sum of ``blocks`` blocks."""
-    if payload.size < 4 + 2 * blocks or abs(int(payload[:4].view("<i4")[0])) != blocks:
+def valid_sum(payload: Array | memoryview, blocks: int, block: int) -> bool:
+    """Return whether the payload is a well-formed encoding of a sum of ``blocks`` blocks.
+
+    ``block`` is a multiple of 256. This does not use numpy, which would release the GIL.
+    """
+    view, start = payload if isinstance(payload, memoryview) else payload.data, 4 + 2 * blocks
+    head = int.from_bytes(view[:4], "little", signed=True)
+    if view.nbytes < start or abs(head) != blocks:
         return False
-    if payload[:4].view("<i4")[0] < 0:
-        return payload.size == 4 + 4 * blocks * block
-    count = int(payload[4 : 4 + 2 * blocks].view("<u2").sum())
-    if payload.size != 4 + 2 * blocks + ENTRY_BYTES * count:
+    if head < 0:
+        return view.nbytes == 4 + 4 * blocks * block
+    count = sum(struct.unpack_from(f"<{blocks}H", view, 4))
+    if view.nbytes != start + ENTRY_BYTES * count:
         return False
-    indices = payload[4 + 2 * blocks : 4 + 2 * (blocks + count)].view("<u2")
-    return not count or int(indices.max()) < block
+    high_bytes = bytes(view[start : start + 2 * count])[1::2]  # of the indices
+    return not high_bytes.translate(None, bytes(range(block >> 8)))
 
 
 def split_sum(payload: Array, block: int) -> Reply:

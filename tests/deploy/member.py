@@ -26,6 +26,7 @@ class Into:
     """A sink that copies into an array."""
 
     average = False
+    needs_completion = False
 
     def __init__(self, array: np.ndarray[tuple[int], np.dtype[np.float32]]) -> None:
         self.bytes = array.data.cast("B")

@@ -44,6 +44,7 @@ class Into:
     """A sink that copies a sum into an array."""
 
     average = False
+    needs_completion = False
 
     def __init__(self, array: Array) -> None:
         self._bytes = array.data.cast("B")

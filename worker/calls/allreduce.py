@@ -11,8 +11,8 @@ Rules:
 - The names that a group registers last as long as the job. After MAX_NAMES of them, new kinds of
   calls do not use the service, on all ranks from the same call on.
 
-Code that waits in C++ gets a torch future, which the I/O thread completes when the round ends.
-Torch keeps the message of an exception only if a callback raised it, so each future that is
+Code that waits in C++ gets a torch future, which the completion thread resolves when the round
+ends. Torch keeps the message of an exception only if a callback raised it, so each future that is
 returned is the result of a callback.
 """
 
@@ -131,8 +131,8 @@ class AllReduce:
         if _thread.completing:
             raise UsageError(
                 "all_reduce() is not allowed in a callback of another sum's future: "
-                "it would block the thread "
-                "that receives sums, and ranks could start their calls in different orders",
+                "it would block the thread that completes sums, "
+                "and ranks could start their calls in different orders",
                 hint="wait() for the first all-reduce, then start the second one",
             )
         session = self._client.session

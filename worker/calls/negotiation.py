@@ -130,7 +130,7 @@ class Negotiator:
                 self.channels.pop(channel, None)
 
     def advance_soon(self, channel: str) -> None:
-        """Run ``advance`` on the background thread. The I/O thread calls this."""
+        """Run ``advance`` on the background thread. Callbacks of handles call this."""
         with contextlib.suppress(RuntimeError):  # the interpreter is exiting
             self._thread.submit(self.advance, channel)
 

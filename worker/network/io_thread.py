@@ -31,6 +31,7 @@ from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import new_context
 from gradsum.settings.table import Settings
 from gradsum.worker.interfaces import IO_THREAD
+from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.coordinator_handler import CoordinatorHandler
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
@@ -89,8 +90,16 @@ class IOThread(threading.Thread):
         self._poller = Poller(self._wake)
         self._names = NameLookup(lambda: self.post(self._follow))
         self._dialer = Dialer(self._context, self._poller, self._keys, self._names)
+        self.completions = completions = Completions(job, self.fail)
         self.server_io = ServerIO(
-            settings, self._dialer, memory, coordinator_protocol, job, recorder, timeline
+            settings,
+            self._dialer,
+            memory,
+            coordinator_protocol,
+            job,
+            completions,
+            recorder,
+            timeline,
         )
         self._watchdog = Watchdog(
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
@@ -126,6 +135,14 @@ class IOThread(threading.Thread):
         self._job.handles.add(op.handle)
         self.post(op)
 
+    def fail(self, error: GradsumError) -> None:
+        """Have the I/O thread fail the job with ``error``."""
+
+        def end(now: float) -> None:
+            raise error
+
+        self.post(end)
+
     def reach_fence(self) -> None:
         """Report that training has paused for a plan change, after the work posted so far."""
         self.post(lambda now: self._coordinator.reach_fence())
@@ -156,6 +173,7 @@ class IOThread(threading.Thread):
 
     def run(self) -> None:
         try:
+            self.completions.start()
             self._client = CoordinatorClient(
                 self._coordinator_protocol,
                 self._context,
@@ -261,6 +279,7 @@ class IOThread(threading.Thread):
         self._coordinator_protocol.outbox.append(Abort(message))
 
     def _close(self) -> None:
+        self.completions.stop()
         if self._client is not None:
             try:
                 self._client.flush()

@@ -19,6 +19,7 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.settings.table import Settings
+from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
 from gradsum.worker.network.server_connections import ServerConnections
@@ -71,6 +72,7 @@ class ServerIO:
         memory: SharedMemory,
         coordinator_protocol: WorkerProtocol,
         job: JobState,
+        completions: Completions,
         recorder: Recorder,
         timeline: Timeline | None,
     ) -> None:
@@ -82,6 +84,7 @@ class ServerIO:
         self._memory = memory
         self._coordinator_protocol = coordinator_protocol
         self._job = job
+        self._completions = completions
         self._recorder = recorder
         self._timeline = timeline
 
@@ -130,11 +133,7 @@ class ServerIO:
             if type(action) is protocol.Deliver:
                 action.sink.write(action.offset, action.payload, action.members, action.exponent)
             elif type(action) is protocol.Complete:
-                op, handle = action.op, action.op.handle
-                if op.sink is not None and op.present:
-                    op.sink.mark_complete()
-                op.release_references()
-                self._job.finish(handle)
+                self._completions.complete(action.op)
             elif type(action) is protocol.Fail:
                 self._job.finish(action.op.handle, action.error)
             elif type(action) is protocol.FetchPlan:

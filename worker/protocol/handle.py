@@ -129,17 +129,23 @@ class Handle:
         """A bitmask, valid after ``wait``: bit i is set if any rank pushed tensor i."""
         return self.op.summed if isinstance(self.op, PackedOp) else int(self.op.present)
 
-    def finish(self, error: GradsumError | None = None) -> None:
+    def finish(
+        self,
+        error: GradsumError | None = None,
+        defer: Callable[[Callable[[], None]], None] | None = None,
+    ) -> None:
         """Complete the handle, or fail it with ``error``, unless it is already done.
 
-        Called on the I/O thread, or after that thread has exited.
+        Its callbacks run on the calling thread, unless ``defer`` hands them to another one.
         """
         if self._done:
             return
         self._error = error
         self._done = True
         self._wake_waiters()
-        if self._callbacks:
+        if self._callbacks and defer is not None:
+            defer(self._run_callbacks)
+        elif self._callbacks:
             self._run_callbacks()
 
     def add_done_callback(self, call: Callable[[], None]) -> None:

@@ -98,6 +98,8 @@ class PartOp(Op):
 class _OffsetSink:
     """Writes one tensor's sum at its byte offset in the output of a multi-tensor operation."""
 
+    needs_completion = False  # the operation that was split completes its own sink
+
     def __init__(self, sink: Sink, offset: int) -> None:
         self.average = sink.average
         self._sink = sink

@@ -66,6 +66,10 @@ class Sink(Protocol):
     average: bool
     """Whether the caller wants the mean, which lets servers divide before they round."""
 
+    @property
+    def needs_completion(self) -> bool:
+        """Whether ``mark_complete`` may release the GIL, and so runs on the completion thread."""
+
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write a slice of the sum, in wire format, at byte ``offset`` of the tensor.
 

@@ -23,7 +23,7 @@ from gradsum.worker.tensors.host_buffers import (
     shared_staging,
 )
 from gradsum.worker.tensors.lanes import Lanes
-from gradsum.worker.tensors.sinks import BitSink
+from gradsum.worker.tensors.sinks import BitSink, copy_bytes
 from gradsum.worker.tensors.wire_bytes import host_copy, wire_bytes
 
 BATCH_BYTES: Final = 64 << 20
@@ -139,11 +139,12 @@ class _BufferSink:
     """Writes the root's bytes to a part of a pinned buffer."""
 
     average = True
+    needs_completion = False
 
     def __init__(self, memory: memoryview) -> None:
         self._memory = memory
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        self._memory[offset : offset + len(payload)] = payload
+        copy_bytes(self._memory, offset, payload)
 
     def mark_complete(self) -> None: ...

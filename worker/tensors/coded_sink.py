@@ -9,45 +9,37 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import NamedTuple
 
-import numpy as np
 import torch
 
-from gradsum.proto.codings.coding import Coding, Reply
+from gradsum.proto.codings.coding import Coding
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import device_codings
 from gradsum.worker.tensors.host_buffers import Pinned, Staging, align_size
 from gradsum.worker.tensors.lanes import Lanes
+from gradsum.worker.tensors.pieces import ReplyBatch, batch_replies
 from gradsum.worker.tensors.sinks import TensorSink
 
 
-class _Piece(NamedTuple):
-    """The compressed sum of one slice, which begins at element ``start`` of the tensor."""
-
-    start: int
-    divisor: int
-    reply: Reply
-
-
 class _Batch:
-    """Adjacent slices of a compressed sum that are copied to the device and decoded together.
+    """A ReplyBatch in pinned memory, which is copied to the device and decoded at once."""
 
-    They have the same format and the same divisor for the mean.
-    """
-
-    def __init__(self, pieces: Sequence[_Piece]) -> None:
-        self.start, self.divisor, (self.layout, _, _) = pieces[0]
-        self.elements = sum(piece.reply.elements for piece in pieces)
-        self._fields = list(zip(*(piece.reply.fields for piece in pieces), strict=True))
-        sizes = [sum(part.size for part in parts) for parts in self._fields]
+    def __init__(self, replies: ReplyBatch) -> None:
+        self.start, self.divisor = replies.start, replies.divisor
+        self.layout, self.elements = replies.layout, replies.elements
+        self._fields = replies.fields
+        sizes = [sum(map(len, parts)) for parts in self._fields]
         *starts, self.nbytes = accumulate(map(align_size, sizes), initial=0)
         self.spans = [slice(at, at + size) for at, size in zip(starts, sizes, strict=True)]
 
     def move_to(self, host: torch.Tensor) -> None:
         """Concatenate the pieces' encoded fields into the pinned buffer ``host``."""
+        memory = host.numpy().data
         for parts, span in zip(self._fields, self.spans, strict=True):
-            np.concatenate(parts, out=host.numpy()[span])
+            at = span.start
+            for part in parts:  # numpy would release the GIL for each
+                memory[at : at + len(part)] = part
+                at += len(part)
         self._fields = []
 
 
@@ -80,19 +72,13 @@ class CodedSink(TensorSink):
         self._staging = staging
         self._after = after
         self._pushed = pushed
-        self._pieces: dict[int, _Piece] = {}
         self._result: tuple[torch.Tensor, Ready] | None = None
-
-    def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
-        if payload:
-            reply = self._coding.split_reply(np.frombuffer(payload, np.uint8).copy())
-            start = offset // self._coding.block_bytes * self._coding.block
-            self._pieces[start] = _Piece(start, members if self.average else 1, reply)
 
     def mark_complete(self) -> None:
         self._copy_to_device()
 
     def finish(self) -> torch.Tensor:
+        self.push = None
         target, end = self._copy_to_device()
         self._lanes.wait_event(end, target)
         return target
@@ -101,7 +87,8 @@ class CodedSink(TensorSink):
         """Start the copy and decoding if needed; return the target and the completion event."""
         if self._result is not None:
             return self._result
-        lanes, batches = self._lanes, self._take_batches()
+        lanes = self._lanes
+        batches = [_Batch(each) for each in batch_replies(self._take_pieces(), self._coding)]
         *starts, nbytes = accumulate((batch.nbytes for batch in batches), initial=0)
         pinned, self._pushed = self._pushed, None
         if pinned is None or pinned.host.numel() < nbytes:
@@ -122,18 +109,6 @@ class CodedSink(TensorSink):
         self._staging.release(pinned)
         self._result = target, end
         return self._result
-
-    def _take_batches(self) -> list[_Batch]:
-        groups: list[list[_Piece]] = []
-        expected = None
-        for start in sorted(self._pieces):
-            piece = self._pieces.pop(start)
-            stop, kind = start + piece.reply.elements, (piece.reply.layout, piece.divisor)
-            if (start, kind) != expected or stop - groups[-1][0].start > device_codings.CHUNK:
-                groups.append([])
-            groups[-1].append(piece)
-            expected = stop, kind
-        return [_Batch(group) for group in groups]
 
     def _decode(self, staged: Sequence[tuple[_Batch, torch.Tensor]], target: torch.Tensor) -> None:
         flat = target.view(-1) if target.is_contiguous() else target.new_empty(target.numel())

@@ -76,7 +76,8 @@ class Task:
                 self._lanes.wait_event(end, tensor)
 
     def _join(self) -> Ready | None:
-        if not self._launched.wait(TIMEOUT):
+        # wait() takes a lock, for which the polling I/O thread might release the GIL.
+        if not (self._launched.is_set() or self._launched.wait(TIMEOUT)):
             raise StallTimeout(
                 f"compressing {self._name!r} has not finished after {TIMEOUT:g} s",
                 tensor=self._name,

@@ -36,6 +36,14 @@ class Destination(Protocol):
     """The host memory that receives a sum on its way to the target tensor."""
 
     @property
+    def is_allocated(self) -> bool:
+        """Whether ``dense`` exists already. Otherwise reading it allocates the memory."""
+
+    @property
+    def needs_completion(self) -> bool:
+        """Whether ``mark_complete`` calls torch."""
+
+    @property
     def dense(self) -> torch.Tensor:
         """The host tensor that receives the sum, with the target's shape and dtype.
 
@@ -43,7 +51,7 @@ class Destination(Protocol):
         """
 
     def mark_complete(self) -> None:
-        """Start copying the complete sum to its device, if any. Called on the I/O thread."""
+        """Start copying the complete sum to its device, if any."""
 
     def finish(self) -> torch.Tensor:
         """Return the target tensor with the sum, safe to use on the caller's stream."""
@@ -53,6 +61,9 @@ class HostDestination:
     """Receives the sum of a CPU tensor: in place if it is contiguous, otherwise in a copy."""
 
     __slots__ = ("_target", "dense")
+
+    is_allocated = True
+    needs_completion = False
 
     def __init__(self, target: torch.Tensor) -> None:
         data = target.data
@@ -180,6 +191,8 @@ class DeviceDestination:
         pushed: The buffer that holds this rank's push, and the offset at which to write the sum.
     """
 
+    needs_completion = True
+
     def __init__(
         self,
         lanes: Lanes,
@@ -200,6 +213,10 @@ class DeviceDestination:
             self._pinned, self._offset = pushed
         self._dense: torch.Tensor | None = None
         self._result: tuple[torch.Tensor, Ready] | None = None
+
+    @property
+    def is_allocated(self) -> bool:
+        return self._pinned is not None
 
     @property
     def dense(self) -> torch.Tensor:
@@ -244,7 +261,10 @@ def destination_of(target: torch.Tensor) -> Destination:
 
 
 class LazyDestination:
-    """A receive buffer that creates its output tensor when the first slice of the sum arrives."""
+    """A receive buffer that creates its output tensor when the sum has arrived."""
+
+    is_allocated = False
+    needs_completion = True
 
     def __init__(self, make: Callable[[], torch.Tensor]) -> None:
         self._make = make

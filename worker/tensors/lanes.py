@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 
 import torch
 
-from gradsum.worker.interfaces import IO_THREAD
+from gradsum.worker.interfaces import COMPLETION_THREAD, IO_THREAD
 from gradsum.worker.protocol.rounds import Ready
 
 CODING_THREAD: Final = "gradsum-coding"
@@ -69,30 +69,30 @@ class Lanes(Protocol):
 class CudaEvent:
     """A CUDA event and its copy stream, if any. Events of one stream complete in order."""
 
-    __slots__ = ("_device", "event", "stream")
+    __slots__ = ("_device", "completed", "event", "stream")
 
     def __init__(
         self, device: torch.device, event: torch.cuda.Event, stream: torch.cuda.Stream | None = None
     ) -> None:
         self.stream = stream
         self._device = device
-        self.event: torch.cuda.Event | None = event
+        self.event = event
+        self.completed = False
 
     def done(self) -> bool:
-        """Return whether the event has completed. The I/O thread polls this."""
-        event = self.event
-        if event is not None:
+        """Return whether the event has completed.
+
+        The I/O thread polls this. A query keeps the GIL, but freeing the event would release it.
+        """
+        if not self.completed:
             _set_thread_device(self._device)
-            if not event.query():
-                return False
-            self.event = None
-        return True
+            self.completed = self.event.query()
+        return self.completed
 
     def wait(self) -> None:
         """Block until the event has completed."""
-        event = self.event
-        if event is not None:
-            event.synchronize()
+        if not self.completed:
+            self.event.synchronize()
 
 
 class CudaLanes:
@@ -155,9 +155,8 @@ class CudaLanes:
 
 
 def _wait_for_event(stream: torch.cuda.Stream, point: Ready) -> None:
-    event = point.event if isinstance(point, CudaEvent) else None
-    if event is not None:  # None: already completed
-        stream.wait_event(event)
+    if isinstance(point, CudaEvent) and not point.completed:
+        stream.wait_event(point.event)
 
 
 _lanes: Final[dict[torch.device, Lanes]] = {}
@@ -182,7 +181,7 @@ def _set_thread_device(device: torch.device) -> None:
     """Set the current CUDA device on gradsum's own threads. Do nothing on user threads."""
     if getattr(_thread, "device", None) == device:
         return
-    if threading.current_thread().name in (IO_THREAD, CODING_THREAD):
+    if threading.current_thread().name in (IO_THREAD, COMPLETION_THREAD, CODING_THREAD):
         torch.cuda.set_device(device)
         _allow_captures()
         _thread.device = device

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import torch
@@ -33,7 +33,7 @@ from gradsum.worker.tensors.flat_buffer import (
 from gradsum.worker.tensors.host_buffers import Pinned, Staging, align_size
 from gradsum.worker.tensors.lanes import Lanes
 from gradsum.worker.tensors.sinks import ARRAY_DTYPES, ArraySink, TensorSink
-from gradsum.worker.tensors.staging import PushSource, Target, wire_type
+from gradsum.worker.tensors.staging import PushSource, Target, attach_push, wire_type
 from gradsum.worker.tensors.wire_bytes import WIRE, wire_bytes
 
 
@@ -60,7 +60,7 @@ def stage_packed(
     round_ = _PackedCopy(lanes, parts, staging, computed)
     ready = round_.copy_to_host()
     return [
-        (
+        attach_push(
             TensorSink(_PackedDestination(round_, index), part.spec.wire, average),
             PushSource(wire_bytes(round_.pushed[index]), ready),
         )
@@ -95,7 +95,7 @@ class _PackedCopy:
         self._computed = [*computed]
         self._waiting = set(range(len(parts)))
         self._ends: dict[int, Ready] = {}
-        self._lock = threading.Lock()  # the I/O thread and one that waits for a single tensor
+        self._lock = threading.Lock()  # the completion thread and one that waits for a tensor
 
     def copy_to_host(self) -> Ready:
         """Pack the tensors on the device and start to copy them to the host."""
@@ -144,6 +144,9 @@ class _PackedDestination:
     """The region of a shared pinned buffer that receives the sum of one small tensor."""
 
     __slots__ = ("_index", "_round", "dense")
+
+    is_allocated = True
+    needs_completion = True
 
     def __init__(self, round_: _PackedCopy, index: int) -> None:
         self._round = round_
@@ -213,11 +216,9 @@ class HostTransfer:
         if memory is not None and memory.sink is not None:
             self.sink, self._sums = memory.sink, memory
         else:
-            self.sink = self._sums = TensorSink(
-                lambda: torch.zeros(buffer.layout.numel, dtype=buffer.dtype, device="cpu"),
-                buffer.wire,
-                buffer.average,
-            )
+            create = partial(torch.zeros, buffer.layout.numel, dtype=buffer.dtype, device="cpu")
+            target = create() if tensors else create
+            self.sink = self._sums = TensorSink(target, buffer.wire, buffer.average)
 
     def unpack(self, others: dict[int, torch.Tensor]) -> None:
         """Copy the received sums to the pushed tensors and to ``others``. Call it only once."""
@@ -239,6 +240,8 @@ class DeviceTransfer:
     produce the tensors, which may run on several streams.
     """
 
+    needs_completion = True
+
     def __init__(
         self,
         buffer: PackedTensors,
@@ -254,6 +257,7 @@ class DeviceTransfer:
         self._start = align_size(buffer.nbytes) if cast else 0  # of the sums
         self._stop = self._start + buffer.layout.numel * buffer.dtype.itemsize
         self._copied: Ready | None = None
+        self.is_allocated = bool(tensors)
         self.source: memoryview | None = None
         self.ready: Ready | None = None
         if tensors:
@@ -291,7 +295,7 @@ class DeviceTransfer:
         return self.dense
 
     def mark_complete(self) -> None:
-        """Start to copy the sums to the pushed tensors. Called on the I/O thread."""
+        """Start to copy the sums to the pushed tensors."""
         if self._tensors:
             self._copy_to_device(self._tensors, self._computed)
 

@@ -3,8 +3,11 @@
 For a mean they divide by the number of ranks, unless the server has done so: true division for
 floats and complex numbers, floor division for integers.
 
-- Sinks run on the I/O thread and write disjoint pieces to host memory. Only ``finish``, on the
-  user's thread, writes to strided memory, and makes the user's next operations wait for a device.
+- ``write`` runs on the I/O thread, where only the C kernels may release the GIL. A piece that needs
+  torch or numpy is kept, and converted with its neighbors in ``mark_complete``, on the completion
+  thread. Without the kernels, numpy takes their place.
+- Only ``finish``, on the user's thread, writes to strided memory, and makes the user's next
+  operations wait for a device.
 - Tensors created in the user's ``inference_mode`` can be written in that mode only, and modes
   belong to a thread. So sinks write to the memory itself, or in ``inference_mode``, where every
   tensor is writable.
@@ -23,15 +26,20 @@ from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 from gradsum.proto import kernels
 from gradsum.proto.codings.coding import Coding
 from gradsum.proto.codings.names import form_of
-from gradsum.proto.dtypes import HALVES, size_of
+from gradsum.proto.dtypes import HALVES
 from gradsum.worker.tensors.host_buffers import Destination, LazyDestination, destination_of
+from gradsum.worker.tensors.pieces import Piece, ReplyBatch, batch_replies, merge_pieces
 from gradsum.worker.tensors.wire_bytes import WIRE, reals, wire_bytes
+
+SMALL_ELEMENTS: Final = 500
+"""The largest array for which numpy keeps the GIL."""
 
 
 class Discard:
     """An output for a sum whose result is not needed. It discards all bytes written to it."""
 
     average = True
+    needs_completion = False
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None: ...
 
@@ -42,6 +50,7 @@ class IdentitySink:
     """A no-op sink for a single-process job, in which a tensor already equals its sum."""
 
     average = True
+    needs_completion = False
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._tensor = tensor
@@ -58,11 +67,15 @@ class TensorSink:
     """Writes a sum into a tensor.
 
     Args:
-        target: The tensor, its Destination, or a function that creates the tensor when the first
-            piece arrives. A rank without a gradient needs one only if another rank pushed one
+        target: The tensor, its Destination, or a function that creates the tensor when the sum
+            has arrived. A rank without a gradient needs one only if another rank pushed one
             (protocol rule V5).
         wire: The element type of the payload.
         average: Whether to divide by the number of ranks.
+
+    Attributes:
+        push: The bytes and the event of this rank's push, held until ``finish``. Freeing a tensor
+            or an event releases the GIL, so the I/O thread must not have the last reference.
     """
 
     def __init__(
@@ -72,8 +85,9 @@ class TensorSink:
         average: bool,
     ) -> None:
         self.average = average
+        self.push: object = None
         self._wire = wire
-        self._flat: torch.Tensor | None = None
+        self._pieces: list[Piece] = []
         self._array: np.ndarray[Any, Any] | None = None  # the destination; bfloat16 as int16
         self._same_type = False  # whether the tensor has the payload's element type
         self._code: int | None = None  # the payload's kernel type, if the tensor is float32
@@ -82,23 +96,27 @@ class TensorSink:
             self._destination = destination_of(target)
         else:
             self._destination = LazyDestination(target) if callable(target) else target
+        if wire in WIRE and self._destination.is_allocated:
+            self._open()
+
+    @property
+    def needs_completion(self) -> bool:
+        """Whether pieces remain to be converted, or the result must be copied to a device."""
+        return bool(self._pieces) or self._destination.needs_completion
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write the piece of the sum that starts at byte ``offset`` of the tensor's payload."""
         array = self._array
-        if array is None:
-            if self._wire not in WIRE:
-                self._convert(offset, payload, members if self.average else 1, exponent)
-                return
-            array = self._open()
         native, divisor = kernels.native, members if self.average else 1
-        if exponent or not payload:
-            self._convert(offset, payload, divisor, exponent)
+        if array is None or exponent or not payload:
+            self._keep_piece(offset, payload, divisor, exponent)
         elif native is not None and self._same_type and divisor == 1:
             native.copy(array, offset, payload)
         elif native is not None and self._code is not None:
             start = offset if self._same_type else 2 * offset
             native.divide(array, start, payload, self._code, divisor)
+        elif native is not None and len(payload) > SMALL_ELEMENTS * array.itemsize:
+            self._keep_piece(offset, payload, divisor, exponent)
         elif self._same_type and (divisor == 1 or self._wire not in HALVES):
             size = array.itemsize
             write_plain(array[offset // size : (offset + len(payload)) // size], payload, divisor)
@@ -106,10 +124,28 @@ class TensorSink:
             piece = array[offset // 2 : (offset + len(payload)) // 2]
             write_widened(piece, payload, self._wire, divisor)
         else:
-            self._convert(offset, payload, divisor, exponent)
+            self._keep_piece(offset, payload, divisor, exponent)
 
-    def _open(self) -> np.ndarray[Any, Any]:
-        """Return the destination's memory as a flat array, and cache it with its element type."""
+    def _keep_piece(self, offset: int, payload: memoryview, divisor: int, exponent: int) -> None:
+        """Copy a piece for a later conversion: to the destination, if it has the same type."""
+        if not payload:
+            return
+        data = None
+        if self._same_type:
+            copy_bytes(self._view_bytes(), offset, payload)
+        else:
+            data = bytes(payload)
+        self._pieces.append(Piece(offset, len(payload), divisor, exponent, data))
+
+    def _view_bytes(self) -> memoryview:
+        return memoryview(b"" if self._array is None else self._array.data).cast("B")
+
+    def _take_pieces(self) -> list[Piece]:
+        pieces, self._pieces = self._pieces, []
+        return pieces
+
+    def _open(self) -> None:
+        """Cache the destination's memory as a flat array, and its element type."""
         dense = self._destination.dense
         if dense.dtype.is_complex:
             dense = reals(dense)
@@ -121,30 +157,43 @@ class TensorSink:
             dense = dense.view(torch.int16)
         if self._wire in HALVES:  # numpy() of the result itself would forbid resizing it later
             dense = torch.asarray(to_dlpack(dense), device="cpu")
-        self._array = array = dense.numpy().reshape(-1)
-        return array
+        self._array = dense.numpy().reshape(-1)
 
-    def _convert(self, offset: int, payload: memoryview, divisor: int, exponent: int) -> None:
-        """Write a piece of the sum that must be decoded, rescaled or cast first."""
-        if self._flat is None:
-            self._flat = reals(self._destination.dense)
-        if not payload:
+    def _convert_pieces(self, flat: torch.Tensor) -> None:
+        """Write the pieces that had no destination yet, or must be decoded, rescaled or cast."""
+        wire = self._wire
+        if (form := form_of(wire)) is not None:
+            for batch in batch_replies(self._take_pieces(), form.coding):
+                write_coded(flat[batch.start :], batch, form.coding)
             return
-        form, size = form_of(self._wire), size_of(self._wire)
-        start = offset // size
-        with torch.inference_mode():
-            if form is not None:
-                write_coded(self._flat[start * form.coding.block :], payload, form.coding, divisor)
+        size = WIRE[wire].itemsize
+        if self._array is None:
+            self._open()
+            for offset, _, divisor, exponent, data in merge_pieces(self._take_pieces(), size):
+                self.write(offset, memoryview(data or b""), divisor, exponent)
+        for offset, nbytes, divisor, exponent, data in merge_pieces(self._take_pieces(), size):
+            payload = memoryview(data) if data else self._view_bytes()[offset : offset + nbytes]
+            if self._same_type and not exponent and wire not in HALVES:
+                write_plain(np.frombuffer(payload, wire), payload, divisor)
             else:
-                piece = self._flat[start : start + len(payload) // size]
-                write_halves(piece, payload, self._wire, divisor, exponent)
+                piece = flat[offset // size : (offset + nbytes) // size]
+                write_halves(piece, payload, wire, divisor, exponent)
+
+    def _write_pieces(self) -> None:
+        if self._pieces:
+            flat = reals(self._destination.dense)  # a new tensor must not be an inference tensor
+            with torch.inference_mode():
+                self._convert_pieces(flat)
 
     def mark_complete(self) -> None:
-        """Start copying the complete result to the target's device, unless that is the CPU."""
+        """Write the remaining pieces, and start copying the result to its device, if any."""
+        self._write_pieces()
         self._destination.mark_complete()
 
     def finish(self) -> torch.Tensor:
         """Return the tensor with the whole sum. Pieces that no rank has pushed are zero."""
+        self.push = None
+        self._write_pieces()
         return self._destination.finish()
 
 
@@ -156,10 +205,11 @@ class BitSink:
     def __init__(self, target: torch.Tensor) -> None:
         self._destination = destination_of(target)
         self._bytes = wire_bytes(self._destination.dense)
+        self.needs_completion = self._destination.needs_completion
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write one slice of the bytes that the root rank broadcast."""
-        self._bytes[offset : offset + len(payload)] = payload
+        copy_bytes(self._bytes, offset, payload)
 
     def mark_complete(self) -> None:
         """Start copying the complete result to the target's device, unless that is the CPU."""
@@ -177,16 +227,22 @@ ARRAY_DTYPES: Final = frozenset(
 
 
 class ArraySink:
-    """Writes a sum to a flat numpy array without calling torch on the I/O thread.
+    """Writes a sum to a flat numpy array without calling torch.
 
     If ``average`` is set, the sum is divided by the number of ranks.
     """
 
-    __slots__ = ("_flat", "average")
+    __slots__ = ("_flat", "_pieces", "average")
 
     def __init__(self, flat: np.ndarray[Any, Any], average: bool) -> None:
         self._flat = flat
+        self._pieces: list[Piece] = []  # in the array, but not divided yet
         self.average = average
+
+    @property
+    def needs_completion(self) -> bool:
+        """Whether pieces remain to be divided."""
+        return bool(self._pieces)
 
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write the piece of the sum that starts at byte ``offset``."""
@@ -195,11 +251,28 @@ class ArraySink:
             native.copy(flat, offset, payload)
         elif native is not None and flat.dtype == np.float32:
             native.divide(flat, offset, payload, kernels.FLOAT32, divisor)
+        elif native is not None and len(payload) > SMALL_ELEMENTS * flat.itemsize:
+            native.copy(flat, offset, payload)
+            self._pieces.append(Piece(offset, len(payload), divisor, 0, None))
         else:
             size = flat.itemsize
             write_plain(flat[offset // size : (offset + len(payload)) // size], payload, divisor)
 
-    def mark_complete(self) -> None: ...
+    def mark_complete(self) -> None:
+        """Divide the remaining pieces in place."""
+        if self._pieces:
+            pieces, self._pieces, size = self._pieces, [], self._flat.itemsize
+            for offset, nbytes, divisor, _, _ in merge_pieces(pieces, size):
+                part = self._flat[offset // size : (offset + nbytes) // size]
+                write_plain(part, part.data, divisor)
+
+
+def copy_bytes(out: memoryview, offset: int, payload: memoryview) -> None:
+    """Copy a payload to ``out[offset:]``. With the C kernels, a long copy does not hold the GIL."""
+    if kernels.native is None:
+        out[offset : offset + len(payload)] = payload
+    else:
+        kernels.native.copy(out, offset, payload)
 
 
 def write_plain(out: np.ndarray[Any, Any], payload: memoryview, divisor: int) -> None:
@@ -248,19 +321,17 @@ def write_halves(
     piece.copy_(wide.mul_(2.0**exponent).div_(divisor))
 
 
-def write_coded(out: torch.Tensor, payload: memoryview, coding: Coding, divisor: int) -> None:
+def write_coded(out: torch.Tensor, batch: ReplyBatch, coding: Coding) -> None:
     """Decode a sum to the start of a flat CPU tensor, which may end within the last block."""
-    reply = np.frombuffer(payload, np.uint8)
-    if out.dtype is torch.float32:
-        elements = coding.split_reply(reply).elements
-        if elements <= out.numel():
-            alias = torch.asarray(to_dlpack(out), device="cpu")  # numpy() would forbid resizing
-            array = alias.numpy()[:elements]
-            coding.read(reply, array)
-            if divisor != 1:
-                array /= np.float32(divisor)
-            return
-    values = coding.read(reply).reshape(-1)[: out.numel()]
-    if divisor != 1:
-        values /= np.float32(divisor)
-    out[: values.size].copy_(torch.from_numpy(values))
+    direct = out.dtype is torch.float32 and batch.elements <= out.numel()
+    if direct:
+        alias = torch.asarray(to_dlpack(out), device="cpu")  # numpy() would forbid resizing
+        values = alias.numpy()[: batch.elements]
+    else:
+        values = np.empty(batch.elements, "f4")
+    coding.decode_reply(batch.join_replies(), values)
+    values = values[: out.numel()]
+    if batch.divisor != 1:
+        values /= np.float32(batch.divisor)
+    if not direct:
+        out[: values.size].copy_(torch.from_numpy(values))

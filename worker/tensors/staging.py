@@ -74,10 +74,14 @@ def stage_tensor(
         relayed: Send float32, because a relay compresses the machine's sum.
     """
     if coder is not None:
-        return _stage_coded(tensor, spec, target, average, staging, coder, version, relayed)
+        return attach_push(
+            *_stage_coded(tensor, spec, target, average, staging, coder, version, relayed)
+        )
     lanes = devices.lanes_of(tensor.device)
     if lanes is None:
-        return TensorSink(target, spec.wire, average), PushSource(source_bytes(tensor, spec), None)
+        created = target if isinstance(target, torch.Tensor) else target()  # a sum is certain
+        sink = TensorSink(created, spec.wire, average)
+        return attach_push(sink, PushSource(source_bytes(tensor, spec), None))
     source = tensor.detach()
     cast = wire_type(source, spec)
     offset = 0 if cast is None else align_size(spec.nbytes)
@@ -85,7 +89,13 @@ def stage_tensor(
     start = lanes.record_event()
     push = _copy_to_host(lanes, source, cast, pinned, start)
     destination = DeviceDestination(lanes, source, target, staging, [start], (pinned, offset))
-    return TensorSink(destination, spec.wire, average), push
+    return attach_push(TensorSink(destination, spec.wire, average), push)
+
+
+def attach_push(sink: TensorSink, push: PushSource) -> tuple[TensorSink, PushSource]:
+    """Make a sink hold its push, so that the I/O thread does not free it. Return both."""
+    sink.push = push
+    return sink, push
 
 
 def _stage_coded(

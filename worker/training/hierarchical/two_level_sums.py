@@ -505,6 +505,11 @@ class ShardSink:
         self._ranks = ranks
         self._exponent = exponent
 
+    @property
+    def needs_completion(self) -> bool:
+        """Whether the wrapped sink has work left when all pieces have been written."""
+        return self._sink.needs_completion
+
     def write(self, offset: int, payload: memoryview, members: int, exponent: int) -> None:
         """Write one slice of a shard that has been summed over ``members`` machines."""
         self._sink.write(offset, payload, members * self._ranks, exponent + self._exponent)
