@@ -25,7 +25,7 @@ def list_local_jobs(table: Spec) -> dict[str, Spec]:
         "DDP over Gloo": replace(table, system="gloo"),
         "DistributedOptimizer": shared,
         "DistributedOptimizer, TCP": table,
-        "attach": replace(shared, attached=True),
+        "attach": replace(shared, front_end="attach"),
         "a tenth of the rows": replace(shared, nbytes=table.nbytes // ROW_BYTES // 10 * ROW_BYTES),
     }
 

@@ -29,11 +29,10 @@ class Stopwatch:
     """Times the forward and the backward pass of each module with parameters."""
 
     def __init__(self, model: nn.Module) -> None:
-        self.layers = [
-            (name, module, list(module.parameters(recurse=False)))
-            for name, module in model.named_modules()
-            if list(module.parameters(recurse=False))
-        ]
+        owned: dict[str, list[nn.Parameter]] = {}
+        for path, parameter in model.named_parameters():  # a tied weight belongs to its first use
+            owned.setdefault(path.rpartition(".")[0], []).append(parameter)
+        self.layers = [(name, model.get_submodule(name), own) for name, own in owned.items()]
         self._begun: dict[str, float] = {}
         self._ready: dict[str, float] = {}
         self._forward: dict[str, list[float]] = {}

@@ -8,13 +8,17 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import psutil
 
+from benchmarks import proxy
+from benchmarks.commands import Unavailable
 from benchmarks.links import Lab
 from benchmarks.place import Failed
 from benchmarks.turns.cores import choose_cores
@@ -24,6 +28,19 @@ from gradsum.proto.transport.keys import generate
 from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 180.0  # seconds for a start or a round
+
+_T = TypeVar("_T")
+_preloaded = ["torch", "zmq"]
+
+
+def preload_modules(specs: Iterable[Spec]) -> None:
+    """Import what the jobs need only once for all ranks. Has no effect after the first job."""
+    workloads = {spec.workload for spec in specs}
+    if workloads - {"sum", "overlap", "urgent"}:
+        _preloaded.append("torch._dynamo")  # optimizers import it
+    if "gpt2" in workloads:
+        _preloaded.append("transformers.models.gpt2.modeling_gpt2")
+    multiprocessing.set_forkserver_preload(_preloaded)
 
 
 class Round(NamedTuple):
@@ -39,12 +56,15 @@ class Round(NamedTuple):
     workers_io: float = 0.0  # the part of ``workers`` in ZeroMQ's threads
     servers_io: float = 0.0
     kept: float = 0.0  # the share of its speed that a busy training thread keeps
+    p99: float = 0.0  # the 99th percentile of the delays of urgent sums
 
 
 class Job:
     """A running job. Its processes and files are removed when ``stack`` closes."""
 
     def __init__(self, spec: Spec, lab: Lab | None, stack: ExitStack) -> None:
+        if spec.workload == "gpt2" and find_spec("transformers") is None:
+            raise Unavailable("transformers is not installed")
         self.spec = spec
         self.nbytes = 0
         self._lab = lab
@@ -97,6 +117,14 @@ class Job:
         """Return the status of gradsum's coordinator."""
         return dict(self._call_first_rank("read_status"))
 
+    def read_results(self) -> list[list[float]]:
+        """Return each rank's numbers that must agree with those of all others."""
+        return self._call_ranks("read_result")
+
+    def read_layers(self) -> list[dict[str, Any]]:
+        """Return the layers of the model as rank 0 has measured them, if it has."""
+        return list(self._call_first_rank("read_layers"))
+
     def read_peak_memory(self) -> int:
         """Return the most bytes that a rank has used for a table and its steps, or else 0."""
         return max(self._call_ranks("read_peak_memory")) if self.spec.workload == "table" else 0
@@ -134,7 +162,11 @@ class Job:
         coordinator = self._start("coordinator", "w0", words)
         self._env["GRADSUM_COORDINATOR"] = self._read_address(coordinator)
         for node in (f"c{number}" for number in range(spec.servers)):
-            self._start("servers", node, ["gradsum", "server", "--bind", self._host(node), *common])
+            words = ["gradsum", "server", "--bind", self._host(node), *common]
+            if spec.delay:
+                self._start_proxy(self._start("servers", node, [*words, "--advertise", proxy.NEAR]))
+            else:
+                self._start("servers", node, words)
             if spec.hosted:
                 words = ["gradsum", "table-server", "--bind", self._host(node), *common[1:]]
                 self._start("servers", node, words)
@@ -142,10 +174,20 @@ class Job:
             self._start("workers", f"w{rank}", ["gradsum", "server", "--relay", "--once"])
         self._env["GRADSUM_TABLE_SERVERS"] = str(spec.servers * spec.hosted)
 
+    def _start_proxy(self, server: subprocess.Popen[bytes]) -> None:
+        def find_ports() -> list[str]:
+            sockets = psutil.Process(server.pid).net_connections("tcp")
+            ports = [str(each.laddr.port) for each in sockets if each.status == psutil.CONN_LISTEN]
+            return ports if len(ports) == 2 else []  # for control and for data
+
+        words = ["benchmarks.proxy", f"--mbit={self.spec.mbit}", f"--delay={self.spec.delay}"]
+        self._start(None, "", [*words, *self._await_start(server, find_ports)])
+
     def _host(self, node: str) -> str:
         return self._lab.address(node) if self._lab else "127.0.0.1"
 
-    def _start(self, role: str, node: str, module: list[str]) -> subprocess.Popen[bytes]:
+    def _start(self, role: str | None, node: str, module: list[str]) -> subprocess.Popen[bytes]:
+        """Run a module on a node. Its CPU time counts for ``role``, if it has one."""
         words, parent = [sys.executable, "-m", *module], os.getpid()
 
         def prepare_child() -> None:
@@ -162,21 +204,25 @@ class Job:
             )
         self._stack.callback(process.wait, WITHIN)
         self._stack.callback(process.kill)
-        self._pids[role].append(process.pid)
+        if role is not None:
+            self._pids[role].append(process.pid)
         return process
 
     def _read_address(self, process: subprocess.Popen[bytes]) -> str:
-        file, deadline = self._folder / "port", time.monotonic() + WITHIN
-        while not (file.exists() and (address := file.read_text().strip())):
+        file = self._folder / "port"
+        return self._await_start(process, lambda: file.read_text().strip() if file.exists() else "")
+
+    def _await_start(self, process: subprocess.Popen[bytes], find: Callable[[], _T]) -> _T:
+        """Wait until ``find`` returns something that the process creates as it starts."""
+        deadline = time.monotonic() + WITHIN
+        while not (found := find()):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise self._failure("the service did not start")
             time.sleep(0.01)
-        return address
+        return found
 
     def _start_rank(self, rank: int) -> None:
         context = multiprocessing.get_context("forkserver")
-        optimizers = [] if self.spec.workload == "sum" else ["torch._dynamo"]
-        context.set_forkserver_preload(["torch", "zmq", *optimizers])
         ours, theirs = context.Pipe()
         env = self._env | {"RANK": str(rank), "WORLD_SIZE": str(self.spec.workers)}
         namespace = self._lab.space(f"w{rank}") if self._lab else ""

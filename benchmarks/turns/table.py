@@ -46,11 +46,11 @@ class TableStep(Workload):
         self._table = nn.Embedding.from_pretrained(weight, freeze=False, sparse=True)
         self._model: nn.Module = self._table
         self._optimizer = torch.optim.SGD(self._table.parameters(), lr=spec.workers)
-        if spec.system == "gradsum" and not spec.attached:
+        if spec.system == "gradsum" and spec.front_end != "attach":
             wrappers.DistributedOptimizer(self._optimizer, model=self._table, sparse_gradients=True)
         else:
             self._model = nn.parallel.DistributedDataParallel(self._table, init_sync=False)
-        if spec.attached:
+        if spec.front_end == "attach":
             attach(self._model, sparse_gradients=True)
 
     def prepare_round(self) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from benchmarks.links import Lab
-from benchmarks.turns.job import Job, Round
+from benchmarks.place import Failed
+from benchmarks.turns.job import Job, Round, preload_modules
+from benchmarks.turns.results import count_differences
 from benchmarks.turns.spec import Spec
 
 TURN: Final = 0.1  # least seconds of a turn: short rounds are repeated, with warm caches
@@ -25,6 +27,7 @@ class Timing(NamedTuple):
     slice_bytes: int
     median: Round
     peak_memory: int = 0
+    layers: Sequence[dict[str, Any]] = ()  # in the format of ``gradsum plan --profile``
 
     @property
     def seconds(self) -> float:
@@ -44,7 +47,8 @@ class Timing(NamedTuple):
     def __str__(self) -> str:
         slices = f"  slices of {self.slice_bytes >> 10} KiB" if self.slice_bytes else ""
         kept = f"  thread keeps {self.median.kept:.2f}" if self.spec.beside else ""
-        return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}{kept}"
+        p99 = f"  p99 {self.median.p99 * 1e3:.1f} ms" if self.median.p99 else ""
+        return f"{self.seconds * 1e3:9.3f} ms {self.cpu_per_gb:7.2f} s/GB{slices}{kept}{p99}"
 
 
 def time_in_turns(
@@ -57,9 +61,10 @@ def time_in_turns(
     """
     distinct = list(dict.fromkeys(specs))
     first = distinct[0]
+    preload_modules(distinct)
     with ExitStack() as stack:
         nodes = [f"w{i}" for i in range(first.workers)] + [f"c{i}" for i in range(first.servers)]
-        lab = stack.enter_context(Lab(nodes, first.mbit)) if first.mbit else None
+        lab = stack.enter_context(Lab(nodes, first.mbit)) if first.needs_lab else None
         jobs = [Job(spec, lab, stack) for spec in distinct]
         for job in jobs:
             job.wait_until_ready()
@@ -71,6 +76,7 @@ def time_in_turns(
         for turn in range(turns):
             for job in jobs[:: -1 if turn % 2 else 1]:
                 rounds[job] += _take_turn(job)
+        compare_results({job.spec: job.read_results() for job in jobs})
         return {
             job.spec: Timing(
                 job.spec,
@@ -78,9 +84,19 @@ def time_in_turns(
                 job.read_slice_bytes(),
                 Round(*map(median, zip(*each, strict=True))),
                 job.read_peak_memory(),
+                job.read_layers(),
             )
             for job, each in rounds.items()
         }
+
+
+def compare_results(results: Mapping[Spec, Sequence[Sequence[float]]]) -> None:
+    """Raise Failed unless all ranks of all jobs have the result of the first."""
+    first = next(iter(results))
+    for spec, ranks in results.items():
+        for rank, result in enumerate(ranks):
+            if wrong := count_differences(results[first][0], result):
+                raise Failed(f"{wrong} values differ: rank {rank} of {spec}\nand rank 0 of {first}")
 
 
 def _take_turn(job: Job) -> list[Round]:
@@ -93,7 +109,10 @@ def _take_turn(job: Job) -> list[Round]:
 def _warm_up(job: Job) -> None:
     """Run rounds until connections, buffers and the slice size are in their steady state."""
     spec = job.spec
-    if job.run_round().seconds < 0.5:  # long rounds hide the cost of new buffers
+    seconds = job.run_round().seconds
+    if spec.workload == "urgent":  # its round is long, and has let the slice size adapt
+        return
+    if seconds < 0.5:  # long rounds hide the cost of new buffers
         for _ in range(10 if spec.workload == "model" else 2):
             _take_turn(job)
     if spec.system != "gradsum" or spec.slice_bytes or not spec.mbit:

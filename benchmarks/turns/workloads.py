@@ -6,6 +6,7 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -21,6 +22,7 @@ from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
 from gradsum.deploy.bench.payload import Payload, shapes
 from gradsum.deploy.commands.status import fetch_status
 from gradsum.scheduler.estimator.profiles import profile
+from gradsum.torch import attach
 from gradsum.worker import api, wrappers
 from gradsum.worker.session.global_session import default
 
@@ -48,6 +50,14 @@ class Workload(ABC):
         """Return further measurements of the last round, by their names in ``Round``."""
         return {}
 
+    def read_result(self) -> list[float]:
+        """Return numbers that must agree among all ranks of all jobs that take turns."""
+        return []
+
+    def read_layers(self) -> list[dict[str, Any]]:
+        """Return the measured layers of a model, in the format of ``gradsum plan --profile``."""
+        return []
+
     def read_status(self) -> dict[str, Any]:
         """Return the status of gradsum's coordinator."""
         return fetch_status(default.get().session.settings, 30.0)
@@ -74,6 +84,9 @@ class Sum(Workload):
         elif spec.workload == "gradients":
             form = Gradients(counts, WIRES["fp32"])
             self._contender, self._tensors = form.contender, form.tensors
+        elif spec.asynchronous:
+            push = partial(api.push_pull_async_inplace, whole, average=False, name="bench")
+            self._contender = Contender(lambda _: api.synchronize(push()))
         else:
             given: Any = tensors if spec.tensors > 1 else whole
             self._contender = Contender(
@@ -103,7 +116,7 @@ class ModelStep(Workload):
     def __init__(self, spec: Spec) -> None:
         model = small_models.model_of(spec.model)
         self.nbytes = sum(each.nbytes for each in model.parameters())
-        self._model, self._optimizer = _distribute_model(spec, model, 0.01, cross_barrier=False)
+        self._model, self._optimizer = distribute_model(spec, model, 0.01)
         self._name = spec.model
         self._step = 0
 
@@ -125,7 +138,7 @@ class ModelStep(Workload):
 
 
 class ProfileSteps(Workload):
-    """Trains a model whose layers sleep, with ``cross_barrier``, and times a steady-state step."""
+    """Trains a model whose layers sleep, and times a steady-state step."""
 
     def __init__(self, spec: Spec, rank: int) -> None:
         shape = profile(spec.model).shrunk(spec.nbytes).paced(spec.compute)
@@ -133,8 +146,8 @@ class ProfileSteps(Workload):
         self._pace = training.Pace(rank, spec.workers)
         self._layers = [training.Timed(layer, self._pace) for layer in shape.layers]
         model = nn.Sequential(*self._layers)
-        self._model, self._optimizer = _distribute_model(spec, model, 1.0, cross_barrier=True)
-        self._overlaps = spec.system == "gradsum"
+        self._model, self._optimizer = distribute_model(spec, model, 1.0)
+        self._overlaps = spec.front_end == "cross_barrier"
 
     def prepare_round(self) -> None:
         """Do nothing: the layers create their gradients."""
@@ -152,13 +165,14 @@ class ProfileSteps(Workload):
         return sum(layer.wrong(total) for layer in self._layers)
 
 
-def _distribute_model(
-    spec: Spec, model: nn.Module, lr: float, *, cross_barrier: bool
-) -> tuple[nn.Module, Any]:
+def distribute_model(spec: Spec, model: nn.Module, lr: float) -> tuple[nn.Module, Any]:
+    """Return the model and its SGD optimizer, wrapped for the job's system and front end."""
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     if spec.system == "gloo":
         return nn.parallel.DistributedDataParallel(model), optimizer
-    if cross_barrier:
+    if spec.front_end == "attach":
+        return attach(nn.parallel.DistributedDataParallel(model, init_sync=False)), optimizer
+    if spec.front_end == "cross_barrier":
         return model, wrappers.DistributedOptimizer(optimizer, model=model, cross_barrier=True)
     return model, wrappers.DistributedOptimizer(optimizer, model.named_parameters())
 
@@ -168,7 +182,7 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
     torch.set_num_threads(1)
     if spec.system == "gradsum":
         api.init()
-    if spec.system == "gloo" or spec.attached:
+    if spec.system == "gloo" or spec.front_end == "attach":
         store = (folder / "store").as_uri()
         dist.init_process_group("gloo", store, training.LIMIT, spec.workers, rank)
     if spec.workload == "table":
@@ -179,6 +193,14 @@ def create_workload(spec: Spec, rank: int, folder: Path) -> Workload:
         from benchmarks.turns.overlap import BusySum
 
         return BusySum(spec, rank)
+    if spec.workload == "urgent":
+        from benchmarks.turns.urgent import UrgentSums
+
+        return UrgentSums(spec)
+    if spec.workload == "gpt2":
+        from benchmarks.turns.gpt2 import Gpt2Steps  # transformers is optional
+
+        return Gpt2Steps(spec, rank)
     if spec.workload == "model":
         return ModelStep(spec)
     return ProfileSteps(spec, rank) if spec.workload == "profile" else Sum(spec, rank)

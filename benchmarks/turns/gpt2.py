@@ -1,0 +1,93 @@
+"""Trains a small GPT-2 of transformers, with real computation."""
+
+from __future__ import annotations
+
+import math
+import time
+from statistics import mean
+from typing import Any, Final
+
+import torch
+import transformers
+from torch import nn
+
+from benchmarks.transformer import Stopwatch
+from benchmarks.turns.results import count_differences
+from benchmarks.turns.spec import Spec
+from benchmarks.turns.workloads import Workload, distribute_model
+
+STEPS: Final = 3  # consecutive steps in a round
+VOCABULARY: Final = 2048
+CONTEXT: Final = 16  # tokens of a sequence
+
+
+def _build_model() -> Any:
+    torch.manual_seed(0)
+    config = transformers.GPT2Config(
+        vocab_size=VOCABULARY,
+        n_positions=2 * CONTEXT,
+        n_embd=192,
+        n_layer=8,
+        n_head=4,
+        bos_token_id=0,
+        eos_token_id=0,
+        use_cache=False,
+    )
+    return transformers.GPT2LMHeadModel(config).eval()  # without dropout
+
+
+class Gpt2Steps(Workload):
+    """Times a steady-state step.
+
+    Each round starts from the same weights and has the same batches, so all rounds, ranks and front
+    ends must arrive at the same weights.
+    """
+
+    def __init__(self, spec: Spec, rank: int) -> None:
+        model = _build_model()
+        self._weights: list[nn.Parameter] = list(model.parameters())
+        self._initial = [each.detach().clone() for each in self._weights]
+        self.nbytes = STEPS * sum(each.nbytes for each in self._weights)
+        self._model, self._optimizer = distribute_model(spec, model, 0.01)
+        self._overlaps = spec.front_end == "cross_barrier"
+        self._watch = None if self._overlaps else Stopwatch(model)  # it would count the waits
+        random = torch.Generator().manual_seed(rank)
+        self._batches = torch.randint(VOCABULARY, (STEPS, spec.batch, CONTEXT), generator=random)
+        self._first: list[float] = []
+
+    @torch.no_grad()
+    def prepare_round(self) -> None:
+        for weight, initial in zip(self._weights, self._initial, strict=True):
+            weight.copy_(initial)
+
+    def time_round(self) -> float:
+        steps = [self._time_step(batch) for batch in self._batches]
+        if self._overlaps:
+            self._optimizer.flush()
+        return mean(steps[1:])  # the first step waits for no earlier sums
+
+    def _time_step(self, batch: torch.Tensor) -> float:
+        start = time.perf_counter()
+        loss = self._model(batch, labels=batch).loss
+        self._optimizer.zero_grad()
+        turned = time.perf_counter()
+        loss.backward()
+        if self._watch is not None:
+            self._watch.step(turned)
+        self._optimizer.step()
+        return time.perf_counter() - start
+
+    def check_round(self) -> int:
+        """Count the parameters that have not moved, or not as far as in the first round."""
+        result = self.read_result()
+        self._first = self._first or result
+        idle = sum(not 0 < each < math.inf for each in result)
+        return idle + count_differences(self._first, result)
+
+    @torch.no_grad()
+    def read_result(self) -> list[float]:
+        """Return how far each parameter has moved in the last round."""
+        return [float(a.dist(b)) for a, b in zip(self._weights, self._initial, strict=True)]
+
+    def read_layers(self) -> list[dict[str, Any]]:
+        return self._watch.profile() if self._watch else []
