@@ -49,7 +49,7 @@ def _list_jobs(ours: Spec, peer: str) -> dict[str, Spec]:
     return {
         "gradsum": ours,
         "gradsum, keys": replace(ours, keys=True),
-        peer: replace(ours, system="gloo"),
+        peer: ours.with_gloo(),
     }
 
 
@@ -59,8 +59,8 @@ def _measure_sums() -> list[Comparison]:
 
 
 def _measure_scheduling() -> list[Comparison]:
-    spec = next(row.ours for row in ROWS if row.name == "vgg")
-    return [_time_jobs(_list_jobs(spec, "DDP over Gloo"), 2, spec.nbytes)]
+    spec = replace(next(row.ours for row in ROWS if row.name == "gpt2-gain"), keys=False)
+    return [_time_jobs(_list_jobs(spec, "DDP over Gloo"), 3, spec.nbytes)]
 
 
 def _measure_machines() -> list[Comparison]:
@@ -114,8 +114,8 @@ CLAIMS: Final = (
     ),
     Claim(
         "ByteScheduler",
-        "Priorities hide communication behind computation: a step of VGG-16",
-        "the links; gradients scaled to 32 MB; computation by sleeping",
+        "Priorities hide communication behind computation: a step of a GPT-2 of 16 MB",
+        "the links",
         "complete overlap",
         _measure_scheduling,
     ),
