@@ -17,7 +17,7 @@ from gradsum.proto.http.server import Route, open_for
 from gradsum.scheduler.monitoring import answers
 from gradsum.server.protocol.engine import Engine
 from gradsum.settings.table import Settings
-from gradsum.system import machine_limits
+from gradsum.system import machine_limits, tcp_limits
 from gradsum.system.busy_time import BusyTime
 
 
@@ -55,6 +55,7 @@ class Monitoring:
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
         process["busy_seconds"] = round(self._busy.read(), 3)
         info = info | process | engine.state.describe_waits()
+        info |= tcp_limits.describe_limits(time.monotonic())
         if welcome is None:
             self._snapshot = {"job": None, "lack": self._not_ready, self._group: []}
             return info

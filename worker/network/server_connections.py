@@ -20,7 +20,7 @@ from gradsum.proto.transport.pipes import Dialer
 from gradsum.scheduler.members.reachability import SILENT
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.settings.table import Settings
-from gradsum.system import open_files
+from gradsum.system import busy_time, open_files, tcp_limits
 from gradsum.system.machine_limits import cores
 from gradsum.worker.network.connection import Connection
 from gradsum.worker.network.timeline import Timeline
@@ -158,7 +158,10 @@ class ServerConnections:
     def describe(self, now: float) -> dict[str, Any]:
         """Return the counters for heartbeats, the transports, and the servers that are silent."""
         silences = {str(place): now - c.heard for place, c in self.by_server.items()}
-        return self._core.describe(time.thread_time()) | {
+        counters = self._core.describe(time.thread_time()) | tcp_limits.describe_limits(now)
+        return counters | {
+            "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
+            "tcp_connections": sum(len(c._data) for c in self.by_server.values() if not c.local),
             "links": {str(place): how for place, how in self.transports().items()},
             SILENT: {place: s for place, s in silences.items() if s > self._settings.suspect},
         }
