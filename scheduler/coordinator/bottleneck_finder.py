@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
-from gradsum.scheduler.members.member import Member, MemberState
+from gradsum.scheduler.members.member import SERVER, Member, MemberState
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck, Usage, classify
+from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
 
 WINDOW: Final = 10.0  # seconds that are measured; longer where MIN_STEPS take longer
 MIN_SECONDS: Final = 4.0
 MIN_STEPS: Final = 3
+STALENESS: Final = "missing_steps"  # only workers with local steps or slack report it
+NO_CREDIT: Final = 0.25  # unused credit of at most this fraction of the bytes in flight is none
+NO_QUEUE: Final = 1.5  # bytes in flight for up to this many round trips have met no queue
+MIN_HELD: Final = 3  # samples that must show a sender without credit
 
 
 class _Counters(NamedTuple):
-    """A member's cumulative counters, as received at time ``heard``."""
+    """A member's cumulative counters and, from ``load`` on, its gauges, at time ``heard``."""
 
     heard: float
     waited: float
     sent: float
     busy: float
     deferred: float
+    load: float
+    in_flight: float
+    credit: float
 
 
 class _Sample(NamedTuple):
@@ -68,20 +76,44 @@ class BottleneckFinder:
         seconds, steps = now - start.time, step - start.step
         if seconds < MIN_SECONDS or steps < MIN_STEPS:
             return
-        self.last = classify(
-            [_usage(m, start.counters[m.incarnation], counters[m.incarnation]) for m in members]
-        )
+        self.last = classify(_measure_members(members, samples, steps / seconds))
         self._valid_until = now + max(WINDOW, MIN_STEPS * seconds / steps)
 
 
 def _read(member: Member) -> _Counters:
     info = member.info
-    sent = _amount(info.get("pushed", info.get("bytes_out")))
-    busy, deferred = _amount(info.get("busy_seconds")), _amount(info.get("deferred"))
-    return _Counters(member.heard, member.waited, sent, busy, deferred)
+    sent = read_amount(info.get("pushed", info.get("bytes_out")))
+    names = ("busy_seconds", "deferred", "in_flight", "credit")
+    busy, deferred, in_flight, credit = (read_amount(info.get(name)) for name in names)
+    return _Counters(
+        member.heard, member.waited, sent, busy, deferred, member.load, in_flight, credit
+    )
 
 
-def _usage(member: Member, start: _Counters, end: _Counters) -> Usage:
+def _measure_members(
+    members: Sequence[Member], samples: Sequence[_Sample], step_rate: float
+) -> list[Usage]:
+    """Return how each member has spent the sampled time, at ``step_rate`` steps per second."""
+    if any(STALENESS in member.info for member in members):
+        step_rate = 0.0  # with local steps or slack, a step does not wait for a round trip
+    clients = [Endpoint(m.name, m.info) for m in members if m.hello.role != SERVER]
+    servers = [Endpoint(m.name, m.info, m.hello.data) for m in members if m.hello.role == SERVER]
+    buffered = {ceiling.sender for ceiling in find_ceilings(clients, servers) if ceiling.is_reached}
+    found = []
+    for member in members:
+        history = [sample.counters[member.incarnation] for sample in samples]
+        usage = _measure_member(member, history, step_rate)
+        if member.name in buffered:
+            usage = usage._replace(window="its TCP buffers allow")
+        elif _lacks_credit(usage, history):
+            usage = usage._replace(window="its credit allows")
+        found.append(usage)
+    return found
+
+
+def _measure_member(member: Member, history: Sequence[_Counters], step_rate: float) -> Usage:
+    start, end, trip = history[0], history[-1], read_amount(member.info.get("trip"))
+
     def fraction(seconds: float) -> float:
         span = end.heard - start.heard
         return min(max(seconds / span, 0.0), 1.0) if span > 0 else 0.0
@@ -89,14 +121,23 @@ def _usage(member: Member, start: _Counters, end: _Counters) -> Usage:
     return Usage(
         member.name,
         member.is_worker,
-        fraction(end.waited - start.waited),
-        fraction((end.sent - start.sent) / member.uplink) if member.uplink else 0.0,
-        fraction(end.busy - start.busy),
-        fraction(end.deferred - start.deferred),
-        member.uplink,
+        waiting=fraction(end.waited - start.waited),
+        sending=fraction((end.sent - start.sent) / member.uplink) if member.uplink else 0.0,
+        busy=fraction(end.busy - start.busy),
+        deferred=fraction(end.deferred - start.deferred),
+        uplink=member.uplink,
+        capacity=member.capacity,
+        load=sum(counters.load for counters in history) / len(history),
+        trip=trip,
+        traveling=min(step_rate * trip, 1.0),
     )
 
 
-def _amount(value: Any) -> float:
-    """Return a counter from another process, or 0 if it is not a usable number."""
-    return float(value) if isinstance(value, int | float) and 0 <= value < 1e30 else 0.0
+def _lacks_credit(usage: Usage, history: Sequence[_Counters]) -> bool:
+    """Return whether a sender mostly has no credit left, although no queue forms on its link."""
+    if usage.trip < MIN_TRIP:
+        return False
+    sending = [counters for counters in history if counters.in_flight]
+    most = NO_QUEUE * usage.uplink * usage.trip
+    held = sum(c.credit <= NO_CREDIT * c.in_flight and c.in_flight <= most for c in sending)
+    return held >= MIN_HELD and 2 * held > len(sending)

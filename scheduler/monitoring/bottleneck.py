@@ -6,11 +6,17 @@ from collections.abc import Sequence
 from statistics import median_high
 from typing import Final, NamedTuple
 
-KINDS: Final = ("computation", "link", "server", "straggler", "unclear")
+KINDS: Final = ("computation", "link", "server", "straggler", "unclear", "latency", "processor")
 
 NOTICEABLE: Final = 0.2  # fraction of the time from which waiting counts as a limit
 NOTICEABLE_DEFERRED: Final = 0.5  # the same for deferred sums, which may overlap computation
 EXPLAINS: Final = 0.6  # a cause must last at least this fraction of the time that it explains
+SATURATED: Final = 0.75  # the same for a thread, which also works while nobody waits for it
+MIN_BUSY: Final = 0.5  # fraction of all time below which a thread is never named
+MAX_IDLE: Final = 0.1  # a full machine idles for at most this fraction of the time that it explains
+CROWDED: Final = 0.5  # and a member's thread on it is busy for at least this fraction of that time
+IN_DEMAND: Final = 0.2  # from this fraction on, a full machine cannot be ruled out
+FULL_RATE: Final = 0.5  # below this fraction of its peak rate, a link is not what holds data up
 
 
 class Bottleneck(NamedTuple):
@@ -27,9 +33,14 @@ class Usage(NamedTuple):
     Attributes:
         waiting: A worker's training threads were blocked on sums.
         sending: It had data in flight: the bytes sent, divided by ``uplink``.
-        busy: A server's or relay's busiest thread ran, or was ready to run.
+        busy: A worker's I/O thread, or another member's busiest thread, ran or was ready to run.
         deferred: A worker had pending sums for which PyTorch does the waiting, as in DDP.
         uplink: The bytes per second that it measured while sending.
+        capacity: The highest such rate that it has measured recently.
+        load: The cores of its machine were in use.
+        trip: Its round trip in seconds, without queueing.
+        traveling: The share of one such round trip in a step.
+        window: What limits its bytes per round trip, such as "its credit allows", or "".
     """
 
     name: str
@@ -39,6 +50,11 @@ class Usage(NamedTuple):
     busy: float = 0.0
     deferred: float = 0.0
     uplink: float = 0.0
+    capacity: float = 0.0
+    load: float = 0.0
+    trip: float = 0.0
+    traveling: float = 0.0
+    window: str = ""
 
     @property
     def pending(self) -> float:
@@ -59,16 +75,112 @@ def classify(members: Sequence[Usage]) -> Bottleneck:
     overlaps = any(worker.deferred for worker in workers)
     waits = f"{'sums are pending' if overlaps else 'workers wait for sums'} {usual:.0%} of the time"
     if slowest.waiting < NOTICEABLE and cost < NOTICEABLE_DEFERRED:
+        if usual >= NOTICEABLE_DEFERRED or (usual >= NOTICEABLE and not overlaps):
+            waits += f", but {slowest.name} only {cost:.0%}"
         return Bottleneck("computation", "", waits)
-    sender = max(members, key=lambda member: member.sending)
-    server = max(members, key=lambda member: member.busy)
-    # A server that cannot keep up also keeps data in flight, so it is tested before the links.
-    if server.busy >= EXPLAINS * max(cost, sender.sending):
-        text = f"{waits}; the processor of {server.name} is busy {server.busy:.0%} of the time"
-        return Bottleneck("server", server.name, text)
-    if sender.sending >= EXPLAINS * cost:
-        rate = f"{sender.uplink * 8 / 1e6:,.0f} Mbit/s"
-        text = f"{waits}; {sender.name} sends {sender.sending:.0%} of the time, at {rate}"
+    # A processor that cannot keep up also keeps data in flight, so it is tested before the links.
+    kind, member, text = (
+        _blame_processor(members, cost)
+        or _blame_transfer(members, cost)
+        or _blame_round_trips(members, cost)
+        or _list_suspects(members)
+    )
+    return Bottleneck(kind, member, f"{waits}; {text}")
+
+
+def format_rate(rate: float) -> str:
+    """Format bytes per second, such as ``1,000 Mbit/s``."""
+    return f"{rate * 8 / 1e6:,.0f} Mbit/s"
+
+
+def format_trip(seconds: float) -> str:
+    """Format a short duration, such as ``0.4 ms`` or ``50 ms``."""
+    return f"{seconds * 1000:,.{1 if seconds < 0.01 else 0}f} ms"
+
+
+def _blame_processor(members: Sequence[Usage], cost: float) -> Bottleneck | None:
+    """Name a thread or a machine that is saturated while sums are awaited or in flight."""
+    active = max(cost, *(member.sending for member in members))
+    busiest = max(members, key=lambda member: member.busy)
+    if busiest.busy >= max(MIN_BUSY, SATURATED * active):
+        return _blame_thread(busiest)
+    # Several threads share the work, so none of them needs to be saturated on a full machine.
+    crowded = [m for m in members if _is_crowded(m, active) and m.busy >= CROWDED * active]
+    if not crowded:
+        return None
+    busiest = max(crowded, key=lambda member: member.busy)
+    if busiest.busy >= MIN_BUSY:
+        found = _blame_thread(busiest)
+        return found._replace(text=f"{found.text}, and its machine {busiest.load:.0%}")
+    text = f"the cores of the machine of {busiest.name} are busy {busiest.load:.0%} of the time"
+    return Bottleneck("processor", busiest.name, text)
+
+
+def _blame_thread(member: Usage) -> Bottleneck:
+    kind, what = ("processor", "I/O thread") if member.is_worker else ("server", "processor")
+    text = f"the {what} of {member.name} is busy {member.busy:.0%} of the time"
+    return Bottleneck(kind, member.name, text)
+
+
+def _is_crowded(member: Usage, share: float) -> bool:
+    """Return whether a member's machine is full, and its thread in demand, for this share of time.
+
+    The machine's idle time is assumed to fall entirely within that share.
+    """
+    return 1 - member.load <= MAX_IDLE * share and member.busy >= IN_DEMAND * share
+
+
+def _may_hold_data(member: Usage, sending: float) -> bool:
+    """Return whether a member's thread or machine could keep data in flight for that long."""
+    return member.busy >= SATURATED * sending or _is_crowded(member, sending)
+
+
+def _blame_transfer(members: Sequence[Usage], cost: float) -> Bottleneck | None:
+    """Name the link, or the window over a distance, that keeps data in flight for that long."""
+    senders = [
+        member
+        for member in members
+        if member.sending >= EXPLAINS * cost
+        and member.sending > 2 * member.traveling  # otherwise the data mostly travels
+    ]
+    for sender in sorted(senders, key=lambda member: -member.sending):
+        if not sender.window and sender.uplink < FULL_RATE * sender.capacity:
+            continue
+        if any(_may_hold_data(member, sender.sending) for member in members):
+            return None
+        rate = format_rate(sender.uplink)
+        text = f"{sender.name} sends {sender.sending:.0%} of the time, at {rate}"
+        if sender.window:
+            text += f": all that {sender.window} in a round trip of {format_trip(sender.trip)}"
+            return Bottleneck("latency", sender.name, text)
         return Bottleneck("link", sender.name, text)
-    text = "no link or server is saturated: suspect latency, or workers that are late in turn"
-    return Bottleneck("unclear", "", f"{waits}; {text}")
+    return None
+
+
+def _blame_round_trips(members: Sequence[Usage], cost: float) -> Bottleneck | None:
+    """Name the member whose round trip, taken once per step, accounts for the waiting."""
+    farthest = max(members, key=lambda member: member.traveling)
+    if farthest.traveling < EXPLAINS * cost:
+        return None
+    text = (
+        f"the round trip of {farthest.name}, {format_trip(farthest.trip)}, takes "
+        f"{farthest.traveling:.0%} of each step"
+    )
+    return Bottleneck("latency", farthest.name, text)
+
+
+def _list_suspects(members: Sequence[Usage]) -> Bottleneck:
+    """Return the highest measurements of a job in which none explains the waiting."""
+    busy = max(member.busy for member in members)
+    sending = max(member.sending for member in members)
+    trip = max(member.trip for member in members)
+    load = max(member.load for member in members)
+    found = (
+        f"threads are busy up to {busy:.0%}, machines up to {load:.0%}, "
+        f"data is in flight up to {sending:.0%}"
+    )
+    if trip:
+        found += f", round trips take up to {format_trip(trip)}"
+    others = "many sums in sequence" if trip else "latency"
+    text = f"no one cause explains it ({found}): suspect {others}, or workers that are late in turn"
+    return Bottleneck("unclear", "", text)
