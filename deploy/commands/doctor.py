@@ -9,22 +9,25 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import json
+import math
 import os
 import resource
 import sys
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmq
 
+from gradsum.deploy.commands import tcp_advice
 from gradsum.deploy.commands.status import ask, columns, format_bytes, summarize_pool
 from gradsum.deploy.progress import Progress
 from gradsum.deploy.terminal_text import paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError, Unreachable, UsageError
 from gradsum.proto import kernels
 from gradsum.proto.address import (
+    Address,
     check_bind_address,
     is_loopback,
     is_unspecified,
@@ -36,8 +39,10 @@ from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import format_ranges
+from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
 from gradsum.settings.table import Settings
-from gradsum.system import machine_limits, open_files
+from gradsum.system import machine_limits, open_files, tcp_limits
+from gradsum.worker.network.server_connections import FLOWS
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 STYLE = {OK: "green", WARN: "yellow", FAIL: "red"}
@@ -45,6 +50,7 @@ _MIB = 1 << 20
 _WANTED_FILES = 1024  # open files; a daemon needs two for each worker
 _WANTED_MEMORY = 512 * _MIB  # bytes; a server holds one copy of the tensors that it sums
 _WANTED_SHM = 64 * _MIB  # bytes in /dev/shm, through which torch's DataLoader passes batches
+_TIMED_HOSTS = 4  # hosts to which the round trip is measured
 
 
 class Finding(NamedTuple):
@@ -253,6 +259,7 @@ def _service(context: CheckContext) -> Iterator[Finding]:
         yield from _pool(service, checked, address, context)
     if not status["missing"]:
         yield from map(_job, service.get("running", ()))
+    yield from _tcp(statuses, service, address, context)
     if service.get("finished"):
         counts = ", ".join(f"{n} {how}" for how, n in service["finished_counts"].items() if n)
         yield Finding("finished jobs", OK, f"{counts}; gradsum jobs lists the latest")
@@ -262,6 +269,50 @@ def _service(context: CheckContext) -> Iterator[Finding]:
     if len(tables) < wanted:
         hint = f"start more with: gradsum table-server --coordinator {address}"
         yield Finding("table servers", WARN, f"{len(tables)} of {wanted} are registered", hint)
+
+
+def _tcp(
+    statuses: list[dict[str, Any]], service: dict[str, Any], coordinator: str, context: CheckContext
+) -> Iterator[Finding]:
+    """Check the kernel's TCP settings, on this machine and on those of each running job."""
+    advice = list(_check_own_tcp(statuses, service, coordinator, context))
+    for status in statuses:
+        advice += tcp_advice.check_job(status)
+    for name, text, remedy in advice:
+        yield Finding(name, WARN if remedy else OK, text, remedy)
+
+
+def _check_own_tcp(
+    statuses: list[dict[str, Any]], service: dict[str, Any], coordinator: str, context: CheckContext
+) -> Iterator[tcp_advice.Advice]:
+    """Check a worker on this machine against the farthest server, or else the coordinator."""
+    limits = tcp_limits.read_limits()
+    if limits is None:
+        return
+    servers = [server for status in statuses for server in status["servers"]]
+    pool = [server for server in service.get("pool", ()) if server["state"] != "silent"]
+    known = [parse_address(server["address"], "server") for server in servers + pool]
+    route = _find_farthest(known, context) or _find_farthest(parse_addresses(coordinator), context)
+    if route is None:
+        return
+    peers = (tcp_limits.parse_limits((s.get("info") or {}).get(tcp_limits.TCP)) for s in servers)
+    receive = min((peer.receive for peer in peers if peer), default=limits.receive)
+    count = max([1, service.get("servers_per_job", 0), *(len(s["servers"]) for s in statuses)])
+    each = context.settings.connections or math.ceil(min(FLOWS, machine_limits.cores() / 2) / count)
+    ceiling = Ceiling("this machine", limits, receive, each * count, route.trip)
+    yield from tcp_advice.check_route(ceiling, route.speed, count)
+
+
+def _find_farthest(addresses: Iterable[Address], context: CheckContext) -> tcp_advice.Route | None:
+    """Return the longest route to the first few hosts, other than loopback, that can be reached."""
+    by_host = {address.host: address for address in addresses if not is_loopback(address.host)}
+    numeric = [a._replace(host=_literal(a.host)) for a in list(by_host.values())[:_TIMED_HOSTS]]
+    routes = (
+        tcp_advice.measure_route(address, context.timeout)
+        for address in numeric
+        if not is_loopback(address.host)
+    )
+    return max(filter(None, routes), key=lambda route: route.trip, default=None)
 
 
 def _members(status: dict[str, Any]) -> Finding:
