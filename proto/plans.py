@@ -11,6 +11,9 @@ from gradsum.proto.limits import MAX_RANKS
 
 MAX_RELAY_SHARDS: Final = 16
 
+IMMEDIATE: Final = -1
+"""The step of a fence at which transfers pause at once, while training threads continue (E10)."""
+
 
 class ServerInfo(NamedTuple):
     """A server's entry in a plan: its addresses and its relative share of the bytes to sum."""
@@ -56,7 +59,7 @@ class PlanMessage(NamedTuple):
     packing: tuple[int, ...]  # keys in completion order; () means no packing (E8)
     packed: int  # table length that the packing was made for
     fence: int  # number of the fence that opened this epoch, 0 for the first
-    step: int  # step F of that fence
+    step: int  # step F of that fence, or IMMEDIATE
     versions: tuple[tuple[int, int], ...]  # (key, version at the fence) to count on from (V3)
     deterministic: bool
     tokens: tuple[tuple[int, bytes], ...]  # (rank, token); only in the copies for servers (I2)
@@ -81,6 +84,8 @@ class FetchPlan(NamedTuple):
 class Fence(NamedTuple):
     """Tells workers to pause at ``step`` so that plan version ``epoch`` can be replaced (protocol
     rule E1).
+
+    If ``step`` is IMMEDIATE, they hold back new operations at once (protocol rule E10).
     """
 
     number: int
@@ -92,7 +97,7 @@ class FenceAck(NamedTuple):
     """A worker's reply to the request to pause at a given step for a plan change.
 
     ``ok`` is False if it has already reached that step, in which case the coordinator schedules a
-    later fence.
+    later fence. It is also False if the worker cannot take part in an immediate fence now.
     """
 
     number: int

@@ -440,8 +440,9 @@ def barrier() -> None:
 def mark_step() -> None:
     """Mark the end of a training step, in programs without ``DistributedOptimizer``.
 
-    The coordinator can change the job's plan, for example the slice size, between two steps. Until
-    the first call it does so at blocking calls. All ranks must call it the same number of times.
+    The coordinator can change the job's plan, for example its servers, between two steps. Until
+    the first call it does so at blocking calls. The slice size also adapts without either. All
+    ranks must call it the same number of times.
     """
     default.get().session.mark_step()
 

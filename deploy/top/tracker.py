@@ -20,6 +20,7 @@ from gradsum.deploy.top.view import (
     WaitView,
     WorkerView,
 )
+from gradsum.proto.plans import IMMEDIATE
 
 ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
@@ -174,7 +175,8 @@ class JobTracker:
             yield WaitView(what, tuple(entry["ranks"]), tuple(entry["missing"]), entry["seconds"])
         calls = dict(status.get("gathers") or {})
         if fence := status.get("fence"):
-            calls[f"change of plan at step {fence.get('step')}"] = fence.get("awaited") or ()
+            where = "" if fence.get("step") == IMMEDIATE else f" at step {fence.get('step')}"
+            calls[f"change of plan{where}"] = fence.get("awaited") or ()
         known, self._since = self._since, {}
         for what, missing in calls.items():
             absent = tuple(missing)

@@ -1,7 +1,7 @@
 """Adapts the slice size and the servers' shares to measured bandwidth and CPU load.
 
 - Every change is a planned epoch. None is requested while another is pending.
-- The slice size adapts once all ranks pass fence points and have measured their bandwidth. It is
+- The slice size adapts once all ranks can reach a fence and have measured their bandwidth. It is
   larger in CPU-bound jobs. Shares adapt once every machine's bandwidth is known.
 - Once the tuner has started, only the tuner changes the slice size.
 - To ignore noise, shares change only if the slowest link would be faster by a factor of MIN_GAIN
@@ -58,7 +58,8 @@ class AutoReplan:
     def advance(self, plan: PlanMessage, workers: list[Member], now: float) -> None:
         """Request any worthwhile plan change. ``workers`` are those that are still training."""
         senders = self._members.relays.senders(plan, workers)
-        if all(worker.step for worker in workers) and self._measured(senders):
+        reachable = self._fences.stepless or all(worker.step for worker in workers)
+        if reachable and self._measured(senders):
             if self.tuning is None or not self.tuning.begun:
                 self._reslice(plan, senders, now)
             if now >= self._moved + REBALANCE_COOLDOWN:

@@ -10,6 +10,8 @@
 - The plan is committed once it is sent to the servers, even if a rank leaves afterwards.
 - Until then a fence is abandoned if ranks wait at it for too long: the others may be waiting, in
   another thread, for what these ranks would push.
+- An immediate fence has no step: ranks report their versions as soon as they hear of it (E10). It
+  serves jobs whose steps stand still, and overtakes the changes that need a step.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from gradsum.proto.limits import MAX_INT
-from gradsum.proto.plans import AtFence, Consume, Consumed, Fence, FenceAck
+from gradsum.proto.plans import IMMEDIATE, AtFence, Consume, Consumed, Fence, FenceAck
 from gradsum.scheduler.plan.table import Table
 
 AHEAD: Final = 1
@@ -36,6 +38,11 @@ class Change(NamedTuple):
     window: int | None = None
     weights: tuple[float, ...] | None = None  # of the servers, in the order of the plan
 
+    @property
+    def needs_step(self) -> bool:
+        """Whether it is more than a change of slice size or shares, and so needs a fence point."""
+        return self == Change() or self.pack_bytes is not None or self.window is not None
+
 
 @dataclass(slots=True)
 class _OpenFence:
@@ -44,6 +51,7 @@ class _OpenFence:
     ahead: int = AHEAD
     since: float | None = None  # when the first rank was seen at it
     committed: bool = False  # the servers have the new plan
+    refused: bool = False  # a rank cannot take part in this immediate fence
     acked: set[int] = field(default_factory=set)
     versions: dict[int, dict[int, int]] = field(default_factory=dict)
     target: dict[int, int] | None = None  # the new plan's starting versions, once all are at F
@@ -58,7 +66,9 @@ class Fences:
 
     def __init__(self, last: int = 0) -> None:
         self._queue: deque[Change] = deque()
+        self._deferred: list[Change] = []  # of immediate fences that did not complete
         self._open: _OpenFence | None = None
+        self.stepless = False  # steps stand still, and an immediate fence can open now
         self.abandoned: Fence | None = None  # the latest fence, if it was abandoned
         self.last = last  # highest number used
         self.top = 0  # highest step known
@@ -81,14 +91,43 @@ class Fences:
         return self._open.change if self._open else Change()
 
     @property
-    def busy(self) -> bool:
+    def immediate(self) -> bool:
+        """Whether the fence in progress is an immediate one."""
+        return self._open is not None and self._open.fence.step == IMMEDIATE
+
+    @property
+    def refused(self) -> bool:
+        """Whether a rank has refused the immediate fence in progress."""
+        return self._open is not None and self._open.refused
+
+    @property
+    def reached(self) -> bool:
+        """Whether all ranks have reached the fence in progress."""
+        return self._open is not None and self._open.target is not None
+
+    @property
+    def pending(self) -> bool:
         """Whether a plan-change barrier (fence) is open or requested."""
         return self._open is not None or bool(self._queue)
 
     @property
+    def busy(self) -> bool:
+        """Whether a new slice size or new shares would have to wait for another change.
+
+        While steps stand still, they do not wait for changes that need a step.
+        """
+        if self.stepless and not self.reached:
+            return any(not change.needs_step for change in self._list_changes())
+        return self.pending or bool(self._deferred)
+
+    def _list_changes(self) -> list[Change]:
+        """Return all changes that have not taken effect, oldest first."""
+        return [*self._deferred, *([self._open.change] if self._open else []), *self._queue]
+
+    @property
     def waiting(self) -> int:
         """The number of plan changes that are queued and have not started."""
-        return len(self._queue)
+        return len(self._queue) + len(self._deferred)
 
     def record_step(self, step: int) -> None:
         """Update the highest step that any rank has reported, ignoring invalid values."""
@@ -110,6 +149,42 @@ class Fences:
         self._open = _OpenFence(self._next(epoch, AHEAD), self._queue.popleft())
         return self._open.fence
 
+    def open_immediate(self, epoch: int) -> Fence | None:
+        """Open and return an immediate fence for the oldest change that needs no step, if any.
+
+        It replaces an open fence that not all ranks have reached, whose change is queued again.
+        """
+        if not self.stepless or self.immediate or self.reached:
+            return None
+        changes = self._list_changes()
+        index = next((i for i, each in enumerate(changes) if not each.needs_step), None)
+        if index is None:
+            return None
+        change, overtaken = changes[index], changes[:index]
+        if change.slice_bytes is not None:  # an older request must not undo this one
+            overtaken = [each._replace(slice_bytes=None) for each in overtaken]
+        self._queue, self._deferred = deque([*overtaken, *changes[index + 1 :]]), []
+        self.last += 1
+        self.abandoned = None
+        self._open = _OpenFence(Fence(self.last, epoch, IMMEDIATE), change)
+        return self._open.fence
+
+    def defer(self) -> int:
+        """Abandon the immediate fence in progress, but keep its change. Return its number, or 0.
+
+        The change waits for another immediate fence, or for ``queue_deferred``.
+        """
+        if self._open is None or self._open.committed:
+            return 0
+        self._deferred.append(self._open.change)
+        self.abandoned, self._open = self._open.fence, None
+        return self.abandoned.number
+
+    def queue_deferred(self) -> None:
+        """Let the changes of abandoned immediate fences take place at a step."""
+        self._queue.extendleft(reversed(self._deferred))
+        self._deferred.clear()
+
     def open_reached(self, epoch: int, step: int, target: dict[int, int]) -> None:
         """Open a fence that all ranks have reached already, with these tensor versions."""
         self.record_step(step)
@@ -124,7 +199,8 @@ class Fences:
     def ack(self, rank: int, message: FenceAck) -> Fence | None:
         """Record whether a rank agrees to pause for a plan change at the proposed step.
 
-        If it refuses, return a new proposal (a fence) for a later step.
+        If it refuses, return a new proposal (a fence) for a later step. An immediate fence is
+        marked as ``refused`` instead.
         """
         self.record_step(message.step)
         state = self._open
@@ -132,6 +208,9 @@ class Fences:
             return None
         if message.ok:
             state.acked.add(rank)
+            return None
+        if self.immediate:
+            state.refused = True
             return None
         state.ahead *= 2
         state.fence = self._next(state.fence.epoch, state.ahead)
@@ -215,6 +294,7 @@ class Fences:
         Return its number, or 0.
         """
         self._queue.clear()
+        self._deferred.clear()
         if self._open is None or self._open.committed:
             return 0
         self.abandoned = self._open.fence

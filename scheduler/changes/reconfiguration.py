@@ -2,6 +2,7 @@
 
 - Servers get a plan before it is active. Until then it is in ``proposal``.
 - At a planned epoch (E1) workers and servers join and leave, and all slices may move.
+- If steps stand still, slice size and shares change at an immediate fence (E10).
 - A forced epoch (E2), after the loss of a member, abandons the open fence; its Go releases the
   ranks that wait there.
 - A job that loses its last server waits for a new one until a timeout.
@@ -10,11 +11,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from gradsum.errors import PeerLost, UsageError
 from gradsum.proto.control import Enter, Firings, Left
-from gradsum.proto.plans import AtFence, Consumed, Fence, FenceAck, Go, PlanMessage, Replan
+from gradsum.proto.plans import (
+    IMMEDIATE,
+    AtFence,
+    Consumed,
+    Fence,
+    FenceAck,
+    Go,
+    Machine,
+    PlanMessage,
+    Replan,
+)
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.auto_replan import AutoReplan
 from gradsum.scheduler.changes.fence import Change, Fences
@@ -32,16 +43,23 @@ from gradsum.scheduler.changes.next_plan import (
     without_rank,
     without_servers,
 )
+from gradsum.scheduler.changes.stopped_steps import StoppedSteps
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS
+from gradsum.scheduler.members.reachability import LEAVES, LOOPS, PAUSED
 from gradsum.scheduler.members.relays import relay_info
 from gradsum.scheduler.members.reopening import Reopening
 from gradsum.scheduler.plan.levels import replace_relay
 from gradsum.scheduler.plan.table import Table
+
+ANSWER_TIMEOUT: Final = 2.0
+"""Seconds that ranks wait at an immediate fence for one whose I/O thread is blocked."""
+
+FIRST_RETRY: Final = 0.5
+"""Seconds until an abandoned immediate fence is tried again. It doubles, up to ``fence_limit``."""
 
 
 class Reconfiguration:
@@ -67,6 +85,9 @@ class Reconfiguration:
         self._retry_at = (
             0.0  # when a new fence may be requested after one that a rank did not reach
         )
+        self._stopped_steps = StoppedSteps()
+        self._immediate_at = 0.0  # when the next immediate fence may open
+        self._immediate_delay = FIRST_RETRY
         self._server_outage: tuple[float, PeerLost] | None = (
             None  # since when no server is left, and why
         )
@@ -108,8 +129,10 @@ class Reconfiguration:
             return set()
         if self.reopening is not None:
             return self._reopen(self.reopening)
-        if self._table.running and self.fences.busy:
+        if self._table.running and self.fences.pending:
             self._keep_slices()
+        if self.fences.immediate and (cause := self._find_immediate_failure(now)):
+            self._defer_change(cause, now)
         training_ranks = self._members.training_ranks
         consume = self.fences.compute_target(training_ranks, self._table, self.current.versions)
         if consume is not None:
@@ -119,16 +142,55 @@ class Reconfiguration:
         if self.fences.overdue(now, self._config.fence_limit):
             awaited = format_ranges(self.fences.awaited(training_ranks))
             self.abandon(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
-            self._retry_at = now + self._config.fence_limit
+            self._retry_at = self._immediate_at = now + self._config.fence_limit
         elif training_ranks and not frozen_reason(self._table):
             workers = [self._members.workers[rank] for rank in sorted(training_ranks)]
+            stopped = self._stopped_steps.detect(workers, self._table.nbytes, now)
+            self.fences.stepless = stopped and now >= self._immediate_at and self._keeps_ranks()
+            if not stopped and all(worker.step for worker in workers):
+                self.fences.queue_deferred()
             self.auto_replan.advance(self.current, workers, now)
-            if not self.fences.busy and self._is_due(workers, now):
+            if not self.fences.pending and self._is_due(workers, now):
                 self._request_rebalance()
-            fence = self.fences.open(self.current.epoch)
+            epoch = self.current.epoch
+            fence = self.fences.open_immediate(epoch) or self.fences.open(epoch)
             if fence is not None:
                 self._announce(fence)
         return set()
+
+    def _keeps_ranks(self) -> bool:
+        """Return whether all ranks of the plan are training, and the next plan keeps their relays.
+
+        Training threads depend on both, and do not pause at an immediate fence.
+        """
+        if self._members.training_ranks != {rank for rank, _ in self.current.members}:
+            return False
+        before = {(m.number, rank) for m in self.current.machines for rank in m.ranks}
+        after = {(m.number, rank) for m in self._plan_machines() for rank in m.ranks}
+        return after == {each for each in before if each[1] in self._members.training_ranks}
+
+    def _plan_machines(self) -> tuple[Machine, ...]:
+        """Return the machines that have a relay in the plan after a fence."""
+        return self._members.relays.machines(self._members.workers.values(), self.current.machines)
+
+    def _find_immediate_failure(self, now: float) -> str:
+        """Return why the open immediate fence must be abandoned, or "" if it can go on."""
+        if self.fences.refused:
+            return "a rank cannot pause now"
+        if not self._keeps_ranks():
+            return "ranks or relays have changed"
+        if not self.fences.reached and self.fences.overdue(now, ANSWER_TIMEOUT):
+            awaited = format_ranges(self.fences.awaited(self._members.training_ranks))
+            return f"rank {awaited} did not answer in {ANSWER_TIMEOUT:g} s"
+        return ""
+
+    def _defer_change(self, cause: str, now: float) -> None:
+        """Release the ranks from the open immediate fence, and try its change again later."""
+        if number := self.fences.defer():
+            self._outbox.log("debug", f"fence {number} abandoned: {cause}")
+            self._outbox.workers(Go(number, self.current))
+            self._immediate_at = now + self._immediate_delay
+            self._immediate_delay = min(2 * self._immediate_delay, self._config.fence_limit)
 
     def _reopen(self, start: Reopening) -> set[int]:
         """Propose the plan in which all ranks contribute again (protocol rule E7).
@@ -209,8 +271,11 @@ class Reconfiguration:
         self.current = plan
         self.proposal = None
         if not forced:
-            self._needs_rebalance = False
-            self.auto_replan.on_plan_adopted(plan)
+            immediate = plan.step == IMMEDIATE
+            self._needs_rebalance &= immediate  # only a fence at a step redistributes samples
+            self._immediate_delay = FIRST_RETRY
+            step = self.fences.top if immediate else plan.step
+            self.auto_replan.on_plan_adopted(plan._replace(step=step))
             self.fences.close()
         self._outbox.workers(Go(max(plan.fence, self._abandoned), plan))
         self._abandoned = 0
@@ -282,7 +347,7 @@ class Reconfiguration:
         fence, over = self.fences.fence_to_resend(rank, step), self.fences.abandoned
         if fence is not None and rank in self._members.training_ranks:
             self._outbox.worker(rank, fence)
-        elif over is not None and step == over.step:
+        elif over is not None and (step == over.step or PAUSED in self._members.workers[rank].info):
             self._outbox.worker(rank, Go(over.number, self.current))
 
     def replan(self, message: Replan) -> UsageError | None:
@@ -321,7 +386,7 @@ class Reconfiguration:
             self._outbox.worker(member.rank, failed(0, error))
         elif all(worker.info.get(LOOPS) for worker in workers):
             member.ready = True
-            if not self.fences.busy:
+            if not self.fences.pending:
                 self._request_rebalance()
 
     def _announce(self, message: Any) -> None:
@@ -351,10 +416,13 @@ class Reconfiguration:
             return set()
         change = self.fences.change
         pack_bytes = self.current.pack_bytes if change.pack_bytes is None else change.pack_bytes
-        joined, left = (
-            self._members.admit_ready_workers(),
-            release_leaving_workers(self._config, self._members, self._outbox),
-        )
+        joined: list[tuple[int, int]] = []
+        left: set[int] = set()
+        packing, packed = self.current.packing, self.current.packed
+        if not self.fences.immediate:
+            joined += self._members.admit_ready_workers()
+            left = release_leaving_workers(self._config, self._members, self._outbox)
+            packing, packed = self._packing(pack_bytes), len(self._table)
         stay = [member for member in self.current.members if member[0] not in left]
         before, self._machines = self._machines, machines(self._members)[0]
         self.proposal = self.current._replace(
@@ -363,15 +431,13 @@ class Reconfiguration:
             slice_bytes=change.slice_bytes or self.current.slice_bytes,
             pack_bytes=pack_bytes,
             window=self.current.window if change.window is None else change.window,
-            packing=self._packing(pack_bytes),
-            packed=len(self._table),
+            packing=packing,
+            packed=packed,
             servers=rebalance_servers(
                 self.current, self._members, change.weights, changed=before != self._machines
             ),
             lost=(),
-            machines=self._members.relays.machines(
-                self._members.workers.values(), self.current.machines
-            ),
+            machines=self._plan_machines(),
             fence=fence.number,
             step=fence.step,
             versions=tuple(self.fences.target.items()),

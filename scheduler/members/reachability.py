@@ -13,6 +13,7 @@ from gradsum.scheduler.members.member import Member
 SILENT: Final = "silent"  # counter of a worker: {number of a server: seconds without a message}
 LOOPS: Final = "loops"  # counter: whether its training loop can hand over its state
 LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so at the next fence
+PAUSED: Final = "paused"  # counter: the immediate fence for which it holds back operations, if any
 
 
 class Partition(NamedTuple):

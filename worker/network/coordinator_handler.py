@@ -24,7 +24,7 @@ from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.network.watchdog import Watchdog
 from gradsum.worker.protocol import events as protocol
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
-from gradsum.worker.protocol.fence import FenceProgress
+from gradsum.worker.protocol.fence import FenceProgress, can_pause
 
 STARTUP_GRACE: Final = 1.5
 """Seconds after startup during which missing members are logged at INFO rather than WARNING level,
@@ -62,7 +62,8 @@ class CoordinatorHandler:
     @property
     def at_fence(self) -> bool:
         """Whether a plan change is in progress, so that ``tick`` must run after every message."""
-        return self._fence_progress.begun or self._job.step_gate.halted
+        gate = self._job.step_gate
+        return self._fence_progress.begun or gate.halted or gate.immediate_fence > 0
 
     def next_deadline(self) -> float:
         """Return when the next heartbeat or retry is due, in monotonic seconds."""
@@ -164,13 +165,17 @@ class CoordinatorHandler:
         """Answer the coordinator's request to pause at a step for a plan change.
 
         A newer request cancels the one for which this rank is already paused (protocol rule E1).
+        An immediate fence pauses transfers before any further operation starts (protocol rule E10).
         """
-        gate = self._job.step_gate
-        known, ok = gate.fence, gate.announce(fence)
-        self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))
-        if fence.number > known and self._server_io.core is not None:
+        job, gate, core = self._job, self._job.step_gate, self._server_io.core
+        if fence.number > gate.fence and core is not None:
             self._fence_progress.reset()
             self._server_io.feed(protocol.Resume(), now)
+        ready = core is not None and not (job.joining or job.closed) and can_pause(fence, core)
+        ok = gate.announce(fence, ready=ready)
+        self._coordinator_protocol.outbox.append(FenceAck(fence.number, ok, gate.step))
+        if gate.immediate_fence:
+            self._server_io.feed(protocol.Pause(), now)
 
     def reach_fence(self) -> None:
         """Let the fence at which training is paused proceed, now that earlier sums have started.
@@ -181,12 +186,9 @@ class CoordinatorHandler:
         self._reached_fence = self._job.step_gate.blocking_fence()
 
     def _advance_fence(self, now: float) -> None:
-        number, progress, core = (
-            self._job.step_gate.blocking_fence(),
-            self._fence_progress,
-            self._server_io.core,
-        )
-        if not number or number != self._reached_fence or core is None:
+        gate, progress, core = self._job.step_gate, self._fence_progress, self._server_io.core
+        number = gate.immediate_fence or gate.blocking_fence()
+        if not number or number not in (gate.immediate_fence, self._reached_fence) or core is None:
             progress.reset()
             return
         if not progress.begun:

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from gradsum.errors import GradsumError, UsageError
-from gradsum.proto.plans import PlanMessage
+from gradsum.proto.plans import IMMEDIATE, PlanMessage
 from gradsum.worker.interfaces import JobRanks
 from gradsum.worker.network.step_gate import StepGate
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
@@ -35,6 +35,7 @@ class JobState:
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
         self.closed = False
+        self.joining = False  # from the call of join() until this rank contributes again
         self.called = time.monotonic()  # when a training thread last called gradsum
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
         self.waited = WaitTimer(time.monotonic)
@@ -71,7 +72,8 @@ class JobState:
             self.rank = self._coordinator_protocol.welcome.rank
         self.ranks = tuple(rank for rank, _ in plan.members)
         self.size = len(self.ranks)
-        if plan.fence != self.roster.fence or not self.roster.ranks:
+        # Ranks pass an immediate fence at different points of the program, so it must not show.
+        if (plan.fence != self.roster.fence and plan.step != IMMEDIATE) or not self.roster.ranks:
             self.roster = JobRanks(plan.fence, self.ranks, plan.joined)
         if self.outside:
             self.clocks = dict(plan.versions)

@@ -15,7 +15,7 @@ import time
 from typing import Any, Final
 
 from gradsum.proto.plans import Fence
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS
+from gradsum.scheduler.members.reachability import LEAVES, LOOPS, PAUSED
 from gradsum.worker.protocol.fence import Gate
 
 LEAVE_TIMEOUT: Final = 5.0
@@ -106,10 +106,18 @@ class StepGate:
         """Set the step counter to that of the running job which this rank is joining."""
         self._gate.step = step
 
-    def announce(self, fence: Fence) -> bool:
-        """Schedule a pause for a plan change. Return False if this rank is past its step."""
+    @property
+    def immediate_fence(self) -> int:
+        """The sequence number of the immediate fence for which transfers are paused, or 0."""
+        return self._gate.immediate_fence
+
+    def announce(self, fence: Fence, *, ready: bool = False) -> bool:
+        """Schedule a pause for a plan change.
+
+        Return False if this rank is past its step, or is not ``ready`` for an immediate fence.
+        """
         with self._lock:
-            ok, release = self._gate.announce(fence)
+            ok, release = self._gate.announce(fence, ready=ready)
             if release:
                 self._release.set()
         return ok
@@ -144,4 +152,5 @@ class StepGate:
     def describe(self) -> dict[str, Any]:
         """Return this rank's step progress and any request to leave, for the next heartbeat."""
         self.told = self._leaving < math.inf
-        return {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}
+        info = {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}
+        return info | {PAUSED: self.immediate_fence} if self.immediate_fence else info

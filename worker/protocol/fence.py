@@ -8,17 +8,35 @@ counted afterward.
 FenceProgress produces the reports to the coordinator. AtFence lists the submitted versions, once
 this rank's broadcasts are delivered. Consumed follows when the sums that the coordinator selected
 have arrived. Each is retried until Go arrives.
+
+An immediate fence stops no training thread (E10). The I/O thread holds back new operations from the
+moment it accepts the fence, and makes the same reports.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from gradsum.proto.plans import AtFence, Consume, Consumed, Fence
+from gradsum.proto.plans import IMMEDIATE, AtFence, Consume, Consumed, Fence
+from gradsum.scheduler.plan.policy import SUM
 from gradsum.worker.protocol.core import Core
 
 RETRY_INTERVAL: Final = 1.0
 NEVER: Final = float("inf")
+
+
+def can_pause(fence: Fence, core: Core) -> bool:
+    """Return whether this rank's transfers can pause at once for an immediate fence.
+
+    They cannot while it is the root of a broadcast in progress. Some readers may have the value
+    already, so it cannot be sent again, and the others may not ask for it before the fence ends.
+    The broadcasts of a lost root may be in that state, too.
+    """
+    plan = core.plan
+    if plan is None or plan.epoch != fence.epoch or core.operations.is_broadcasting():
+        return False
+    policies = (spec.policy for spec in core.table.since(0))
+    return all(policy.kind == SUM or policy.root in plan.members for policy in policies)
 
 
 class Gate:
@@ -31,6 +49,11 @@ class Gate:
         self.waiting = False
         self._later = 0
 
+    @property
+    def immediate_fence(self) -> int:
+        """The number of the immediate fence that this rank has accepted, or 0."""
+        return self.number if self.fence is not None and self.fence.step == IMMEDIATE else 0
+
     def arrive(self) -> bool:
         """Count a step, and return whether training must pause there for a plan change."""
         if self.waiting:
@@ -40,10 +63,11 @@ class Gate:
         self.waiting = self.fence is not None and self.step == self.fence.step
         return self.waiting
 
-    def announce(self, fence: Fence) -> tuple[bool, bool]:
+    def announce(self, fence: Fence, *, ready: bool = False) -> tuple[bool, bool]:
         """Schedule a fence, which pauses training at a given step for a plan change.
 
-        Return whether it is accepted, and whether to wake the training thread.
+        Return whether it is accepted, and whether to wake the training thread. An immediate fence
+        is accepted only if the rank is ``ready`` for it.
 
         A newer fence replaces an older one, which releases a thread blocked at the old step.
         """
@@ -53,7 +77,7 @@ class Gate:
             return True, False
         self.number = fence.number
         release = self._leave()
-        ahead = self.step < fence.step
+        ahead = ready if fence.step == IMMEDIATE else self.step < fence.step
         self.fence = fence if ahead else None
         return ahead, release
 

@@ -157,6 +157,13 @@ class Operations:
             if stream.unit.policy.kind != SUM and self.writes(stream.unit.policy)
         )
 
+    def is_broadcasting(self) -> bool:
+        """Return whether a broadcast from this rank has not reached all receivers, or not begun."""
+        specs = map(self.table.get, self._ops)
+        return not self.broadcasts_delivered() or any(
+            spec is None or (spec.policy.kind != SUM and self.writes(spec.policy)) for spec in specs
+        )
+
     def submitted(self) -> dict[int, int]:
         """Return the sequence number of each tensor's latest fully submitted sum, by tensor key.
 

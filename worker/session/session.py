@@ -519,6 +519,8 @@ class Session:
         """
         self.check()
         limit = self.settings.stall_timeout
+        # An absent rank lets rounds complete beyond the versions that it reports at a fence (E10).
+        self.job.joining = True
         self.wait_until(lambda core: core.operations.idle(), limit, "open rounds")
         self.joined = True
         # before any round continues without this rank
@@ -548,14 +550,15 @@ class Session:
 
         ``begun`` then returns the versions from which the tensors continue.
         """
-        limit, versions = self.settings.stall_timeout, {}
+        limit, versions, before = self.settings.stall_timeout, {}, 0
 
         def read_versions(core: Any) -> bool:
+            nonlocal before
             versions.update(core.operations.submitted())
+            before = max(self.job.roster.fence, core.plan.message.fence)
             return True
 
         self.wait_until(read_versions, limit, "the tensors' versions")
-        before = self.job.roster.fence
         request = reopening.describe(self.job.step_gate.step, versions, before)
         running = any(spec.policy.op == STATE for spec, _ in list(self._specs.values()))
         fits = len(pack(request)) <= min(MAX_GATHER, MAX_CONTROL // (2 * self.size))
@@ -573,7 +576,7 @@ class Session:
             return True
 
         self.wait_until(has_reopened, limit, "the plan that follows join()")
-        self.joined = False
+        self.joined = self.job.joining = False
         return True
 
     def next_group(self, kind: str = "opt") -> str:
