@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gradsum.proto.plans import Fence
+from gradsum.proto.plans import IMMEDIATE, Fence
 from gradsum.worker.protocol.fence import Gate
 
 
@@ -60,3 +60,20 @@ def test_steps_of_other_threads_count_when_a_later_fence_releases_them() -> None
     gate.arrive()
     assert gate.announce(Fence(2, 1, 2)) == (False, True), "step 2 was reached meanwhile"
     assert gate.step == 2
+
+
+def test_an_immediate_fence_releases_training_threads_and_stops_none() -> None:
+    gate = gate_at(0)
+    gate.announce(Fence(1, 1, 1))
+    assert gate.arrive()
+    assert gate.announce(Fence(2, 1, IMMEDIATE), ready=True) == (True, True)
+    assert (gate.arrive(), gate.step, gate.immediate_fence) == (False, 2, 2)
+    gate.open(2)
+    assert gate.immediate_fence == 0
+
+
+def test_the_answer_to_an_immediate_fence_never_changes() -> None:
+    gate = gate_at(0)
+    for number, first in ((1, False), (2, True)):
+        fence = Fence(number, 1, IMMEDIATE)
+        assert [gate.announce(fence, ready=ready)[0] for ready in (first, not first)] == [first] * 2

@@ -30,6 +30,7 @@ KINDS: Final = (
     "horovod_calls",
     "relayed",
     "residuals",
+    "reslicing",
     "running",
     "sharded",
     "sparse",
