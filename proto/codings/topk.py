@@ -38,13 +38,13 @@ class TopK(Coding):
         magnitudes: the bits of the absolute values, by which NaN is the largest.
         """
         rows, cut = len(magnitudes), self.block - self.keep
-        threshold = np.partition(magnitudes, cut, axis=1)[:, cut, None]  # faster than argpartition
+        largest = np.partition(magnitudes, cut, axis=1)[:, cut:]  # faster than argpartition
+        threshold = largest[:, :1]
         selected = magnitudes >= threshold
         if np.count_nonzero(selected) > rows * self.keep:
-            for row, mask in enumerate(selected):
-                if excess := np.count_nonzero(mask) - self.keep:
-                    first = (magnitudes[row] == threshold[row]).nonzero()[0][-excess]
-                    mask[first:] = magnitudes[row, first:] > threshold[row]
+            tied = magnitudes == threshold
+            selected ^= tied
+            selected.reshape(-1)[_find_first(tied, (largest == threshold).sum(axis=1))] = True
         return np.flatnonzero(selected).reshape(rows, self.keep)
 
     def valid(self, coded: Array) -> bool:
@@ -69,8 +69,16 @@ class TopK(Coding):
     def reply(self, total: Array, first: Array) -> Array:
         return pack_sum(total)
 
-    def valid_sum(self, payload: Array, blocks: int) -> bool:
+    def valid_sum(self, payload: Array | memoryview, blocks: int) -> bool:
         return valid_sum(payload, blocks, self.block)
 
     def split_reply(self, payload: Array) -> Reply:
         return split_sum(payload, self.block)
+
+
+def _find_first(mask: Array, counts: Array) -> Array:
+    """Return the flat indices of the first ``counts[i]`` true elements of each row i."""
+    found, ends = np.flatnonzero(mask), np.cumsum(counts)
+    shifts = np.searchsorted(found, mask.shape[1] * np.arange(len(mask))) - (ends - counts)
+    first: Array = found[np.arange(ends[-1]) + np.repeat(shifts, counts)]
+    return first

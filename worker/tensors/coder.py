@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import torch
 
+from gradsum.proto import kernels
 from gradsum.proto.codings.coding import CHUNK_ELEMENTS, Array, Coding
 from gradsum.proto.codings.names import CodingSpec, form_of
 from gradsum.proto.codings.topk import TopK
@@ -334,10 +335,12 @@ class HostOps:
     """Array operations for encoding CPU tensors, ``chunk`` elements at a time.
 
     They use numpy, which is faster and starts no second OpenMP pool during the backward pass.
+    Each call releases the GIL, so chunks are as large as they can be without a loss of speed. The
+    results do not depend on their size.
     """
 
     lanes = None
-    chunk = CHUNK_ELEMENTS
+    chunk = 4 * CHUNK_ELEMENTS
 
     def __init__(self, coding: Coding) -> None:
         self._coding = coding
@@ -356,6 +359,10 @@ class HostOps:
         """Cast elements of a flattened tensor to float32."""
         if values.dtype == np.int16:
             return np.left_shift(values.view("u2"), 16, dtype="u4").view("f4")
+        if values.dtype == np.float16 and kernels.native is not None:
+            wide = np.empty(values.size, "f4")
+            kernels.native.divide(wide, 0, values, kernels.TYPES["float16"], 1)
+            return wide
         if values.dtype == np.float16:  # numpy's cast is slow; small parts keep torch serial
             parts = torch.from_numpy(values).split(CHUNK_ELEMENTS // 2)
             return np.concatenate([part.float().numpy() for part in parts])

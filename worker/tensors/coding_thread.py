@@ -16,6 +16,7 @@ from typing import Final
 import torch
 
 from gradsum.errors import GradsumError, StallTimeout
+from gradsum.system.allocator import raise_dynamic_thresholds
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors.lanes import CODING_THREAD, Lanes
 
@@ -125,6 +126,7 @@ class _CodingThread:
             self._thread = thread
 
     def _serve(self) -> None:
+        raise_dynamic_thresholds()  # else the temporary arrays of each chunk cause page faults
         for task in iter(self._tasks.get, None):
             task.run()
 
