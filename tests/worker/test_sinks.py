@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import itertools
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.worker.tensors.sinks import BitSink, TensorSink
+from gradsum.proto import kernels
+from gradsum.proto.codings.names import parse, wire_of
+from gradsum.worker.tensors import pieces, sinks
+from gradsum.worker.tensors.sinks import ArraySink, BitSink, TensorSink
 from gradsum.worker.tensors.wire_bytes import dtype_name, wire_bytes
 
 
@@ -143,3 +147,52 @@ def test_the_result_of_a_half_sum_can_be_resized(dtype):
     sink = TensorSink(torch.empty(2, dtype=dtype), "bfloat16", False)
     sink.write(0, memoryview(bytes([0x80, 0x3F, 0x00, 0x40])), 2, 0)
     assert sink.finish().resize_(100)[:2].tolist() == [1.0, 2.0]
+
+
+def count_calls(monkeypatch: pytest.MonkeyPatch, name: str) -> list[None]:
+    calls, function = [], getattr(sinks, name)
+    monkeypatch.setattr(sinks, name, lambda *args: (calls.append(None), function(*args)))
+    return calls
+
+
+@pytest.mark.skipif(kernels.native is None, reason="numpy takes the place of the kernels")
+@pytest.mark.parametrize("kind", ["array", "tensor", "lazy"])
+@pytest.mark.parametrize("dtype", [torch.float64, torch.int16], ids=str)
+def test_adjacent_pieces_with_one_divisor_are_divided_at_once(monkeypatch, dtype, kind):
+    calls, out = count_calls(monkeypatch, "write_plain"), torch.zeros(6000, dtype=dtype)
+    if kind == "array":
+        sink = ArraySink(out.numpy(), True)
+    else:
+        sink = TensorSink(out if kind == "tensor" else lambda: out, dtype_name(dtype), True)
+    for index, members in ((5, 3), (1, 2), (0, 2), (4, 2), (2, 2)):  # nobody pushed the fourth
+        payload = wire_bytes(torch.full((1000,), 6 * (index + 1), dtype=dtype))
+        sink.write(index * len(payload), payload, members, 0)
+        payload[:] = bytes(len(payload))  # the server reuses its memory
+    assert sink.needs_completion and not calls
+    sink.mark_complete()
+    assert out.tolist() == [mean for mean in (3, 6, 9, 0, 15, 12) for _ in range(1000)]
+    assert len(calls) == 3
+
+
+@pytest.mark.parametrize("name", ["int8", "onebit+ef", "topk:0.01", "topk:0.9", "randomk:0.05"])
+def test_compressed_slices_are_decoded_in_batches_of_limited_size(monkeypatch, name):
+    monkeypatch.setattr(pieces, "BATCH_ELEMENTS", 4 * 4096)
+    calls, coding = count_calls(monkeypatch, "write_coded"), parse(name).coding
+    sink, means = TensorSink(torch.empty(8 * 4096 - 5), wire_of(name), True), []
+    for index, values in enumerate(np.random.default_rng(0).normal(size=(8, 4096)).astype("f4")):
+        push = coding.encode(values.reshape(-1, coding.block), index)
+        reply = coding.reply(coding.decode(push), push)
+        means.append(coding.read(reply).reshape(-1) / np.float32(3))
+        sink.write(index * push.nbytes, reply.data, 3, 0)
+        reply[:] = 0
+    assert sink.finish().numpy().tobytes() == np.concatenate(means)[:-5].tobytes()
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.int64], ids=str)
+def test_a_small_mean_on_the_host_needs_no_completion(dtype):
+    out = torch.empty(500, dtype=dtype)
+    sink = TensorSink(out, dtype_name(dtype), True)
+    sink.write(0, wire_bytes(torch.full((500,), 6, dtype=dtype)), 3, 0)
+    assert not sink.needs_completion
+    assert out.unique().tolist() == [2]

@@ -191,11 +191,7 @@ class Session:
 
     def fail(self, error: GradsumError) -> None:
         """Have the I/O thread fail the job. ``error`` is raised in waiting threads, not here."""
-
-        def end(now: float) -> None:
-            raise error
-
-        self.io_thread.post(end)
+        self.io_thread.fail(error)
 
     def close(self) -> None:
         """Leave the job gracefully (protocol rule E6). Later calls do nothing."""
@@ -211,6 +207,7 @@ class Session:
             return
         try:
             self.wait_until(lambda core: core.is_drained(), DRAIN_TIMEOUT, "the last sums")
+            self.io_thread.completions.drain(self.settings.shutdown_timeout)
         except GradsumError as error:
             log.info("leaving the job with transfers pending: %s", error.message)
         self.io_thread.post(self.protocol.leave)
@@ -226,6 +223,7 @@ class Session:
     def _stop(self) -> None:
         self.io_thread.stop()
         self.io_thread.join(self.settings.shutdown_timeout)
+        self.io_thread.completions.join(self.settings.shutdown_timeout)
         hint = "wait for operations on other threads to finish before calling shutdown()"
         self.job.abort_waits(UsageError("gradsum was shut down during this call", hint=hint))
         if self.timeline is not None:
@@ -509,6 +507,7 @@ class Session:
                 f"plan change at step {self.job.step_gate.step}: timed out after {limit:g} s",
                 hint="all ranks must take the same number of steps; see gradsum status",
             )
+        self.io_thread.completions.drain(limit)
         self.check()
 
     def join(self) -> int:
@@ -522,6 +521,7 @@ class Session:
         # An absent rank lets rounds complete beyond the versions that it reports at a fence (E10).
         self.job.joining = True
         self.wait_until(lambda core: core.operations.idle(), limit, "open rounds")
+        self.io_thread.completions.drain(limit)
         self.joined = True
         # before any round continues without this rank
         future = self._send_request(control.Joined(0), "join")

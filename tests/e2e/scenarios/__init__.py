@@ -36,6 +36,7 @@ KINDS: Final = (
     "sparse",
     "sparse_features",
     "staged",
+    "threads",
     "together",
     "training",
 )
