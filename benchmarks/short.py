@@ -36,6 +36,7 @@ from benchmarks.turns.timing import Timing, time_in_turns
 from gradsum.deploy.plan.costs import MEASURED
 
 WITHIN: Final = 120  # seconds for another program
+LEAST_GAIN: Final = 1.02  # a share of a smaller predicted speedup would be noise
 NAMES: Final = 2 + max(len(row.name) for row in ROWS)  # the width of the first column
 
 
@@ -148,7 +149,7 @@ def _compare_jobs(
     speedup = other.seconds / ours.seconds
     if figure == "gain":
         predicted = predict_gain(other, costs)
-        share = (speedup - 1) / (predicted - 1) if predicted > 1 else math.nan
+        share = (speedup - 1) / (predicted - 1) if predicted > LEAST_GAIN else math.nan
         return share, [line, _format_line("speedup", f"{speedup:9.3f}, predicted {predicted:.3f}")]
     return {
         "time": 1 / speedup,

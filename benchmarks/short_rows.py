@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from benchmarks.turns.spec import Spec
+from benchmarks.turns.spec import FrontEnd, Spec
 from gradsum.deploy.plan.run import GOODPUT
 
 KIB: Final = 1 << 10
@@ -92,15 +92,15 @@ def _plan(name: str, title: str, ours: Spec) -> Row:
 
 
 def _front_ends(mbit: int, target: float) -> Iterator[Row]:
-    for name, way in _FRONT_ENDS:
+    for name, way in _FRONT_ENDS.items():
         ours = replace(_GPT2, mbit=mbit, front_end=way)
         yield _gloo(f"gpt2-{mbit}m-{name}", f"GPT-2, keys, {way}, {mbit} Mbit/s", ours, target)
 
 
 def _hosts(count: int, mbit: int) -> Row:
     """Return the row of ``count`` workers and as many servers, at 95% of the ideal speedup."""
-    ours = Spec(8 * MB, workers=count, servers=count, mbit=mbit)
-    title = f"8 MB, {count} + {count} hosts, {mbit} Mbit/s"
+    ours = Spec(6 * MB, workers=count, servers=count, mbit=mbit)
+    title = f"6 MB, {count} + {count} hosts, {mbit} Mbit/s"
     return _gloo(f"hosts-{count}", title, ours, round(0.95 * 2 * (count - 1) / count, 3))
 
 
@@ -118,9 +118,13 @@ _VGG: Final = replace(  # computation takes as long as communication
 )
 _PYTHON: Final = Spec(32 * MB, workload="overlap", beside="python", servers=2, mbit=1000)
 _LAUNCHES: Final = replace(_PYTHON, beside="launches")
-_FRONT_ENDS: Final = (("attach", "attach"), ("opt", "optimizer"), ("cross", "cross_barrier"))
+_FRONT_ENDS: Final[dict[str, FrontEnd]] = {
+    "attach": "attach",
+    "opt": "optimizer",
+    "cross": "cross_barrier",
+}
 _GPT2: Final = Spec(15_834_624, workload="gpt2", workers=4, servers=4, keys=True)
-_LONG: Final = replace(_GPT2, batch=32, mbit=100)  # two cores compute it faster than it is sent
+_LONG: Final = replace(_GPT2, batch=32, mbit=80)  # two cores compute it faster than it is sent
 _URGENT: Final = replace(in_lab(500), workload="urgent")
 _FAR: Final = Spec(200 * MB, servers=2, mbit=2000, delay=0.05)
 _FAR_PLAN: Final = replace(in_lab(10_000), model="gpt2", compute=0.001, delay=0.05)
@@ -157,8 +161,8 @@ ROWS: Final = (
     _gloo("10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True), 1.7, "cpu"),
     _plan("plan-10g", "10 Gbit/s", in_lab(10_000)),
     _plan("plan-10g-keys", "10 Gbit/s with keys", in_lab(10_000, keys=True)),
-    _hosts(8, 50),
-    _hosts(16, 25),
+    _hosts(8, 25),
+    _hosts(16, 12),
     Row("urgent", "urgent sum under load, 500 Mbit/s: median ms", _URGENT, (), "median", None),
     Row("urgent-p99", "urgent sum under load, 500 Mbit/s: p99 ms", _URGENT, (), "p99", 25),
     Row("far", "200 MB, 2 Gbit/s, 50 ms away: time / best possible", _FAR, (), "bound", None),

@@ -8,6 +8,8 @@ from typing import Final, Literal
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
+FrontEnd = Literal["optimizer", "cross_barrier", "attach"]
+
 
 @dataclass(frozen=True, slots=True)
 class Spec:
@@ -22,7 +24,7 @@ class Spec:
     beside: Literal["", "python", "launches"] = ""  # what rank 0 does during an overlapped sum
     compression: str = "none"  # of an overlapped sum
     model: str = ""
-    front_end: Literal["optimizer", "cross_barrier", "attach"] = "optimizer"  # of a model or table
+    front_end: FrontEnd = "optimizer"  # of a model or table
     batch: int = 1  # sequences of each rank in a step of GPT-2
     compute: float = 0.0  # seconds of computation in a step of a profile
     ids: int = 0  # that each rank looks up in a step of a table

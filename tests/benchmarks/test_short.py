@@ -49,16 +49,22 @@ def test_ratios_and_verdicts(name, seconds, expected):
     assert next(describe_row(row, timings, None)).endswith(expected)
 
 
-@pytest.mark.parametrize(("share", "verdict"), [(1.0, "ok"), (0.5, "MISSED")])
-def test_the_gain_is_a_share_of_the_predicted_one(share, verdict):
+@pytest.mark.parametrize(
+    ("predicted", "expected"),
+    [(1.2, "1.00  >= 0.9  ok"), (1.4, "0.50  >= 0.9  MISSED"), (1.0, "nan  >= 0.9  MISSED")],
+)
+def test_the_gain_is_a_share_of_the_predicted_one(monkeypatch, predicted, expected):
+    monkeypatch.setattr("benchmarks.short.predict_gain", lambda *_: predicted)
     row = find_row("gpt2-gain")
-    layers = [{"name": "fc", "tensors": [250_000], "forward": 0.02, "backward": 0.04}] * 4
-    plain = Timing(row.others[0], 1, 0, Round(1.0, 0, 0, 0), layers=layers)
-    gain = predict_gain(plain, MEASURED) - 1
-    assert gain > 0.05
-    ours = Timing(row.ours, 1, 0, Round(1 / (1 + share * gain), 0, 0, 0))
-    line = next(describe_row(row, {each.spec: each for each in (ours, plain)}, None))
-    assert line.endswith(f"{share:.2f}  >= 0.9  {verdict}")
+    seconds = {row.ours: 1.0, row.others[0]: 1.2}
+    timings = {spec: Timing(spec, 1, 0, Round(each, 0, 0, 0)) for spec, each in seconds.items()}
+    assert next(describe_row(row, timings, None)).endswith(expected)
+
+
+def test_the_planner_predicts_a_gain_from_measured_layers():
+    layers = [{"name": "fc", "tensors": [300_000], "forward": 0.002, "backward": 0.004}] * 3
+    plain = Timing(Spec(mbit=1000), 1, 0, Round(1.0, 0, 0, 0), layers=layers)
+    assert 1.02 < predict_gain(plain, MEASURED) < 1.5
 
 
 def test_a_tied_weight_is_profiled_once():
