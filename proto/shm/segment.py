@@ -94,6 +94,8 @@ class _Lease(weakref.ref[Bytes]):
 
 
 def _memfd() -> int:
+    if not hasattr(os, "MFD_CLOEXEC"):
+        raise OSError(errno.ENOSYS, "this build of Python lacks os.memfd_create")
     flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
     try:
         return os.memfd_create("gradsum", flags | _NOEXEC)
