@@ -24,7 +24,7 @@ help:
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
 	@echo "make test-deploy  with real Slurm, Ray, Prometheus and Chromium: installs them, needs root"
-	@echo "make test-asan  the C kernels under AddressSanitizer; needs gcc"
+	@echo "make test-asan  the C extension under AddressSanitizer and ThreadSanitizer; needs gcc"
 	@echo "make chaos      real jobs under 1,000 faults of all kinds: half an hour"
 	@echo "make oracle     PyTorch's own tests of torch.distributed, on gloo and on gradsum"
 	@echo "make gpu        the tests and benchmarks that need a GPU; PYTHON= must have a torch with CUDA"

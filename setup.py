@@ -1,5 +1,7 @@
 """Declares the optional C extension. All other metadata is in pyproject.toml."""
 
+from glob import glob
+
 from setuptools import Extension, setup
 
 setup(
@@ -7,7 +9,7 @@ setup(
         Extension(
             "gradsum.proto.kernels._native",
             sources=["proto/kernels/module.c"],
-            depends=["proto/kernels/loops.h", "proto/kernels/vectors.h"],
+            depends=sorted(glob("proto/kernels/*.h")),
             extra_compile_args=["-O3", "-g0", "-ffp-contract=off"],
             py_limited_api=True,
             optional=True,  # if it does not compile, gradsum uses numpy

@@ -26,7 +26,7 @@ from gradsum.proto.data import (
 )
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_SLICE, PROTOCOL
 from gradsum.proto.peer import Accept, Envelope, encode_envelope
-from gradsum.proto.sealing import Protection, SpentBuffers, make_proof, make_protection
+from gradsum.proto.sealing import Cipher, KeyState, Protection, Sealer, make_proof, make_protection
 
 HEAD: Final = struct.Struct("<BQIIQqBhIiQQQQQBH")
 """The fixed part of a data frame: Header fields, credit grant, sequence number, body form and mask
@@ -56,7 +56,7 @@ class Channel:
         read: ReadReference,
         *,
         server: bool,
-        spent: SpentBuffers | None = None,
+        sealer: Sealer | None = None,
     ) -> None:
         self.peer = peer
         self.local = accept.local
@@ -66,8 +66,8 @@ class Channel:
         """The first message to send on each data connection."""
         self.unproven = {index: make_proof(end[0], end[2]) for index, end in enumerate(ends)}
         """The proofs that have not arrived, by data connection."""
-        self._outgoing = [_protection(accept, own, spent) for _, own, _ in ends]
-        self._incoming = [_protection(accept, other, spent) for _, _, other in ends]
+        self._outgoing = [_protection(accept, own, sealer) for _, own, _ in ends]
+        self._incoming = [_protection(accept, other, sealer) for _, _, other in ends]
         self._loads = [0] * len(ends)  # bytes sent on each data connection
         self._latest = [0] * len(ends)  # number of the last frame received on each
         self._overtaking: dict[int, Frame] = {}  # frames that wait for those of other connections
@@ -79,6 +79,11 @@ class Channel:
         if index not in self.unproven or not hmac.compare_digest(self.unproven[index], proof):
             raise ProtocolError("a data connection has failed authentication")
         del self.unproven[index]
+
+    def read_key_state(self, index: int) -> KeyState | None:
+        """Return the state of the cipher for arrivals on a data connection, if there is one."""
+        protection = self._incoming[index]
+        return protection.state if type(protection) is Cipher else None
 
     def encode_records(self, epoch: int, records: Sequence[Any]) -> bytes:
         """Encode control records as one message with the next sequence number."""
@@ -187,5 +192,5 @@ class Channel:
         return ready
 
 
-def _protection(accept: Accept, secret: bytes, spent: SpentBuffers | None) -> Protection | None:
-    return make_protection(secret, accept.encrypt, accept.checksum, spent)
+def _protection(accept: Accept, secret: bytes, sealer: Sealer | None) -> Protection | None:
+    return make_protection(secret, accept.encrypt, accept.checksum, sealer)

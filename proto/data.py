@@ -25,6 +25,9 @@ PACKED: Final = 2  # it is the payload without its zeros (codings/blocks.py)
 RELEASE: Final = struct.Struct("<IIQ")
 """Key, slice and version of a sum that a worker has used, or that a server declares stable (S4)."""
 
+PRIORITY_OFFSET: Final = struct.calcsize("<BQIIQ")
+"""The position of the priority in an encoded header, where the C extension reads it."""
+
 Grant = tuple[int, int, int]
 """Flow-control credit, as cumulative byte offsets: seen, hold and limit (F1, F2)."""
 

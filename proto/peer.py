@@ -97,7 +97,10 @@ class Pull(NamedTuple):
 
 
 class Open(NamedTuple):
-    """The server's reply to Pull, listing the ranks that have not pushed the slice yet."""
+    """The server's reply to Pull, listing the ranks that have not pushed the slice yet.
+
+    It is also sent without a request, to remind a rank of a slice (protocol rule F3).
+    """
 
     key: int
     slice: int

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import hmac
 import zlib
-from collections import deque
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 from cryptography.exceptions import InvalidTag
@@ -30,6 +29,9 @@ MESSAGE_COST: Final = 4096  # bytes charged for each message: a key seals at mos
 
 Message = tuple[bytes, memoryview | None]
 """Head and optional body."""
+
+KeyState = tuple[bytes, int, int]
+"""A key, the number of the last message, and the bytes that the key may still protect."""
 
 
 class Protection(Protocol):
@@ -51,72 +53,78 @@ def make_proof(ticket: bytes, secret: bytes) -> bytes:
     return ticket + hmac.digest(secret, b"gradsum 2 proof" + ticket, "sha256")
 
 
-class SpentBuffers:
-    """A pool that reuses the buffers of decrypted messages for outgoing ciphertext.
+class Sealer(Protocol):
+    """Applies AES-GCM to a body, with the head as associated data and ``number`` as the nonce."""
 
-    They are still in the CPU cache, and ZeroMQ frees its own memory without waking a Python thread.
-    """
+    def seal(self, key: bytes, number: int, head: bytes, body: Any, /) -> memoryview:
+        """Return the ciphertext and its tag."""
 
-    SIZES: Final = range(32 << 10, (4 << 20) + TAG_BYTES + 1)
+    def unseal(self, key: bytes, number: int, head: bytes, body: memoryview) -> memoryview | None:
+        """Return the plaintext, or None if the message is not authentic. May overwrite ``body``."""
+
+
+class PlainSealer:
+    """A Sealer for one direction of a connection that uses the ``cryptography`` package."""
 
     def __init__(self) -> None:
-        self._buffers: deque[memoryview] = deque(maxlen=8)
+        self._key = b""
 
-    def keep(self, buffer: memoryview) -> None:
-        """Add a buffer to the pool if its size is suitable.
+    def _select_key(self, key: bytes) -> AESGCM:
+        if key is not self._key:
+            self._key, self._aead = key, AESGCM(key)
+        return self._aead
 
-        The caller must not use it afterward.
-        """
-        if len(buffer) in self.SIZES and not buffer.readonly:
-            self._buffers.append(buffer)
+    def seal(self, key: bytes, number: int, head: bytes, body: Any, /) -> memoryview:
+        sealed = np.empty(len(body) + TAG_BYTES, np.uint8).data
+        self._select_key(key).encrypt_into(number.to_bytes(12, "little"), body, head, sealed)
+        return sealed
 
-    def allocate(self, nbytes: int) -> memoryview:
-        """Return writable memory of exactly ``nbytes``."""
-        for index in range(len(self._buffers) - 1, -1, -1):
-            if len(buffer := self._buffers[index]) == nbytes:
-                del self._buffers[index]
-                return buffer
-        return np.empty(nbytes, np.uint8).data
+    def unseal(self, key: bytes, number: int, head: bytes, body: memoryview) -> memoryview | None:
+        plain = np.empty(len(body) - TAG_BYTES, np.uint8).data
+        try:
+            self._select_key(key).decrypt_into(number.to_bytes(12, "little"), body, head, plain)
+        except InvalidTag:
+            return None
+        return plain
 
 
 class Cipher:
-    """Encrypts the body by AES-GCM, with the head as associated data."""
+    """Numbers the messages of one direction, renews their key, and encrypts their bodies."""
 
-    def __init__(self, secret: bytes, spent: SpentBuffers | None = None) -> None:
+    def __init__(self, secret: bytes, sealer: Sealer | None = None) -> None:
         self._secret = secret
-        self._spent = spent or SpentBuffers()
+        self._sealer = sealer or PlainSealer()
         self._messages = 0
         self._derive_key()
 
+    @property
+    def state(self) -> KeyState:
+        """The current key, the number of the last message, and the key's remaining budget."""
+        return self._key, self._messages, self._budget
+
     def _derive_key(self) -> None:
         label = b"gradsum 2 key" + self._messages.to_bytes(8, "little")
-        self._aead = AESGCM(hmac.digest(self._secret, label, "sha256")[:KEY_BYTES])
+        self._key = hmac.digest(self._secret, label, "sha256")[:KEY_BYTES]
         self._budget = REKEY_BYTES
 
-    def _next_nonce(self, nbytes: int) -> bytes:
+    def _count_message(self, nbytes: int) -> None:
         if self._budget <= 0:
             self._derive_key()
         self._budget -= nbytes + MESSAGE_COST
         self._messages += 1
-        return self._messages.to_bytes(12, "little")
 
     def seal(self, head: bytes, body: memoryview | None) -> Message:
         plain = b"" if body is None else body
-        nonce = self._next_nonce(len(plain))
-        sealed = self._spent.allocate(len(plain) + TAG_BYTES)
-        self._aead.encrypt_into(nonce, plain, head, sealed)
-        return head, sealed
+        self._count_message(len(plain))
+        return head, self._sealer.seal(self._key, self._messages, head, plain)
 
     def unseal(self, head: bytes, body: memoryview | None) -> Message:
         if body is None or len(body) < TAG_BYTES:
             raise CorruptFrame("a data frame has no authentication tag")
-        plain = np.empty(len(body) - TAG_BYTES, np.uint8).data
-        nonce = self._next_nonce(len(plain))
-        try:
-            self._aead.decrypt_into(nonce, body, head, plain)
-        except InvalidTag:
-            raise CorruptFrame("a data frame has failed authentication") from None
-        self._spent.keep(body)
+        self._count_message(len(body) - TAG_BYTES)
+        plain = self._sealer.unseal(self._key, self._messages, head, body)
+        if plain is None:
+            raise CorruptFrame("a data frame has failed authentication")
         return head, plain or None
 
 
@@ -133,9 +141,9 @@ class Checksum:
 
 
 def make_protection(
-    secret: bytes, encrypt: bool, checksum: bool, spent: SpentBuffers | None = None
+    secret: bytes, encrypt: bool, checksum: bool, sealer: Sealer | None = None
 ) -> Protection | None:
     """Return the protection of one direction, or None if its messages are sent as they are."""
     if encrypt:
-        return Cipher(secret, spent)
+        return Cipher(secret, sealer)
     return Checksum() if checksum else None

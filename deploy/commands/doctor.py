@@ -37,6 +37,7 @@ from gradsum.proto.address import (
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
+from gradsum.proto.transport.pump import bind_libraries
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
@@ -135,10 +136,23 @@ def _packages(context: CheckContext) -> Iterator[Finding]:
 def _kernels(context: CheckContext) -> Iterator[Finding]:
     if kernels.native is not None:
         yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
+        yield _check_transfers(*bind_libraries(kernels.native))
         return
     text = f"numpy, which sums 16-bit floats several times slower: {kernels.unavailable}"
     hint = "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"
-    yield Finding("kernels", WARN, text, hint if "not built" in text else "")
+    hint = hint if "not built" in text else ""
+    yield Finding("kernels", WARN, text, hint)
+    yield Finding("transfers", WARN, "slow while the training thread runs Python", hint)
+
+
+def _check_transfers(has_zmq: bool, has_cipher: bool) -> Finding:
+    if has_zmq and has_cipher:
+        return Finding("transfers", OK, "sent, received and encrypted without the GIL")
+    if has_zmq:
+        text = "encrypted with the GIL, which slows training: OpenSSL's libcrypto was not found"
+        return Finding("transfers", WARN, text, "install the system's OpenSSL library (libssl3)")
+    text = "slow while the training thread runs Python: pyzmq's libzmq is not accessible"
+    return Finding("transfers", WARN, text, "install a wheel of pyzmq from PyPI")
 
 
 def _cores(context: CheckContext) -> Iterator[Finding]:

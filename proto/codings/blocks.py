@@ -12,6 +12,7 @@ from typing import Any, Final
 import numpy as np
 
 from gradsum.errors import ProtocolError
+from gradsum.proto import kernels
 
 BLOCK: Final = 256  # bytes: an embedding row of 64 floats
 MIN_PAYLOAD_BYTES: Final = 4096  # smaller payloads are sent unchanged
@@ -39,6 +40,8 @@ def pack(payload: Any, rate: float = 0.0) -> bytes | None:
         return None
     if sum([view[at : at + BLOCK].tobytes() == _ZEROS for at in range(0, end, stride)]) < needed:
         return None
+    if kernels.native is not None:
+        return kernels.native.pack_blocks(view, MAX_FRACTION * view.nbytes)
     given = np.frombuffer(view, np.uint8)
     full = given.size // BLOCK
     blocks = given[: full * BLOCK].view("u8").reshape(full, -1)
@@ -58,6 +61,10 @@ def unpack(packed: Any, length: int) -> memoryview:
         raise ProtocolError(
             f"sparse encoding of a {length}-byte payload has an invalid size: {given.nbytes}"
         )
+    if kernels.native is not None:
+        restored = np.empty(length, np.uint8)
+        if kernels.native.unpack_blocks(restored, given):
+            return restored.data
     indices = np.frombuffer(given[4 : 4 + 4 * count], "<u4")
     if count and int(indices.max()) >= full:
         raise ProtocolError(f"sparse block index is beyond the {length} bytes of its payload")

@@ -1,7 +1,10 @@
 # Buffers are contiguous and may be unaligned. Types are codes from kernels.TYPES.
 # Lengths that do not match, unsupported types and partial overlaps raise ValueError.
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
 
 INSTRUCTIONS: str
 
@@ -23,3 +26,101 @@ def copy(out: Any, offset: int, source: Any, /) -> None:
 
 def locate(buffer: Any, /) -> tuple[int, int]:
     """Return the address of a buffer and its length in bytes."""
+
+def pack_blocks(payload: Any, most: float, /) -> bytes | None:
+    """Return a payload without its all-zero blocks, in the format of codings/blocks.py.
+
+    Returns None if the other blocks and their indices take more than ``most`` bytes.
+    """
+
+def unpack_blocks(out: Any, packed: Any, /) -> bool:
+    """Restore a payload into ``out``. Returns False if ``packed`` is invalid for its length."""
+
+def bind_zmq(path: str | None, /) -> bool:
+    """Look up libzmq's functions in a library or its dependencies, and return whether all exist."""
+
+def bind_cipher(path: str | None, /) -> bool:
+    """Look up libcrypto's functions, like ``bind_zmq``. Only later pumps use them."""
+
+class Message:
+    """The memory of a received body; the ``obj`` of its memoryview."""
+
+    unsealed: int
+    """The message number with which ``run`` has decrypted it; -1 if that failed, 0 if not tried."""
+
+class Pump:
+    """Sends, waits and receives for one thread.
+
+    With ``defers``, ``send``, ``seal`` and ``defer_writes`` only queue their work, and ``run`` or
+    ``flush`` does it in order. Small writes and bodies are processed at once in any case.
+    ``priority_offset`` is the position of the priority, an int64, in the head of a frame.
+    """
+
+    waited: float
+    """Seconds that the last ``run`` waited for the GIL."""
+
+    def __init__(self, defers: bool, priority_offset: int, /) -> None: ...
+    def watch(
+        self,
+        key: Any,
+        fd: int,
+        socket: int,
+        monitor_fd: int,
+        monitor: int,
+        flags: int,
+        inbox: list[Any] | None,
+        descriptors: dict[bytes, int] | None,
+        /,
+    ) -> int:
+        """Add a source and return its index. ``run`` reports it as ``key``.
+
+        Sockets are given by address; 0 means a plain descriptor, or no monitor. They must stay open
+        until ``unwatch``. Messages are appended to ``inbox`` if it is given and empty.
+        """
+
+    def unwatch(self, index: int, /) -> None:
+        """Do the queued work, and remove a source."""
+
+    def touch(self, index: int, /) -> None:
+        """Make the next ``run`` ask a socket that was used without this pump."""
+
+    def send(self, index: int, route: bytes, head: bytes, body: Any, /) -> bool:
+        """Send a message, and return False if that is known to fail."""
+
+    def has_failed(self, index: int, /) -> bool:
+        """Return whether a connection that must keep its order has refused a message."""
+
+    def defer_writes(self, function: Callable[..., _T], /, *args: Any) -> _T:
+        """Call a function, and queue its calls of ``copy`` and ``divide`` if this pump defers."""
+
+    def finish_writes(self) -> bool:
+        """Do the queued work with the GIL if it writes little. Return whether no write remains."""
+
+    def has_cipher(self) -> bool:
+        """Return whether ``seal``, ``unseal`` and ``expect`` are available."""
+
+    def seal(self, key: bytes, number: int, head: bytes, body: Any, /) -> memoryview:
+        """Return the memory of a body's ciphertext and tag, which is filled before it is sent."""
+
+    def unseal(self, key: bytes, number: int, head: bytes, body: Any, /) -> bool:
+        """Decrypt a body in place, and return whether it is authentic."""
+
+    def expect(self, index: int, key: bytes, number: int, budget: int, cost: int, /) -> None:
+        """Make ``run`` decrypt the next batch of a source, whose last message had ``number``.
+
+        It stops when the plaintexts, and ``cost`` for each, have used up ``budget``.
+        """
+
+    def run(self, timeout: float, batch_end: float, priority: int, limit: int, /) -> set[Any]:
+        """Do the queued work, wait up to ``timeout`` seconds, and return the ready sources' keys.
+
+        After a message of an ordered connection it waits for more until ``batch_end``, in monotonic
+        seconds, unless a frame's priority is below ``priority`` or a source has delivered ``limit``
+        bytes.
+        """
+
+    def flush(self) -> None:
+        """Do the queued work."""
+
+    def close(self) -> None:
+        """Drop the queued work and the sources, and release the buffers that libzmq has sent."""

@@ -2,6 +2,7 @@
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
+#include <structmember.h>
 
 #include "loops.h"
 
@@ -81,40 +82,38 @@ static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
     return result;
 }
 
-static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer out, source;
-    Py_ssize_t offset, divisor;
+/* A copy of one buffer into another, or its division into float32. */
+typedef struct {
+    bool divides;
     int type;
-    if (!PyArg_ParseTuple(args, "w*ny*in:divide", &out, &offset, &source, &type, &divisor))
-        return NULL;
-    size_t count = source.len / SIZE(type);
-    bool valid = require_type(type) && require(divisor >= 1, "unsupported divisor") &&
-                 require_count(&source, type, count) &&
-                 require_room(&out, offset, 4 * count, &source);
-    if (valid) {
-        PyThreadState *state = release_gil(source.len);
-        divide_elements((char *)out.buf + offset, source.buf, type, count, divisor,
-                        should_stream(&out));
-        acquire_gil(state);
-    }
-    PyBuffer_Release(&out);
-    PyBuffer_Release(&source);
-    return valid ? Py_NewRef(Py_None) : NULL;
+    Py_ssize_t offset, divisor;
+} Write;
+
+/* Read the arguments of copy or divide. On success the caller owns both buffers: out and source. */
+static bool parse_write(PyObject *args, bool divides, Write *write, Py_buffer *buffers) {
+    Py_buffer *out = &buffers[0], *source = &buffers[1];
+    *write = (Write){.divides = divides};
+    if (divides ? !PyArg_ParseTuple(args, "w*ny*in:divide", out, &write->offset, source,
+                                    &write->type, &write->divisor)
+                : !PyArg_ParseTuple(args, "w*ny*:copy", out, &write->offset, source))
+        return false;
+    size_t count = source->len / SIZE(write->type);
+    if (divides ? require_type(write->type) && require(write->divisor >= 1, "unsupported divisor") &&
+                      require_count(source, write->type, count) &&
+                      require_room(out, write->offset, 4 * count, source)
+                : require_room(out, write->offset, source->len, source))
+        return true;
+    PyBuffer_Release(out);
+    PyBuffer_Release(source);
+    return false;
 }
 
-static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer out, source;
-    Py_ssize_t offset;
-    if (!PyArg_ParseTuple(args, "w*ny*:copy", &out, &offset, &source)) return NULL;
-    bool valid = require_room(&out, offset, source.len, &source);
-    if (valid) {
-        PyThreadState *state = release_gil(source.len);
-        copy_bytes((char *)out.buf + offset, source.buf, source.len, should_stream(&out));
-        acquire_gil(state);
-    }
-    PyBuffer_Release(&out);
-    PyBuffer_Release(&source);
-    return valid ? Py_NewRef(Py_None) : NULL;
+static void run_write(const Write *write, const Py_buffer *out, const Py_buffer *source) {
+    char *to = (char *)out->buf + write->offset;
+    if (write->divides)
+        divide_elements(to, source->buf, write->type, source->len / SIZE(write->type),
+                        write->divisor, should_stream(out));
+    else copy_bytes(to, source->buf, source->len, should_stream(out));
 }
 
 static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
@@ -125,11 +124,29 @@ static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
     return result;
 }
 
+/* The other parts of the module, which use the helpers above and those of earlier parts. */
+#include "messages.h"
+#include "cipher.h"
+#include "pump.h"
+#include "zeros.h"
+
+static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
+    return write_payload(args, true);
+}
+
+static PyObject *copy(PyObject *Py_UNUSED(module), PyObject *args) {
+    return write_payload(args, false);
+}
+
 static PyMethodDef methods[] = {
     {"add", add, METH_VARARGS, "Add two buffers, divide and round."},
     {"divide", divide, METH_VARARGS, "Divide a buffer into float32."},
     {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
     {"locate", locate, METH_O, "Return the address and length of a buffer."},
+    {"pack_blocks", pack_blocks, METH_VARARGS, "Remove the all-zero blocks of a buffer."},
+    {"unpack_blocks", unpack_blocks, METH_VARARGS, "Restore the all-zero blocks of a buffer."},
+    {"bind_zmq", bind_zmq, METH_VARARGS, "Look up the functions of libzmq."},
+    {"bind_cipher", bind_cipher, METH_VARARGS, "Look up the functions of libcrypto."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -141,7 +158,13 @@ PyMODINIT_FUNC PyInit__native(void) {
         return NULL;
     }
     PyObject *module = PyModule_Create(&definition);
-    if (module && PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
+    if (!module) return NULL;
+    MessageType = (PyTypeObject *)PyType_FromSpec(&message_spec);
+    PyObject *pump_type = MessageType ? PyType_FromSpec(&pump_spec) : NULL;
+    if (!pump_type || PyModule_AddObjectRef(module, "Pump", pump_type) < 0 ||
+        PyModule_AddObjectRef(module, "Message", (PyObject *)MessageType) < 0 ||
+        PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
         Py_CLEAR(module);
+    Py_XDECREF(pump_type);
     return module;
 }

@@ -6,8 +6,7 @@ coordinator's host name resolves to a new address, and forked children close the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import zmq
@@ -20,8 +19,8 @@ from gradsum.proto.transport.fork_safety import close_in_forked_children
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import Liveness
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.poller import Poller
-from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, NOW, Context, Socket
+from gradsum.proto.transport.poller import Mode, Poller
+from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, Context, Socket
 
 
 class CoordinatorLink:
@@ -105,29 +104,26 @@ class CoordinatorClient:
             context, addresses, names, pulse=protocol.hello.pulse, heartbeat=heartbeat, keys=keys
         )
         self.socket = self._link.socket
-        poller.register(self.socket)
+        poller.register(self.socket, mode=Mode.LOSSY)
 
     def follow(self, now: float) -> None:
         """Resolve a silent coordinator's host name again, and reconnect if its address changed."""
         if self._link.follow(silent=self._protocol.is_silent(now)):
             self._protocol.resend_hello()  # messages sent on the old connection are lost
+            self._poller.used.add(self.socket)
         self._protocol.lookup_error = self._link.missing
 
     def flush(self) -> None:
         """Send the protocol's outbox without blocking, since the coordinator may be down."""
         outbox = self._protocol.outbox
-        if not outbox:
-            return
-        self._poller.used.add(self.socket)
-        for message in outbox:
-            with suppress(zmq.Again):  # not connected, or the queue is full: the protocol retries
-                self.socket.send(CONTROL.encode(message), NOW)
+        for message in outbox:  # if it is not connected, or the queue is full, the protocol retries
+            self._poller.send(self.socket, b"", CONTROL.encode(message), None)
         outbox.clear()
 
-    def receive(self) -> Any:
-        """Return the next decoded message from the coordinator, or None if none has arrived."""
-        frames = self._poller.take(self.socket)
-        return None if frames is None else CONTROL.decode(frames[-1].buffer)
+    def receive(self) -> Iterator[Any]:
+        """Yield a batch of decoded messages from the coordinator."""
+        for _, head, body in self._poller.receive(self.socket):
+            yield CONTROL.decode(head if body is None else body)
 
     def close(self, linger_ms: int) -> None:
         """Stop name lookups and disconnect, allowing ``linger_ms`` to send queued messages."""

@@ -1,35 +1,30 @@
 """The sockets between workers and servers, which deliver in order or fail (C1).
 
-A message has a head and an optional body. Sending never blocks and never drops silently. This
-module calls pyzmq's compiled methods directly, since their Python wrappers cost as much as they do.
+A message has a head and an optional body. Sending never blocks and never drops silently.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import zmq
-import zmq.backend
 
 from gradsum.proto.address import Address, parse_address
+from gradsum.proto.sealing import KeyState
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.poller import BATCH, Mode, Poller, Received
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
     DATA_LIMIT,
-    MORE,
     NOW,
     Context,
     Socket,
     connect,
     new_dealer,
 )
-
-BATCH: Final = 32  # messages taken from one socket before the others have their turn
-BATCH_BYTES: Final = 1 << 20  # the same limit in bytes
 
 NEVER: Final = 1 << 29
 """Milliseconds (six days) until a DEALER reconnects. With -1, libzmq 4.3.5 drops the unread
@@ -38,12 +33,6 @@ messages of a closed connection, and aborts the process if that happens between 
 
 _monitors: Final = itertools.count()
 
-Received = tuple[bytes, bytes, memoryview | None]
-"""Routing id (empty on a DEALER), head and body. The head is empty if there were further parts."""
-
-_send: Final[Any] = zmq.backend.Socket.send
-_recv: Final[Any] = zmq.backend.Socket.recv
-
 
 class Pipe:
     """A non-blocking DEALER or ROUTER socket that is registered with a poller.
@@ -51,11 +40,18 @@ class Pipe:
     ``address`` is a DEALER's destination.
     """
 
-    def __init__(self, socket: Socket, poller: Poller, address: Address | None = None) -> None:
+    def __init__(
+        self,
+        socket: Socket,
+        poller: Poller,
+        address: Address | None = None,
+        *,
+        frames: bool = False,
+    ) -> None:
+        """Register a socket. ``frames`` says that it carries data frames, which have a priority."""
         self.socket = socket
         self.address = address
         self._poller = poller
-        self._heads: dict[bytes, zmq.Frame] = {}  # of the last batch's messages without a body
         self._monitor: Socket | None = None
         self._broken = self.closed = False
         if address is not None:
@@ -64,56 +60,29 @@ class Pipe:
                 zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED, name
             )
             self._monitor.getsockopt(zmq.EVENTS)  # its descriptor signals only after an empty read
-        poller.register(socket, monitor=self._monitor)
+        self._mode = Mode.ORDERED | (Mode.FRAMES if frames else Mode.ORDERED)
+        if address is None:
+            self._mode |= Mode.ROUTED
+        poller.register(socket, monitor=self._monitor, mode=self._mode)
 
     def send(self, head: bytes, body: memoryview | None = None, route: bytes = b"") -> bool:
         """Queue a message for sending, without copying its body if that is large.
 
         Return False if the connection is known to be closed, or its queue is full.
         """
-        socket = self.socket
-        self._poller.used.add(socket)
-        try:
-            if route:
-                _send(socket, route, MORE)
-            if body is None:
-                _send(socket, head, NOW)
-            else:
-                _send(socket, head, MORE)
-                owner: Any = body.obj  # ZeroMQ shares a frame of its own by a reference count
-                whole = type(owner) is zmq.Frame and len(owner) == body.nbytes
-                _send(socket, owner if whole else body, NOW, False)
-        except zmq.ZMQError:
-            return False
-        return not self._broken
+        return self._poller.send(self.socket, route, head, body) and not self._broken
 
     def receive(self) -> list[Received]:
         """Return a batch of the messages that have arrived."""
-        socket, nbytes = self.socket, 0
-        messages: list[Received] = []
-        self._heads = {}
-        try:
-            while len(messages) < BATCH and nbytes < BATCH_BYTES:
-                route = b"" if self.address else _recv(socket, NOW)
-                part = _recv(socket, NOW, False)
-                head, body = part.bytes, None
-                if part.more:
-                    part = _recv(socket, NOW, False)
-                    body = memoryview(part)
-                    while part.more:
-                        head, part = b"", _recv(socket, NOW, False)
-                else:
-                    self._heads[route] = part
-                nbytes += len(part)
-                messages.append((route, head, body))
-        except zmq.Again:
-            self._poller.used.discard(socket)
-        return messages
+        return self._poller.receive(self.socket)
+
+    def expect(self, state: KeyState) -> None:
+        """Allow the next batch to be decrypted on arrival, continuing from ``state``."""
+        self._poller.expect(self.socket, state)
 
     def find_descriptor(self, route: bytes) -> int:
-        """Return the file descriptor of a peer that sent a message without a body in the last
-        batch."""
-        return int(self._heads[route].get(zmq.SRCFD))
+        """Return the connection on which a message without a body arrived in the last batch."""
+        return self._poller.find_descriptor(self.socket, route)
 
     @property
     def broken(self) -> bool:
@@ -123,7 +92,7 @@ class Pipe:
         """
         if self._monitor is not None:
             self._broken = bool(int(self._monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
-        return self._broken
+        return self._broken or self._poller.has_failed(self.socket)
 
     def close(self) -> None:
         """Close the socket and discard unsent messages."""
@@ -143,7 +112,7 @@ class Dialer:
     ) -> None:
         self.keys = keys
         self._context = context
-        self._poller = poller
+        self.poller = poller
         self._names = names
         self._pipes: list[Pipe] = []
 
@@ -170,12 +139,12 @@ class Dialer:
         socket = new_dealer(self._context, max_message=DATA_LIMIT, heartbeat=0)
         socket.setsockopt(zmq.PLAIN_USERNAME, b"ticket")
         socket.setsockopt(zmq.PLAIN_PASSWORD, ticket)
-        return self._connect(socket, address)
+        return self._connect(socket, address, frames=True)
 
-    def _connect(self, socket: Socket, address: Address) -> Pipe:
+    def _connect(self, socket: Socket, address: Address, *, frames: bool = False) -> Pipe:
         socket.setsockopt(zmq.RECONNECT_IVL, NEVER)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
-        pipe = Pipe(socket, self._poller, address)
+        pipe = Pipe(socket, self.poller, address, frames=frames)
         self._pipes = [*(each for each in self._pipes if not each.closed), pipe]
         connect(socket, address)
         return pipe

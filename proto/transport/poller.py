@@ -4,44 +4,85 @@
 watches all their descriptors at once, but a descriptor only signals a state change, and sending on
 the socket also clears that signal. So ``poll`` queries the sockets that signaled and those that
 were used since the last call.
+
+The poller also moves the messages of pipes, so that pump.py can do all of it in one native call.
+It calls pyzmq's compiled methods directly, since their Python wrappers cost as much as they do.
 """
 
 from __future__ import annotations
 
+import enum
+import operator
+import os
 import select
+from collections.abc import Callable
 from typing import Any, Final
 
 import zmq
+import zmq.backend
 
-from gradsum.proto.transport.sockets import NOW
+from gradsum.proto.sealing import KeyState, Sealer
+from gradsum.proto.transport.sockets import MORE, NOW
 
 LATEST: Final = 1_000  # maximum timeout of ``poll`` in ms
 IDLE: Final = 10  # ms without any event after which the next ``poll`` asks all sockets
+BATCH: Final = 32  # messages taken from one socket before the others have their turn
+BATCH_BYTES: Final = 1 << 20  # the same limit in bytes
 
 _EVENTS: Final = int(zmq.EVENTS)
 _IN: Final = int(zmq.POLLIN)
+_send: Final[Any] = zmq.backend.Socket.send
+_recv: Final[Any] = zmq.backend.Socket.recv
+
+Received = tuple[bytes, bytes, memoryview | None]
+"""Routing id (empty on a DEALER), head and body. The head is empty if there were further parts."""
+
+
+class Mode(enum.Flag):
+    """The kind of messages on a socket that a poller sends and receives. pump.h has the values."""
+
+    LOSSY = 0  # the protocol retries what cannot be sent
+    ROUTED = 2  # each message begins with a routing id
+    ORDERED = 4  # no message may follow one that was not sent (C1)
+    FRAMES = 8  # the heads are those of data frames
 
 
 class Poller:
     """Waits for sockets and file descriptors to become readable.
 
-    After sending on a socket, add it to ``used`` so that the next ``poll`` checks it.
+    After using a socket directly, add it to ``used`` so that the next ``poll`` checks it.
+
+    Attributes:
+        defer_writes: Calls a function with arguments. The copies and divisions that it asks of the
+            C kernels may be left to the next ``poll``, before any later message is sent.
+        sealer: Encrypts bodies for this poller's sockets, if it has its own way.
+        gil_wait: Seconds that the last ``poll`` waited for the GIL, or 0 if that is unknown.
     """
 
-    def __init__(self, *watched: Any) -> None:
+    defer_writes: Callable[..., Any] = operator.call
+    sealer: Sealer | None = None
+    gil_wait = 0.0
+
+    def __init__(self, *wakers: int) -> None:
+        """Create a poller that reports and resets the eventfds ``wakers``."""
+        self._wakers = wakers
+        self._routed: set[Any] = set()
+        self._heads: dict[Any, dict[bytes, zmq.Frame]] = {}  # of the last messages without a body
         self._epoll = select.epoll()
         self._sources: dict[int, Any] = {}
         self._monitors: dict[Any, int] = {}  # descriptor of the monitor, by socket
         self.used: set[Any] = set()
-        for source in watched:
+        for source in wakers:
             self.register(source)
 
-    def register(self, source: Any, *, monitor: Any = None) -> None:
+    def register(self, source: Any, *, monitor: Any = None, mode: Mode | None = None) -> None:
         """Watch a ZeroMQ socket or a file descriptor.
 
         The socket is also reported when its ``monitor`` signals, until the caller reads the
-        monitor's EVENTS.
+        monitor's EVENTS. With ``mode``, use ``send`` and ``receive`` for its messages.
         """
+        if mode is not None and Mode.ROUTED in mode:
+            self._routed.add(source)
         if monitor is not None:
             number = self._monitors[source] = int(monitor.getsockopt(zmq.FD))
             self._sources[number] = source
@@ -64,6 +105,66 @@ class Poller:
     def __len__(self) -> int:
         return len(self._sources) - len(self._monitors)
 
+    def send(self, socket: Any, route: bytes, head: bytes, body: memoryview | None) -> bool:
+        """Queue a message without copying a large body. Return False if that is known to fail."""
+        self.used.add(socket)
+        try:
+            if route:
+                _send(socket, route, MORE)
+            if body is None:
+                _send(socket, head, NOW)
+            else:
+                _send(socket, head, MORE)
+                owner: Any = body.obj  # ZeroMQ shares a frame of its own by a reference count
+                whole = type(owner) is zmq.Frame and len(owner) == body.nbytes
+                _send(socket, owner if whole else body, NOW, False)
+        except zmq.ZMQError:
+            return False
+        return True
+
+    def has_failed(self, socket: Any) -> bool:
+        """Return whether a message that ``send`` has accepted could not be sent later."""
+        return False
+
+    def receive(self, socket: Any) -> list[Received]:
+        """Return a batch of the messages that have arrived on a socket that ``poll`` reported."""
+        nbytes, is_routed = 0, socket in self._routed
+        messages: list[Received] = []
+        heads: dict[bytes, zmq.Frame] = {}
+        try:
+            while len(messages) < BATCH and nbytes < BATCH_BYTES:
+                route = _recv(socket, NOW) if is_routed else b""
+                part = _recv(socket, NOW, False)
+                head, body = part.bytes, None
+                if part.more:
+                    part = _recv(socket, NOW, False)
+                    body = memoryview(part)
+                    while part.more:
+                        head, part = b"", _recv(socket, NOW, False)
+                else:
+                    heads[route] = part
+                nbytes += len(part)
+                messages.append((route, head, body))
+        except zmq.Again:
+            self.used.discard(socket)
+        if is_routed:
+            self._heads[socket] = heads
+        return messages
+
+    def find_descriptor(self, socket: Any, route: bytes) -> int:
+        """Return the connection on which a message without a body arrived in the last batch."""
+        return int(self._heads[socket][route].get(zmq.SRCFD))
+
+    def expect(self, socket: Any, state: KeyState) -> None:
+        """Allow the next batch of a socket to be decrypted on arrival, by ``sealer``."""
+
+    def finish_writes(self) -> bool:
+        """Do the deferred writes if they cost less than a turn. Return whether none remains."""
+        return True
+
+    def flush(self) -> None:
+        """Do the work that was left to the next ``poll``."""
+
     def take(self, socket: Any) -> list[zmq.Frame] | None:
         """Return the frames of the socket's next message, or None if there is none."""
         try:
@@ -77,10 +178,11 @@ class Poller:
             frames.append(frame)
         return frames
 
-    def poll(self, timeout: int) -> set[Any]:
+    def poll(self, timeout: int, batch_end: float = 0.0, priority: int = 0) -> set[Any]:
         """Wait up to ``timeout`` milliseconds and return the readable sockets and descriptors.
 
-        May return an empty set early.
+        May return an empty set early. It may also collect the messages of ordered connections until
+        ``batch_end``, in monotonic seconds, unless a frame is more urgent than ``priority``.
         """
         asked, self.used = self.used, set()
         for socket in asked:
@@ -94,6 +196,8 @@ class Poller:
             source = self._sources[number]
             if type(source) is int:
                 ready.add(source)
+                if source in self._wakers:
+                    os.eventfd_read(source)
             elif source in self._monitors or source.get(_EVENTS) & _IN:
                 self.used.add(source)
         ready |= self.used

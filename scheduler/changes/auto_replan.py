@@ -14,7 +14,7 @@ from typing import Final
 
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.fence import Change, Fences
-from gradsum.scheduler.changes.processor_load import ProcessorLoad
+from gradsum.scheduler.changes.slice_controller import SliceController
 from gradsum.scheduler.changes.tuner_driver import TunerDriver
 from gradsum.scheduler.members.events import SaveTuning
 from gradsum.scheduler.members.job_settings import Config
@@ -23,7 +23,6 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.placement import slowest, weights
 from gradsum.scheduler.plan.table import Table
-from gradsum.scheduler.transfer.slice_size import slices_for
 from gradsum.scheduler.tuning.tune_record import fingerprint
 
 MIN_GAIN: Final = 1.2  # minimum speedup of the slowest link that justifies a fence
@@ -51,7 +50,7 @@ class AutoReplan:
         self._fences = fences
         self._table = table
         self._outbox = outbox
-        self._load = ProcessorLoad()
+        self._slices = SliceController()
         self._moved = float("-inf")  # when shares were last changed
         self._since: float | None = None  # since when other shares would be faster
 
@@ -84,32 +83,13 @@ class AutoReplan:
     def _reslice(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
         if not self._config.auto_slices or self._fences.busy:
             return
-        members = (*senders, *self._members.servers.values())
-        if self._load.due(now):
-            fastest = max(member.uplink for member in members)
-            self._load.add_sample(max(member.load for member in members), fastest, now)
-        if self._load.undecided:
-            return
-        rates = [speaker.uplink for speaker in senders]
-        work = max(member.work for member in members)
-        size = slices_for(
-            rates,
-            plan.slice_bytes,
-            work,
-            self._table.nbytes,
-            busy=self._load.busy,
-            peak=self._load.peak,
-        )
-        if size is not None and self._load.busy:
-            for_links = slices_for(rates, plan.slice_bytes, work, self._table.nbytes) or 0
-            size = min(size, max(for_links, self._load.limit_growth(plan.slice_bytes)))
-        if size is not None and size != plan.slice_bytes:
-            self._load.restart(grown=size > plan.slice_bytes)
+        slices, servers = self._slices, list(self._members.servers.values())
+        size = slices.propose_size(senders, servers, plan.slice_bytes, self._table.nbytes, now)
+        if size is not None:
             self._outbox.log(
                 "info",
-                f"switching to slices of {size} bytes for links of {min(rates):.3g} B/s "
-                f"and {'busy ' if self._load.busy else ''}CPUs at {work * 1e6:.0f} us per "
-                "frame",
+                f"switching to slices of {size} bytes for links of {slices.rate:.3g} B/s; "
+                f"transfers are limited by {slices.limit.value}",
             )
             self._fences.request(Change(slice_bytes=size))
 
@@ -162,7 +142,7 @@ class AutoReplan:
             return
         measured = self._members.one_machine or all(speaker.uplink for speaker in senders)
         name = fingerprint(self._table.digest, len(senders), len(plan.servers))
-        ready = (measured and not self._load.undecided) or not self._config.auto_slices
+        ready = (measured and not self._slices.load.undecided) or not self._config.auto_slices
         change = tuning.propose(took, now, name, ready=ready)
         if change is not None:
             slices = f"slices of {change.slice_bytes} bytes, {change.window} in flight"

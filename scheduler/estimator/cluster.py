@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.plan.placement import shares
+from gradsum.scheduler.transfer.bandwidth import LATENCY_GAIN, QUEUE_DELAY
+from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, ideal_slices
 
 EXACT: Final = 16  # workers up to which every machine is simulated
@@ -99,9 +102,15 @@ class Cluster:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
         rate, senders = min(self.workers), len(self.workers) * copies
-        size = ideal_slices(rate, senders, self.cpu.frame, nbytes)
+        choose = partial(ideal_slices, work=self.cpu.frame, nbytes=nbytes, trip=2 * self.latency)
+        size = choose(rate, senders)
         load = self._estimate_load(rate, size)
-        return ideal_slices(rate / max(load, 1), senders, self.cpu.frame, nbytes, busy=load >= BUSY)
+        return choose(rate / max(load, 1), senders, busy=load >= BUSY)
+
+    def estimate_pipe(self, lanes: int) -> int:
+        """Return the bytes that a simulated sender needs in flight on each of its ``lanes``."""
+        seconds = QUEUE_DELAY + LATENCY_GAIN * 2 * self.latency
+        return Bounds().limit_pipe(max(self.workers) * seconds / lanes, lanes)
 
     def _estimate_load(self, rate: float, size: int) -> float:
         """Estimate the simulated CPU load: cores needed to saturate the links per available

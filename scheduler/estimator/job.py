@@ -29,6 +29,8 @@ class SimulatedJob:
         frame_bytes: Size of the real slices that a simulated slice represents.
         layers_of: The layers in each unit.
         units_of: The units of each layer.
+        pipe: The bytes that a sender needs in flight to one receiver.
+        trip: The round trip of a small message, in seconds.
     """
 
     profile: Profile
@@ -39,6 +41,8 @@ class SimulatedJob:
     frame_bytes: int
     layers_of: dict[int, tuple[int, ...]]
     units_of: tuple[tuple[int, ...], ...]
+    pipe: int = 0
+    trip: float = 0.0
 
     def priority(self, unit: int) -> int:
         """Return a simulated tensor's or buffer's send priority: the index of its earliest
@@ -58,12 +62,12 @@ class SimulatedJob:
     @property
     def window(self) -> int:
         """The bytes that a simulated sender may have in flight to one receiver."""
-        return Bounds().window(self.slice_bytes)
+        return Bounds().window(self.slice_bytes, 0, self.pipe)
 
     @property
     def slack(self) -> int:
         """The bytes by which a simulated sender may lead the slowest one before it is throttled."""
-        return Bounds().slack(self.slice_bytes)
+        return Bounds().slack(self.slice_bytes, self.pipe)
 
 
 def build_job(
@@ -75,6 +79,8 @@ def build_job(
     frame_bytes: int,
     pack_bytes: int,
     weights: tuple[float, ...],
+    pipe: int = 0,
+    trip: float = 0.0,
 ) -> SimulatedJob:
     """Build the simulated job for a model, packing its tensors in backward order."""
     table, layer_of = Table(), []
@@ -102,5 +108,14 @@ def build_job(
         for number in range(len(profile.layers))
     )
     return SimulatedJob(
-        profile, layout, schedule, barrier, slice_bytes, frame_bytes, layers_of, units_of
+        profile,
+        layout,
+        schedule,
+        barrier,
+        slice_bytes,
+        frame_bytes,
+        layers_of,
+        units_of,
+        pipe,
+        trip,
     )

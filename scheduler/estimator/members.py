@@ -61,6 +61,7 @@ class SendPort:
         self._job = job
         self._queue = queue
         self._uplink = Uplink()
+        self._uplink.latency = job.trip
         self._lanes: dict[int, _Lane] = {}
         thread.serve(self._depart)
 

@@ -73,6 +73,8 @@ def simulate(
         pack_bytes=pack_bytes,
         frame_bytes=size,
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
+        pipe=cluster.estimate_pipe(len(workers)),
+        trip=2 * cluster.latency,
     )
     clock = VirtualClock()
     machines = [SimulatedMachine(group.rate, group.count) for group in (*workers, *extras)]

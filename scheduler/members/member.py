@@ -91,6 +91,21 @@ class Member:
         return self._rate("capacity")
 
     @property
+    def trip(self) -> float:
+        """The round trip to the member's farthest peer in seconds, or 0 if unknown."""
+        return self._rate("trip")
+
+    @property
+    def held(self) -> float:
+        """The fraction of its rate's samples in which the member waited for a slower sender."""
+        return self._rate("held")
+
+    @property
+    def contention(self) -> float:
+        """The recent fraction of turns in which a busy training thread held the GIL."""
+        return self._rate("contention")
+
+    @property
     def work(self) -> float:
         """The member's fixed processing time per frame, in seconds."""
         return self._rate("work") or DEFAULT_FRAME_SECONDS

@@ -63,6 +63,9 @@ QUEUE_DELAY: Final = 0.003
 """Seconds of the link's rate that may be in flight in addition to its round trip. An urgent slice
 waits for this long, and lanes to different receivers may drift apart by it."""
 
+LATENCY_GAIN: Final = 1.25
+"""The bytes in flight cover this many times the network's round trip. With exactly one, a rate that
+was measured under the limit would confirm the limit, and never rise."""
 
 MIN_SAMPLE_SECONDS: Final = 0.020  # minimum duration of a sample
 MIN_SAMPLE_BYTES: Final = 512 << 10  # minimum size of a sample
@@ -116,6 +119,7 @@ class Uplink:
     Attributes:
         rate: Median of the latest samples in bytes/s, or 0 if there are too few.
         trip: Shortest round-trip time in seconds of a frame with nothing queued ahead of it.
+        latency: Round-trip time in seconds of a small message to the farthest receiver.
     """
 
     def __init__(self) -> None:
@@ -131,6 +135,9 @@ class Uplink:
         self.bound: int | None = None  # bytes that may be in flight over all receivers
         self.rate = 0.0
         self.trip = 0.0
+        self.latency = 0.0
+        self.is_held = False  # by a receiver, for a slower sender, during the current sample
+        self._holds: deque[bool] = deque(maxlen=RATE_SAMPLES)
 
     def departed(self, now: float, frames: int = 1, *, sparse: bool = False) -> None:
         """Count sent frames and start a throughput sample if none is running.
@@ -160,6 +167,9 @@ class Uplink:
         ):  # else this burst is too short for a sample
             self._best.add(nbytes, now)
             sampled = self._rates.add(nbytes, now)
+        if sampled:
+            self._holds.append(self.is_held)
+            self.is_held = False
         if sampled or (alone and len(self._trips) < RATE_SAMPLES):
             self._update_estimates()
         self._empty = not left
@@ -187,6 +197,7 @@ class Uplink:
         if len(rates) >= MIN_RATE_SAMPLES:
             self.rate = median(rates)
             trip = trips[-1 - len(trips) // RTT_TRIM] if trips else 0.0
+            trip = max(trip, LATENCY_GAIN * self.latency)
             self.bound = int(rates[-1 - len(rates) // RATE_SAMPLES] * (QUEUE_DELAY + trip))
 
     def timeout(self, in_flight: int) -> float:
@@ -195,6 +206,11 @@ class Uplink:
         """
         expected = in_flight / min(self._rates.samples, default=FALLBACK_RATE)
         return min(MIN_TIMEOUT + TIMEOUT_FACTOR * expected, MAX_TIMEOUT)
+
+    @property
+    def held(self) -> float:
+        """The fraction of the rate's samples in which receivers held this sender back (F2)."""
+        return sum(self._holds) / max(len(self._holds), 1)
 
     @property
     def capacity(self) -> float:

@@ -19,14 +19,23 @@ FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frame
 
 IN_WINDOW: Final = 8  # slices that one sender may have in flight by default
 AHEAD: Final = 4  # slices by which a sender may lead the slowest one by default
-MAX_PIPE: Final = 2 << 20  # bytes up to which both grow where small slices would not fill a link
+MEMORY_SHARE: Final = 16  # at most this fraction of a process's memory is in flight to it
 
 
 class Bounds(NamedTuple):
-    """The configured flow control limits in bytes. None selects a default number of slices."""
+    """The flow control limits in bytes.
+
+    ``credit`` and ``skew`` are configured; None selects a number of slices, or as many bytes as the
+    measured link holds. ``memory`` is what the process may use, and limits the latter.
+    """
 
     credit: int | None = None
     skew: int | None = None
+    memory: int = 16 << 30
+
+    def limit_pipe(self, pipe: float, senders: int) -> int:
+        """Return the bytes that one sender needs in flight, as far as memory allows them."""
+        return int(min(pipe, self.memory / MEMORY_SHARE / (2 * max(senders, 1))))
 
     def window(self, slice_bytes: int, slices: int = 0, pipe: int = 0) -> int:
         """Return the bytes that one sender may have in flight.
@@ -38,12 +47,12 @@ class Bounds(NamedTuple):
         """
         if slices:
             return slices * (slice_bytes + FRAME_COST)
-        usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * min(pipe, MAX_PIPE))
+        usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * pipe)
         return usual if self.credit is None else self.credit
 
     def slack(self, slice_bytes: int, pipe: int = 0) -> int:
         """Return the bytes by which a sender may lead the slowest one before it is throttled."""
-        usual = max(AHEAD * (slice_bytes + FRAME_COST), min(pipe, MAX_PIPE))
+        usual = max(AHEAD * (slice_bytes + FRAME_COST), pipe)
         return usual if self.skew is None else self.skew
 
 

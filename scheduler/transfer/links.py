@@ -14,11 +14,18 @@ from typing import Any, Final, Generic, TypeVar
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.codings.blocks import pack
-from gradsum.proto.data import Frame, Grant
+from gradsum.proto.data import Frame, Grant, Header
 from gradsum.scheduler.transfer.bandwidth import Uplink
+from gradsum.scheduler.transfer.batching import (
+    NO_BATCH,
+    SERVER_SECONDS,
+    WORKER_SECONDS,
+    Batch,
+    Batcher,
+)
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
 from gradsum.scheduler.transfer.queue_presets import Schedule
-from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
+from gradsum.scheduler.transfer.transfer_queue import BURSTS_IN_FLIGHT, Lane, TransferQueue
 
 T = TypeVar("T")
 
@@ -29,6 +36,7 @@ RELEASE_DELAY: Final = 0.05  # seconds that releases wait for a data frame
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
 BURST: Final = 4 << 20  # bytes after which ``transmit`` returns, so that arrivals are processed
+GIL_KEPT: Final = 0.001  # seconds of waiting for the GIL, from which BURST would limit the rate
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
@@ -48,6 +56,7 @@ class Link(Generic[T]):
         self.stalled_at = -1  # the acknowledged offset at the last ping, if bytes were in flight
         self.stalled_for = 0.0
         self.pinged = 0.0
+        self.latency = math.inf  # the shortest round trip of a small message
 
 
 class Links(Generic[T]):
@@ -76,6 +85,12 @@ class Links(Generic[T]):
         self.bytes_sent = 0
         self.due = math.inf
         """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
+        self._burst: float = BURST
+        self._batcher = Batcher(SERVER_SECONDS if skew else WORKER_SECONDS)
+        self._batch = NO_BATCH
+        self._latest: Header | None = None  # of the last frame that has arrived
+        self._planned: Header | None = None  # the same, when the last batch was planned
+        self._received = 0
         self._build = build
         self._bounds = bounds
         self._schedule = schedule
@@ -101,7 +116,9 @@ class Links(Generic[T]):
 
     def _fit_windows(self) -> None:
         bound = self._fitted = self.uplink.bound
-        pipe = (bound or 0) // max(len(self.by_peer), 1)
+        peers, lanes = len(self.by_peer), self.queue.lanes.values()
+        bursts = BURSTS_IN_FLIGHT * max((lane.burst for lane in lanes), default=0.0)
+        pipe = self._bounds.limit_pipe(max((bound or 0) / max(peers, 1), bursts), peers)
         self.queue.bound = self._schedule.bound(bound, self._slice_bytes)
         self._window = self._bounds.window(self._slice_bytes, self._slices, pipe)
         two_slices = 2 * self._slice_bytes / (self.uplink.rate or math.inf)
@@ -110,7 +127,10 @@ class Links(Generic[T]):
 
     def describe(self, worked: float) -> dict[str, float]:
         """Return the link statistics for a heartbeat. ``worked`` is this thread's CPU seconds."""
-        return self.uplink.describe(worked) | self.queue.describe()
+        uplink, contention = self.uplink, self._batcher.report_contention()
+        limits = {"trip": uplink.latency, "held": uplink.held, "contention": contention}
+        limits = {name: value for name, value in limits.items() if value}
+        return uplink.describe(worked) | limits | self.queue.describe()
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -141,6 +161,14 @@ class Links(Generic[T]):
             link.lane.heap.clear()
             link.records = [each for each in link.records if type(each) is peer.Ping]
             link.releases.clear()
+
+    def record_latency(self, number: int, seconds: float) -> None:
+        """Record the round trip of a small message to a peer."""
+        link = self.by_peer[number]
+        if seconds < link.latency:
+            link.latency = seconds
+            known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
+            self.uplink.latency = max(known)
 
     def check_progress(self, number: int, now: float) -> None:
         """Check that data sent to a peer is still being acknowledged. Call it for each ping
@@ -180,10 +208,33 @@ class Links(Generic[T]):
                 "or acknowledged bytes that were never sent"
             )
         inflow.seen += frame.header.length + FRAME_COST
-        inflow.last = now
+        if self._latest is not None and self._latest.priority != frame.header.priority:
+            self._batcher.mixed_at = now
+        inflow.last, self._latest = now, frame.header
+        self._received += frame.header.length + FRAME_COST
         if frame.grant != link.last_grant:
             link.last_grant = frame.grant
             self.queue.grant(link.lane, *frame.grant)
+
+    def record_turn(self, gil_wait: float, is_awaited: bool) -> None:
+        """Record a turn's wait for the GIL, and whether a training thread is blocked on a sum."""
+        self._batcher.record_turn(gil_wait, is_awaited)
+        self._burst = math.inf if gil_wait > GIL_KEPT else BURST
+
+    def plan_batch(self, count_slices: Callable[[int], int], now: float) -> Batch:
+        """Return for how long the next messages may wait to be handled together.
+
+        Call it before ``drain``, whose grants wait as long. ``count_slices`` returns the number of
+        slices of a unit, given its key.
+        """
+        last = self._latest
+        if last is not self._planned and last is not None and self._schedule.slices is None:
+            self._planned = last
+            credit = min(self._window, self._skew.slack) if self._skewed else self._window
+            self._batch = self._batcher.plan(
+                last, count_slices(last.key), self._received, credit * len(self.by_peer), now
+            )
+        return self._batch
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
@@ -222,6 +273,8 @@ class Links(Generic[T]):
         if queue.arrived != self._measured:
             uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
             self._measured = queue.arrived
+            if self._schedule.slices is None:
+                queue.measure_bursts()
             if uplink.bound != self._fitted:
                 self._fit_windows()
         if self._skewed:
@@ -255,9 +308,10 @@ class Links(Generic[T]):
             frames.append(frame)
             nbytes += length
             omitted += zeros
-            if nbytes >= BURST:
+            if nbytes >= self._burst:
                 break
-        self._more = nbytes >= BURST
+        uplink.is_held |= queue.is_held
+        self._more = nbytes >= self._burst
         if frames:
             self._pending |= served
             self.bytes_sent += nbytes - omitted
@@ -289,7 +343,7 @@ class Links(Generic[T]):
             if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now
             elif seen > told_seen and link.grant_due == math.inf:
-                link.grant_due = now + self._grant_delay
+                link.grant_due = max(now + self._grant_delay, self._batch.end)
             if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
                 envelopes[number] = self._fill_envelope(link, grant)
             if not link.releases:

@@ -10,6 +10,8 @@ in FIFO order (ByteScheduler section 4, generalized to many destinations).
 - About ``bound`` bytes are in flight over all lanes, so that an urgent slice does not wait long.
   They are divided by the bytes that each lane will carry: with equal shares, lanes of servers that
   carry less would finish long before the others. A lane may always have one frame in flight.
+- If either end handles messages in long turns, as beside a thread that holds the GIL, its
+  acknowledgments come in bursts. The lane may then have several such bursts in flight.
 - Offsets include zeros that are not transmitted, since these take memory at the receiver.
 """
 
@@ -19,11 +21,15 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from gradsum.proto.limits import MAX_IN_FLIGHT
 
 T = TypeVar("T")
+
+BURSTS_IN_FLIGHT: Final = 3
+"""One burst is being sent, one has arrived unnoticed, and one is being acknowledged."""
+BURST_DECAY: Final = 0.875  # per turn that brings an acknowledgment
 
 
 class Lane(Generic[T]):
@@ -35,6 +41,7 @@ class Lane(Generic[T]):
         self.share = 1.0  # of all bytes, relative to the other lanes
         self.sent = self.seen = self.hold = self.limit = 0
         self.in_flight = 0  # bytes on the link that are not acknowledged
+        self.burst = 0.0  # the most bytes that were recently acknowledged at once, less one frame
         self.frames: deque[tuple[int, int, int]] = deque()
         """Of each unacknowledged frame: end offset, priority, bytes on the link."""
 
@@ -56,8 +63,10 @@ class TransferQueue(Generic[T]):
         self.arrived = 0  # bytes that receivers have acknowledged
         self.in_flight = 0  # bytes that they have not
         self.idle = True  # known to have no queued item
+        self.is_held = False  # an item waits only for a slower sender (F2)
         self._urgent = urgent
         self._count = 0
+        self._acknowledged: dict[Lane[T], int] = {}  # in this turn, after each lane's first frame
 
     def open(self, number: int, window: int = 0) -> Lane[T]:
         """Create a destination's queue, or reset its credit for a new connection.
@@ -91,12 +100,19 @@ class TransferQueue(Generic[T]):
             lane.seen, lane.hold, lane.limit = seen, hold, limit
             frames, arrived = lane.frames, 0
             while frames and frames[0][0] <= seen:
-                arrived += frames.popleft()[2]
+                arrived += (nbytes := frames.popleft()[2])
+                self._acknowledged[lane] = self._acknowledged.get(lane, -nbytes) + nbytes
             lane.in_flight -= arrived
             self.in_flight -= arrived
             self.arrived += arrived
         elif seen == lane.seen:
             lane.hold, lane.limit = max(hold, lane.hold), max(limit, lane.limit)
+
+    def measure_bursts(self) -> None:
+        """Update each lane's ``burst`` from the acknowledgments since the last call."""
+        for lane, nbytes in self._acknowledged.items():
+            lane.burst = max(nbytes, BURST_DECAY * lane.burst)
+        self._acknowledged.clear()
 
     def departures(self) -> Iterator[tuple[Lane[T], int, T]]:
         """Pop and yield (lane, priority, item) in priority order while credit allows.
@@ -111,16 +127,21 @@ class TransferQueue(Generic[T]):
                 busy += lane.share
         part = math.inf if self.bound is None else self.bound / busy
         heapify(heads)
-        blocked = False
+        blocked = self.is_held = False
         while heads:
             lane = heappop(heads)[1]
             if (
                 lane.sent >= lane.limit
-                or (lane.frames and lane.in_flight >= part * lane.share)
+                or (
+                    lane.frames
+                    and lane.in_flight >= max(part * lane.share, BURSTS_IN_FLIGHT * lane.burst)
+                )
                 or len(lane.frames) >= MAX_IN_FLIGHT
-                or (lane.sent >= lane.hold and not lane.overtakes())
             ):
                 blocked = True
+                continue
+            if lane.sent >= lane.hold and not lane.overtakes():
+                blocked = self.is_held = True
                 continue
             priority, _, item = heappop(lane.heap)
             yield lane, priority, item

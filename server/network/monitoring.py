@@ -55,7 +55,7 @@ class Monitoring:
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
         process["busy_seconds"] = round(self._busy.read(), 3)
         info = info | process | engine.state.describe_waits()
-        info |= tcp_limits.describe_limits(time.monotonic())
+        info |= tcp_limits.describe_limits()
         if welcome is None:
             self._snapshot = {"job": None, "lack": self._not_ready, self._group: []}
             return info

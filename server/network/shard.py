@@ -33,6 +33,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe, TicketGate
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.port_guard import PortGuard
+from gradsum.proto.transport.pump import create_poller
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
     DATA_LIMIT,
@@ -214,7 +215,9 @@ class Shard:
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._memory = SharedMemory(settings.transport != "tcp")
         self._engine = Engine(
-            bounds=Bounds(settings.credit_bytes, settings.skew_bytes),
+            bounds=Bounds(
+                settings.credit_bytes, settings.skew_bytes, machine_limits.memory().total
+            ),
             park_bytes=settings.park_bytes,
             adder=Adder(self._memory.take),
             schedule=SCHEDULES[settings.schedule],
@@ -230,7 +233,7 @@ class Shard:
         self._is_draining = False
         self._open_sockets(role)
         self._workers = Workers(
-            Pipe(self._listeners.data, self._poller),
+            Pipe(self._listeners.data, self._poller, frames=True),
             Pipe(self._listeners.control, self._poller),
             self._memory,
             self._engine,
@@ -240,6 +243,7 @@ class Shard:
             guard=None if keys is None else self._listeners.guard,
             note=lambda text: self._recorder.note("refused", text=text),
             dump=self._dump,
+            sealer=self._poller.sealer,
         )
         self._servers = (
             None
@@ -289,7 +293,7 @@ class Shard:
             time.monotonic(),
             settings.suspect,
         )
-        self._poller = Poller(self._wake)
+        self._poller = create_poller(self._wake)
         listeners.register(self._poller)
         self._coordinator = CoordinatorClient(
             self._protocol,
@@ -346,8 +350,8 @@ class Shard:
             self._coordinator.close(linger_ms=500)
             if self._servers is not None:
                 self._servers.close()
-            self._listeners.close()
             self._poller.close()
+            self._listeners.close()
             self._context.term()
             self._memory.close()
             os.close(self._wake)
@@ -356,8 +360,9 @@ class Shard:
     def _turn(self) -> None:
         now, listeners = time.monotonic(), self._listeners
         beat = self._protocol.next_deadline()
+        batch = (self._servers or self._engine).plan_batch(now)
         due = min(self._flush(now), beat, listeners.guard.due)
-        events = self._poller.poll(math.ceil(max(due - now, 0) * 1000))
+        events = self._poller.poll(math.ceil(max(due - now, 0) * 1000), *batch)
         now = time.monotonic()
         if listeners.control in events:
             events.remove(listeners.control)
@@ -368,7 +373,6 @@ class Shard:
         if self._servers is not None:
             self._servers.turn(events, now)
         if self._wake in events:
-            os.eventfd_read(self._wake)
             self._coordinator.follow(now)
             self._coordinator.flush()
             if reason := self._recorder.asked():
@@ -444,7 +448,7 @@ class Shard:
         self._take_news(now)
 
     def _hear_coordinator(self, now: float) -> None:
-        while (message := self._coordinator.receive()) is not None:
+        for message in self._coordinator.receive():
             self._protocol.receive(message, self._engine.epoch, len(self._engine.table), now)
             self._take_news(now)
 

@@ -21,7 +21,7 @@ from gradsum.proto import peer
 from gradsum.proto.channel import Channel, UnreadableMemory
 from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_CONNECTIONS
-from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame, SpentBuffers
+from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame, Sealer
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
@@ -46,6 +46,7 @@ class _Generation:
     control_route: bytes
     data_routes: dict[int, bytes] = field(default_factory=dict)
     attached: bool = False
+    proved_at: float = 0.0  # when this end sent its last proof
 
 
 class Workers:
@@ -68,6 +69,7 @@ class Workers:
         note: Callable[[str], object] = id,
         dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
+        sealer: Sealer | None = None,
     ) -> None:
         """Create a server's connection manager, with no workers connected yet.
 
@@ -82,6 +84,7 @@ class Workers:
             note: Adds a logged error to the flight record.
             dump: Writes the flight record.
             guard: Closes connections that never complete a handshake.
+            sealer: Encrypts the bodies for the data socket.
         """
         self.data = data
         self.control = control
@@ -90,7 +93,7 @@ class Workers:
         self._engine = engine
         self._step = step
         self._keys, self._encrypt = keys, encrypt
-        self._spent = SpentBuffers()
+        self._sealer = sealer
         self._note, self._dump = note, dump
         self._guard = guard
         self._limited = RateLimited(log, 5.0)
@@ -140,7 +143,8 @@ class Workers:
             self.heard = now
             if not generation.attached:
                 generation.attached = True
-                self._step(Attached(generation.rank, generation.channel.local), now)
+                latency = now - generation.proved_at
+                self._step(Attached(generation.rank, generation.channel.local, latency), now)
             self._step(Records(generation.rank, envelope.epoch, envelope.records), now)
 
     # -- sending -------------------------------------------------------------------------------
@@ -193,9 +197,8 @@ class Workers:
             checksum=attach.checksum,
             local=pid is not None,
         )
-        channel = Channel(
-            rank, accept, partial(self._memory.read, rank, pid=pid), server=True, spent=self._spent
-        )
+        read = partial(self._memory.read, rank, pid=pid)
+        channel = Channel(rank, accept, read, server=True, sealer=self._sealer)
         tickets = [each.ticket for each in accept.tickets]
         generation = _Generation(rank, attach.generation, channel, tickets, route)
         self._by_rank[rank] = self._by_control[route] = generation
@@ -231,7 +234,7 @@ class Workers:
             self._report("an unknown process", error)  # tickets are sent in clear
             return
         self._by_data[route] = self._redeemed.pop(proof[:TICKET_BYTES])
-        generation.data_routes[index] = route
+        generation.data_routes[index], generation.proved_at = route, now
         if self._guard is not None:
             self._guard.trust(generation.rank, self.data.find_descriptor(route))
         if not self.data.send(generation.channel.proofs[index], None, route):

@@ -24,6 +24,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
+from gradsum.scheduler.transfer.batching import NO_BATCH, Batch
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.server.protocol.backlog import Backlog
@@ -205,11 +206,17 @@ class Engine:
         """Return when ``transmit`` and ``drain`` must be called next if no event arrives."""
         return min(self.links.due, self._link_due)
 
+    def plan_batch(self, now: float) -> Batch:
+        """Return for how long the workers' next messages may wait to be handled together."""
+        layout = self.state.layout
+        return NO_BATCH if layout is None else self.links.plan_batch(layout.count_slices, now)
+
     # -- connections -------------------------------------------------------------------------
 
     def _attach(self, event: Attached) -> None:
         self._detach(event.rank)
         self.links.restart(event.rank, connected=True, local=event.local)
+        self.links.record_latency(event.rank, event.latency)
         if self._link is not None:
             self._link.open(event.rank, here=event.local)
         self._recover(event.rank)
@@ -253,6 +260,7 @@ class Engine:
         else:  # the slots are gone, with the frames that were parked in them (E1)
             self.links.resize(plan.message.slice_bytes, plan.message.window)
             self._level.reset()
+            self._rounds.reset()
             self._parking.used = 0
         self._replay(parked, now)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from gradsum.errors import ProtocolError
@@ -22,10 +22,14 @@ class Records:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """Event: a worker has connected or reconnected. ``local`` is True if it uses shared memory."""
+    """Event: a worker has connected or reconnected.
+
+    ``local`` is True if it uses shared memory. ``latency`` is the handshake's last round trip.
+    """
 
     rank: int
     local: bool = False
+    latency: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

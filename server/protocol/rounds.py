@@ -6,6 +6,7 @@
 - A round is complete when all writers of the plan have contributed. Therefore all rounds are
   checked again when ranks are lost or exhausted (E3, E7).
 - Frames that wait for their plan, or for their turn, share one budget of bytes.
+- A rank that pushes in another order than the others is told which rounds wait for it (F3).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import ByteBudget, CompletedRound, Push, Slot, Verdict
+from gradsum.server.protocol.slot import ByteBudget, CompletedRound, OpenRound, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.reduce.buffers import wider
@@ -51,6 +52,7 @@ class Rounds:
         self._adder = adder
         self._counters = counters
         self.parking = parking
+        self._opened: dict[Slot, OpenRound] = {}  # in order; no rank has been reminded of these
 
     def receive(self, frame: Frame) -> None:
         """Add a pushed slice to its sum, unless the push is a duplicate, stale or early.
@@ -129,7 +131,10 @@ class Rounds:
         self._counters["pushes"] += 1
         self._counters["bytes_in"] += header.length if frame.packed is None else len(frame.packed)
         if roster.paced:  # ABSENT counts as a push
-            self._links.by_peer[rank].inflow.progress += slot.length + FRAME_COST
+            link = self._links.by_peer[rank]
+            link.inflow.progress += slot.length + FRAME_COST
+            if slot.open is not None and len(slot.open.contributed) == 1 and not link.local:
+                self._note_opening(slot, slot.open, rank)
         if policy.kind != SUM:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
         elif slot.done is not None and rank in slot.done.owed:  # the push implies the release
@@ -141,6 +146,27 @@ class Rounds:
         else:
             for done in slot.reply_to_push(rank, header.priority, policy.root):
                 self.finish(slot, done)
+
+    def _note_opening(self, slot: Slot, round_: OpenRound, rank: int) -> None:
+        """Remind ranks of the rounds that wait for them, if ``rank`` has skipped one (protocol rule
+        F3).
+
+        During a backward pass each rank sends its newest gradient first. Ranks that are not in step
+        then send different slices, no sum completes, and the links to the workers stay idle.
+        """
+        opened = self._opened
+        if opened and rank not in opened[next(reversed(opened))].contributed:
+            for other, earlier in opened.items():
+                if other.open is earlier:
+                    for missing in other.roster.required - earlier.contributed.keys():
+                        reminder = peer.Open(other.key, other.index, earlier.version, (missing,))
+                        self._links.tell(missing, reminder)
+            opened.clear()
+        opened[slot] = round_
+
+    def reset(self) -> None:
+        """Forget the open rounds, which a planned change of the plan has discarded."""
+        self._opened.clear()
 
     def _progress(self, slot: Slot) -> None:
         """Complete a slice's sum if possible, and request any dropped push that can now be added.
@@ -171,6 +197,7 @@ class Rounds:
     def finish(self, slot: Slot, done: CompletedRound) -> None:
         """Queue a slice's completed sum for its recipients, or release it if it has none."""
         self._counters["sums"] += 1
+        self._opened.pop(slot, None)
         self._egress.enqueue(slot, done)
         if not done.owed:
             slot.done = None

@@ -33,7 +33,7 @@ class ShardState:
         self.exhausted: set[int] = set()
         self.left: frozenset[int] = frozenset()  # ranks that left but are still in the plan
         self.slots: dict[tuple[int, int], Slot] = {}
-        self._layout: Layout | None = None
+        self.layout: Layout | None = None
         self._rosters: dict[Policy, Roster] = {}
         self._writers: dict[Policy, tuple[int, ...]] = {}
         self._readers: dict[Policy, tuple[int, ...]] = {}
@@ -47,7 +47,7 @@ class ShardState:
         self.slots.clear()
         gone = self._set_plan(plan)
         self.index = index
-        self._layout = plan.layout(self.table)
+        self.layout = plan.layout(self.table)
         return gone
 
     def adopt_forced(self, plan: Plan) -> set[int]:
@@ -56,7 +56,7 @@ class ShardState:
         Return the departed peers: lost workers, and lost relays even if they were replaced.
         """
         if self.plan is None or plan.message.lost != self.plan.message.lost:
-            self._layout = plan.layout(self.table)
+            self.layout = plan.layout(self.table)
         return self._set_plan(plan)
 
     def _set_plan(self, plan: Plan) -> set[int]:
@@ -81,8 +81,8 @@ class ShardState:
     def extend(self, start: int, specs: tuple[TensorSpec, ...]) -> None:
         """Append entries to the tensor table, starting at index ``start``."""
         self.table.extend(start, specs)
-        if self._layout is not None:
-            self._layout.extend()
+        if self.layout is not None:
+            self.layout.extend()
 
     def mark_exhausted(self, ranks: set[int]) -> None:
         """Record that ranks have called ``join()``, so that sums no longer wait for them
@@ -120,7 +120,7 @@ class ShardState:
 
     def unit(self, key: int) -> Unit | None:
         """Return the tensor or packed buffer with this key, or None if it is not known yet."""
-        return self._layout.units.get(key) if self._layout else None
+        return self.layout.units.get(key) if self.layout else None
 
     def slot(self, key: int, index: int) -> Slot | None:
         """Return the summation state of a slice, or None if its tensor is not known yet.

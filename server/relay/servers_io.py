@@ -20,6 +20,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import Context
+from gradsum.scheduler.transfer.batching import NO_BATCH, Batch
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.protocol.engine import Engine
@@ -27,6 +28,7 @@ from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
 from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
 from gradsum.tracing.trace import Trace
 from gradsum.worker.network.server_connections import ServerConnections
 from gradsum.worker.network.timeline import Timeline
@@ -82,7 +84,7 @@ class ServersIO:
         settings = self._settings
         core = RelayCore(
             MAX_RANKS + welcome.rank,
-            bounds=Bounds(settings.credit_bytes),
+            bounds=Bounds(settings.credit_bytes, memory=machine_limits.memory().total),
             heartbeat=settings.heartbeat,
             schedule=SCHEDULES[settings.schedule],
         )
@@ -133,6 +135,10 @@ class ServersIO:
     def flush(self, now: float) -> float:
         """Send pending messages to the servers and return the time of the next flush."""
         return math.inf if self._servers is None else self._servers.flush(now)
+
+    def plan_batch(self, now: float) -> Batch:
+        """Return for how long messages may wait, as the servers' sums set the relay's pace."""
+        return NO_BATCH if self._servers is None else self._servers.plan_batch(now)
 
     def describe(self, now: float) -> dict[str, Any]:
         """Return the relay's link statistics and counters for a heartbeat.

@@ -36,8 +36,8 @@ from gradsum.proto.tables import (
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.pipes import BATCH, Pipe
-from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.pipes import Pipe
+from gradsum.proto.transport.poller import BATCH, Poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, new_context
 from gradsum.server.network.shard import Listeners
 from gradsum.server.tables.engine import TableEngine

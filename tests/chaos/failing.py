@@ -40,7 +40,7 @@ class Point(NamedTuple):
 
 POINTS: Final = {
     "push": Point("worker", "worker.network.connection", "Connection.send_frame"),
-    "push.halfway": Point("worker", "proto.transport.pipes", "_send", after=True),
+    "push.halfway": Point("worker", "proto.transport.pipes", "Pipe.send"),
     "push.sent": Point("worker", "worker.network.connection", "Connection.send_frame", after=True),
     "stable": Point("worker", "worker.protocol.receiver", "Receiver.mark_stable", after=True),
     "accepted": Point(
@@ -119,6 +119,19 @@ ACTIONS: Final[dict[str, Callable[[], None]]] = {
 }
 
 
+def send_in_halves(pipe: Any, between: Callable[[], None], head: bytes, body: Any) -> bool:
+    """Send a message as Pipe.send does, but call a function between its head and its body."""
+    pipe._poller.flush()
+    pipe._poller.used.add(pipe.socket)
+    try:
+        pipe.socket.send(head, zmq.NOBLOCK | zmq.SNDMORE)
+        between()
+        pipe.socket.send(body, zmq.NOBLOCK)
+    except zmq.ZMQError:
+        return False
+    return True
+
+
 def arm(order: str, reached: Path | None) -> None:
     """Have the method of an order fail at its NTH call, once."""
     name, nth, action = order.split(":")
@@ -145,8 +158,8 @@ def arm(order: str, reached: Path | None) -> None:
 
     @functools.wraps(real)
     def method_with_failure(first: Any, *rest: Any, **more: Any) -> Any:
-        if name == "push.halfway" and not rest[1] & zmq.SNDMORE:  # only between head and body
-            return real(first, *rest, **more)
+        if name == "push.halfway":
+            return send_in_halves(first, trip, *rest) if any(rest[1:]) else real(first, *rest)
         if not point.after:
             trip()
         found = real(first, *rest, **more)

@@ -32,7 +32,7 @@ def deaf(plain: Plain) -> Iterator[None]:
         for pipe in connection._data:
             pipe._poller.unregister(pipe.socket)
             pipe._poller = poller
-            poller.register(pipe.socket, monitor=pipe._monitor)
+            poller.register(pipe.socket, monitor=pipe._monitor, mode=pipe._mode)
 
     connection.expire = lambda now: setattr(connection, "due", now + 0.1)
     with closing(Poller()) as unused:

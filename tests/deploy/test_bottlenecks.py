@@ -77,7 +77,7 @@ def test_latency_is_not_taken_for_bandwidth(daemons: Daemons) -> None:
         server = daemons.add_server("--advertise", TOLD)
         proxy.listen(*{port for _, port in server.ports})
         proxy.rules(Rule(Fault(latency=0.1)))
-        assert measure(daemons, "push_pull", 1000, 0.02, 0.02)["kind"] == "unclear"
+        assert measure(daemons, "push_pull", 1000, 0.02, 0.02)["kind"] == "latency"
 
 
 @pytest.mark.parametrize(

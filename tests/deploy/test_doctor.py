@@ -69,7 +69,9 @@ def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     if kernels.native is not None:
         found = by_name(doctor.examine(look()))["kernels"]
         assert (found.level, found.text) == (OK, f"C with {kernels.native.INSTRUCTIONS}")
+        assert by_name(doctor.examine(look()))["transfers"].level == OK
     monkeypatch.setattr(kernels, "native", None)
+    assert by_name(doctor.examine(look()))["transfers"].level == WARN
     monkeypatch.setattr(kernels, "unavailable", "the C extension was not built")
     (found,) = doctor._kernels(look())
     assert found.level == WARN and "numpy" in found.text and "compiler" in found.hint

@@ -47,10 +47,9 @@ def test_limits_are_read_from_the_kernel(sysctls: Path) -> None:
 
 
 def test_heartbeats_follow_a_changed_limit(sysctls: Path) -> None:
-    assert tcp_limits.describe_limits(-60.0) == {"tcp": (4 * MIB, 6 * MIB, True)}
+    assert tcp_limits.describe_limits() == {"tcp": (4 * MIB, 6 * MIB, True)}
     (sysctls / "tcp_slow_start_after_idle").write_text("0\n")
-    assert tcp_limits.describe_limits(-59.0) == {"tcp": (4 * MIB, 6 * MIB, True)}
-    assert tcp_limits.describe_limits(-30.0) == {"tcp": USUAL}
+    assert tcp_limits.describe_limits() == {"tcp": USUAL}
 
 
 def test_a_job_at_its_ceiling_gets_both_remedies() -> None:

@@ -74,9 +74,11 @@ def test_striped_sums_are_exact_and_encrypted_unless_both_ends_opt_out(
 
     def inspect(pipe, direction, body):
         if body is not None and len(body) > 4096:
-            readable[pipe, direction].add(bytes(body[7:4096:8]) == bytes(512))
+            is_decrypted = getattr(body.obj, "unsealed", 0) > 0  # in place, on arrival
+            readable[pipe, direction].add(bytes(body[7:4096:8]) == bytes(512) and not is_decrypted)
 
     def sending(pipe, head, body=None):
+        pipe._poller.flush()  # encrypts the body
         inspect(pipe, "up", body)
         return send(pipe, head, body)
 

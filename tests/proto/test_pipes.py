@@ -10,8 +10,9 @@ from zmq.utils.monitor import recv_monitor_message
 from gradsum.proto.address import Address
 from gradsum.proto.limits import MAX_IN_FLIGHT
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.pipes import BATCH, Dialer, Pipe, TicketGate
-from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.pipes import Dialer, Pipe, TicketGate
+from gradsum.proto.transport.poller import BATCH, Poller
+from gradsum.proto.transport.pump import create_poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, DATA_LIMIT, bind_router, new_context
 
 TICKET = bytes(range(16))
@@ -21,8 +22,8 @@ TIMEOUT = 30.0
 class Port:
     """A server's data or control port on loopback, and a dialer."""
 
-    def __init__(self, data):
-        self.data, self.context, self.poller = data, new_context(), Poller()
+    def __init__(self, data, poller):
+        self.data, self.context, self.poller = data, new_context(), poller
         self.dialer = Dialer(self.context, self.poller, None, NameLookup())
         self.gate = TicketGate(self.context)
         self.poller.register(self.gate.socket)
@@ -57,7 +58,7 @@ class Port:
         while len(messages) < count:
             self.wait(pipe)
             batch = pipe.receive()
-            assert 0 < len(batch) <= BATCH
+            assert 0 < len(batch) <= (BATCH if type(self.poller) is Poller else 256)
             messages += batch
         return messages
 
@@ -67,9 +68,14 @@ class Port:
         assert not pipe.send(b"late") and not pipe.send(b"late", memoryview(b"body"))
 
 
+@pytest.fixture(params=[Poller, create_poller])
+def poller(request):
+    return request.param()
+
+
 @pytest.fixture(params=["data", "control"])
-def port(request):
-    port = Port(request.param == "data")
+def port(request, poller):
+    port = Port(request.param == "data", poller)
     yield port
     port.poller.close()
     port.context.destroy(0)

@@ -13,7 +13,7 @@ from gradsum.proto.control import Heartbeat
 from gradsum.scheduler.coordinator.bottleneck_finder import BottleneckFinder
 from gradsum.scheduler.monitoring import answers
 from gradsum.scheduler.monitoring.bottleneck import KINDS, Usage, classify
-from gradsum.system.busy_time import BusyTime, ThreadBusyTime
+from gradsum.system.busy_time import BusyTime, read_thread_busy_time
 from gradsum.worker.protocol.handle import WaitTimer
 
 from .cast import Cast
@@ -207,12 +207,11 @@ def test_the_load_is_a_mean_over_the_steps(last_load: float, kind: str) -> None:
 def test_a_thread_is_busy_while_it_runs_or_waits_for_a_core(tmp_path: Path) -> None:
     file = tmp_path / "schedstat"
     file.write_text("1000000000 500000000 7")
-    meter = ThreadBusyTime(file)
-    assert meter.read() == 1.5
+    assert read_thread_busy_time(file) == 1.5
     file.write_text("2000000000 500000000 9")
-    assert meter.read() == 2.5
+    assert read_thread_busy_time(file) == 2.5
     before = time.thread_time()
-    assert before <= ThreadBusyTime(tmp_path / "absent").read() <= time.thread_time()
+    assert before <= read_thread_busy_time(tmp_path / "absent") <= time.thread_time()
 
 
 def test_overlapping_futures_count_once() -> None:

@@ -8,7 +8,7 @@ from gradsum.scheduler.transfer.credit import (
     ACTIVE,
     FRAME_COST,
     IN_WINDOW,
-    MAX_PIPE,
+    MEMORY_SHARE,
     Bounds,
     Inflow,
     Skew,
@@ -35,9 +35,17 @@ def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
 
 
 def test_only_default_windows_grow_to_fill_a_link():
-    for pipe, slack in ((MAX_PIPE // 2, MAX_PIPE // 2), (10 * MAX_PIPE, MAX_PIPE)):
+    for pipe, slack in ((1 << 20, 1 << 20), (20 << 20, 20 << 20)):
         assert (Bounds().window(100, 0, pipe), Bounds().slack(100, pipe)) == (2 * slack, slack)
         assert (Bounds(7, 5).window(100, 0, pipe), Bounds(7, 5).slack(100, pipe)) == (7, 5)
+
+
+@pytest.mark.parametrize("senders", [1, 4, 1000])
+def test_the_windows_of_all_senders_fit_the_receivers_memory(senders):
+    bounds = Bounds(memory=1 << 30)
+    assert bounds.limit_pipe(1_000, senders) == 1_000
+    window = bounds.window(100, 0, bounds.limit_pipe(1e12, senders))
+    assert window * senders == pytest.approx((1 << 30) / MEMORY_SHARE, rel=1e-3)
 
 
 @pytest.mark.parametrize(("slack", "hold"), [(50, 700), (400, 1_000), (9_999, 1_700)])

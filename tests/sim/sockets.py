@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+from gradsum.proto.transport.poller import Poller
 from tests.sim.network import Stream
 
 
@@ -68,6 +69,9 @@ class Dealer(Inbox):
         self.port.network.on_send(self.port, head)
         return self._up.send(head, body) and not self.broken
 
+    def expect(self, state):
+        """Decrypt nothing on arrival."""
+
     def cut(self):
         """Break the connection: each direction delivers some more of its messages."""
         if self not in self.port.sockets:
@@ -90,6 +94,8 @@ class Dealer(Inbox):
 
 
 class Dialer:
+    poller = Poller  # only for its defaults
+
     def __init__(self, port):
         self._port = port
         self.histories = {}  # by address: the faults of the latest generation

@@ -21,7 +21,6 @@ from gradsum.proto import peer
 from gradsum.proto.channel import Channel, UnreadableMemory
 from gradsum.proto.data import Frame
 from gradsum.proto.plans import ServerInfo
-from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.pipes import Dialer, Pipe
 from gradsum.settings.table import Settings
@@ -52,7 +51,6 @@ class Connection:
         memory: SharedMemory,
         feed: Callable[[Any, float], None],
         now: float,
-        spent: SpentBuffers | None = None,
     ) -> None:
         """Prepare a connection to a server, which must authenticate with the key of ``role``.
 
@@ -68,7 +66,6 @@ class Connection:
         self._dialer = dialer
         self._memory = memory
         self._feed = feed
-        self._spent = spent
         self._name = f"server {info.number}"
         self._limited = RateLimited(log, 5.0)
         # The coordinator drops a member after a whole lease of silence (E9).
@@ -180,7 +177,8 @@ class Connection:
         if not self._accepted:  # only once, so that a blocked data port shows as silence (E9)
             self._accepted, self.heard = True, now
         read = partial(self._memory.read, self._name)
-        self._channel = Channel(self.info.number, record, read, server=False, spent=self._spent)
+        sealer = self._dialer.poller.sealer
+        self._channel = Channel(self.info.number, record, read, server=False, sealer=sealer)
         for each in record.tickets:  # one by one, so that ``close`` finds them after an error
             self._data.append(self._dialer.dial_data(address, each.ticket))
         self._extend_handshake(now)
@@ -237,6 +235,8 @@ class Connection:
                 self._feed(event, now)
                 if not self.open:
                     return
+        if self.open and (state := channel.read_key_state(index)) is not None:
+            pipe.expect(state)
 
     def _verify_proof(
         self, channel: Channel, index: int, proof: bytes, now: float
@@ -273,8 +273,12 @@ class Connection:
 
         The copy is kept until the slice's sum arrives.
         """
-        flight = frame.origin
-        place = self._memory.locate(frame.payload if flight.kept is None else flight.kept)
-        if place is None and (copied := self._memory.copy(frame.payload)) is not None:
+        flight, payload, defer_writes = (
+            frame.origin,
+            frame.payload,
+            self._dialer.poller.defer_writes,
+        )
+        place = self._memory.locate(payload if flight.kept is None else flight.kept)
+        if place is None and (copied := defer_writes(self._memory.copy, payload)):
             flight.kept, place = copied
         return place

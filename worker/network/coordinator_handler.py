@@ -92,8 +92,8 @@ class CoordinatorHandler:
             self._advance_fence(now)
 
     def receive(self, client: CoordinatorClient, now: float) -> None:
-        """Process all pending messages from the coordinator."""
-        while (message := client.receive()) is not None:
+        """Process a batch of messages from the coordinator."""
+        for message in client.receive():
             core, fence = self._server_io.core, self._job.step_gate.fence
             table = 0 if core is None else len(core.table)
             self._coordinator_protocol.receive(message, table, fence, now)

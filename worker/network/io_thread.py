@@ -27,8 +27,9 @@ from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Dialer
-from gradsum.proto.transport.poller import Poller
+from gradsum.proto.transport.pump import create_poller
 from gradsum.proto.transport.sockets import new_context
+from gradsum.scheduler.transfer.batching import NO_BATCH
 from gradsum.settings.table import Settings
 from gradsum.worker.interfaces import IO_THREAD
 from gradsum.worker.network.completions import Completions
@@ -87,7 +88,7 @@ class IOThread(threading.Thread):
         self._sleeping = False
         self._stopping = False
         self._context = new_context(settings.io_threads)
-        self._poller = Poller(self._wake)
+        self._poller = create_poller(self._wake, defers=True)
         self._names = NameLookup(lambda: self.post(self._follow))
         self._dialer = Dialer(self._context, self._poller, self._keys, self._names)
         self.completions = completions = Completions(job, self.fail)
@@ -206,18 +207,21 @@ class IOThread(threading.Thread):
 
     def _turn(self) -> None:
         now, server_io = time.monotonic(), self.server_io
+        batch = NO_BATCH if server_io.core is None else server_io.core.plan_batch(now)
         timeout = math.ceil(max(min(self._flush(now), self._tick_due) - now, 0) * 1000)
         if server_io.staged:
             timeout = min(timeout, DEVICE_POLL_MS)
         self._sleeping = True  # set before the inbox is checked, so that no work is missed
-        events = self._poller.poll(0 if self._inbox else timeout)
+        events = self._poller.poll(0 if self._inbox or server_io.outcomes else timeout, *batch)
         self._sleeping = False
         now = time.monotonic()
         if now - self._last_turn > PAUSE_THRESHOLD:
             self._discount_pause(now - self._last_turn)
         self._last_turn = now
-        if self._wake in events:
-            os.eventfd_read(self._wake)
+        if server_io.core is not None and events and self._wake not in events:
+            is_awaited = any(self._job.waited.blocked.values())
+            server_io.core.links.record_turn(self._poller.gil_wait, is_awaited)
+        server_io.report_outcomes()
         while self._inbox:
             work = self._inbox.popleft()
             if isinstance(work, Op):
@@ -233,7 +237,7 @@ class IOThread(threading.Thread):
             self._tick(now)
             self._tick_due = min(self._coordinator.next_deadline(), self._stall_check_due)
             self._at_fence = self._coordinator.at_fence
-        if self._watches:
+        if self._watches and not server_io.outcomes:
             self._check_watches()
 
     def _flush(self, now: float) -> float:
@@ -291,9 +295,9 @@ class IOThread(threading.Thread):
         if self.server_io.servers is not None:
             self.server_io.servers.close()
         self._dialer.close()
-        self._poller.close()
         self._memory.close()
         self._context.term()
+        self._poller.close()  # last, since it releases the tensors that ZeroMQ was sending
         with self._wake_lock:  # once closed, the descriptor's number can be reused by another file
             wake, self._wake = self._wake, -1
         os.close(wake)

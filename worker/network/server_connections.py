@@ -13,12 +13,12 @@ from typing import Any, Final
 from gradsum.proto import peer
 from gradsum.proto.control import Welcome
 from gradsum.proto.data import Frame
-from gradsum.proto.sealing import SpentBuffers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import RELAY
 from gradsum.proto.transport.pipes import Dialer
 from gradsum.scheduler.members.reachability import SILENT
 from gradsum.scheduler.plan.plan import Plan
+from gradsum.scheduler.transfer.batching import Batch
 from gradsum.settings.table import Settings
 from gradsum.system import busy_time, open_files, tcp_limits
 from gradsum.system.machine_limits import cores
@@ -58,7 +58,6 @@ class ServerConnections:
         self._timeline = timeline
         self._record = record
         self._epoch = 0
-        self._spent = SpentBuffers()
 
     def turn(self, events: Container[Any], now: float) -> None:
         """Process messages on the readable sockets in ``events``, and handle connection
@@ -88,6 +87,10 @@ class ServerConnections:
         for connection in self.by_server.values():
             due = min(due, connection.due)
         return due
+
+    def plan_batch(self, now: float) -> Batch:
+        """Return for how long the servers' next messages may wait to be handled together."""
+        return self._core.plan_batch(now)
 
     def reconnect(self, action: Reconnect, now: float) -> None:
         """Reset the connection to a server on which the core has detected a protocol error."""
@@ -120,7 +123,6 @@ class ServerConnections:
                     self._memory,
                     self._feed,
                     now,
-                    self._spent,
                 )
 
     def _make_attach(self, plan: Plan, server_incarnation: int, servers: int) -> peer.Attach:
@@ -158,7 +160,7 @@ class ServerConnections:
     def describe(self, now: float) -> dict[str, Any]:
         """Return the counters for heartbeats, the transports, and the servers that are silent."""
         silences = {str(place): now - c.heard for place, c in self.by_server.items()}
-        counters = self._core.describe(time.thread_time()) | tcp_limits.describe_limits(now)
+        counters = self._core.describe(time.thread_time()) | tcp_limits.describe_limits()
         return counters | {
             "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
             "tcp_connections": sum(len(c._data) for c in self.by_server.values() if not c.local),

@@ -19,6 +19,7 @@ from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
 from gradsum.worker.network.completions import Completions
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.network.recorder import Recorder
@@ -62,7 +63,8 @@ class StagedOps:
 class ServerIO:
     """Passes events to the protocol core and executes the resulting actions.
 
-    ``staged`` holds the operations whose input is still being copied from a device.
+    ``staged`` holds the operations whose input is still being copied from a device. ``outcomes``
+    holds the finished ones whose sums the next poll writes.
     """
 
     def __init__(
@@ -80,7 +82,11 @@ class ServerIO:
         self.servers: ServerConnections | None = None
         self.staged = StagedOps()
         self._settings = settings
+        self.outcomes: deque[protocol.Complete | protocol.Fail] = deque()
         self._dialer = dialer
+        self._poller = dialer.poller
+        self._defer_writes = dialer.poller.defer_writes
+        self._memory_limit = machine_limits.memory().total // max(settings.local_size, 1)
         self._memory = memory
         self._coordinator_protocol = coordinator_protocol
         self._job = job
@@ -131,15 +137,24 @@ class ServerIO:
         self._recorder.record_event(event, actions)
         for action in actions:
             if type(action) is protocol.Deliver:
-                action.sink.write(action.offset, action.payload, action.members, action.exponent)
-            elif type(action) is protocol.Complete:
-                self._completions.complete(action.op)
-            elif type(action) is protocol.Fail:
-                self._job.finish(action.op.handle, action.error)
+                sink, offset, payload = action.sink, action.offset, action.payload
+                self._defer_writes(sink.write, offset, payload, action.members, action.exponent)
+            elif type(action) is protocol.Complete or type(action) is protocol.Fail:
+                self.outcomes.append(action)
+                self.report_outcomes()
             elif type(action) is protocol.FetchPlan:
                 self._coordinator_protocol.fetch(action.start, now)
             elif type(action) is protocol.Reconnect and self.servers is not None:
                 self.servers.reconnect(action, now)
+
+    def report_outcomes(self) -> None:
+        """Complete or fail the handles of finished operations, unless sums remain to be written."""
+        while self.outcomes and self._poller.finish_writes():
+            action = self.outcomes.popleft()
+            if type(action) is protocol.Complete:
+                self._completions.complete(action.op)
+            elif type(action) is protocol.Fail:
+                self._job.finish(action.op.handle, action.error)
 
     def _begin(self) -> Core:
         welcome, settings = self._coordinator_protocol.welcome, self._settings
@@ -149,7 +164,7 @@ class ServerIO:
             self._timeline.trace.number = welcome.rank
         self.core = Core(
             welcome.rank,
-            bounds=Bounds(settings.credit_bytes),
+            bounds=Bounds(settings.credit_bytes, memory=self._memory_limit),
             heartbeat=settings.heartbeat,
             allocate=self._memory.allocate,
             schedule=SCHEDULES[settings.schedule],

@@ -21,6 +21,7 @@ from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import Table
+from gradsum.scheduler.transfer.batching import NO_BATCH, Batch
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.worker.protocol.delivery import Delivery
@@ -89,6 +90,7 @@ class Core:
         )
         self._heartbeat = heartbeat
         self._ping_due = self._pull_due = 0.0
+        self._pings: dict[int, float] = {}  # by server: when its unanswered ping was sent
         self._pending_plan: Adopt | None = None  # waits for missing entries of the tensor table
         self._early: list[Records] = []  # requests of servers that have a newer plan
         self._standing: peer.Standing | None = None
@@ -145,11 +147,17 @@ class Core:
             self._ping_due = now + self._heartbeat
             for server in self.links.by_peer:
                 self.links.tell(server, peer.Ping())
+                self._pings.setdefault(server, now)
         return self.links.drain(now)
 
     def next_deadline(self) -> float:
         """Return when to call ``transmit`` and ``drain`` at the latest, in monotonic seconds."""
         return min(self.links.due, self._pull_due, self._ping_due)
+
+    def plan_batch(self, now: float) -> Batch:
+        """Return for how long the servers' next messages may wait to be handled together."""
+        layout = self.operations.layout
+        return NO_BATCH if layout is None else self.links.plan_batch(layout.count_slices, now)
 
     def joined_everywhere(self) -> bool:
         """Return whether every server knows that this rank has called ``join()``."""
@@ -295,6 +303,7 @@ class Core:
     def _connected(self, event: Connected, now: float) -> None:
         self.links.restart(event.server, connected=True, local=event.local)
         self.links.by_peer[event.server].lane.heap.clear()
+        self._pings.pop(event.server, None)
         self._recover({event.server})
 
     def _disconnected(self, event: Disconnected, now: float) -> None:
@@ -345,6 +354,8 @@ class Core:
                 if type(record) is peer.Credit:
                     self.links.apply_grant(server, record)
                 elif type(record) is peer.Ping:
+                    if (sent := self._pings.pop(server, None)) is not None:
+                        self.links.record_latency(server, now - sent)
                     self.links.check_progress(server, now)
                 elif event.epoch == epoch:
                     self._receive_record(server, record, now)

@@ -219,6 +219,10 @@ class Receiver:
         """
         stream = self._operations.streams.get(record.key)
         round_ = None if stream is None else stream.round
+        if type(record) is peer.Open and self._operations.rank in record.missing:
+            if stream is not None:
+                self._sender.hasten(stream, record.slice, record.version)
+            return
         if (
             round_ is None
             or round_.version != record.version
@@ -244,7 +248,7 @@ class Receiver:
 
     def _record_missing(self, flight: Flight, missing: tuple[int, ...]) -> None:
         plan = self._operations.plan
-        if plan is None or self._operations.rank in missing:  # the Pull overtook this rank's push
+        if plan is None:
             return
         ranks = [speaks_for(plan.message, peer_) for peer_ in missing]
         self._actions += self._delivery.missing(flight, tuple(chain.from_iterable(ranks)))

@@ -311,6 +311,7 @@ class Stream:
     __slots__ = (
         "_buffer",
         "_given",
+        "awaited",
         "base",
         "broadcast",
         "encoding",
@@ -334,6 +335,7 @@ class Stream:
         self.round: UnitRound | None = None
         self.last: UnitRound | None = None
         self.spare: UnitRound | None = None  # a running value that is kept for others (R3)
+        self.awaited: set[int] = set()  # slices of the next round that others have pushed (F3)
         self._buffer: memoryview | None = None
         self._given = 0
 

@@ -18,6 +18,7 @@ from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Allocate, Flight, ReturnedSum, Stream, UnitRound
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
+AWAITED_PRIORITY: Final = -1  # of slices that others have pushed: ahead of all gradients (F3)
 PULL_FIRST: Final = 0.25  # seconds without progress before asking who is missing (S5)
 PULL_LATEST: Final = 2.0  # upper bound of that interval, which doubles
 
@@ -58,7 +59,20 @@ class Sender:
                 self.enqueue(flight, Trigger.PUSH)
             else:
                 flight.advance(Trigger.READ)
+        while stream.awaited:
+            self.hasten(stream, stream.awaited.pop(), round_.version)
         return True
+
+    def hasten(self, stream: Stream, index: int, version: int) -> None:
+        """Send a slice before other gradients, since a server waits for it (protocol rule F3)."""
+        round_ = stream.round
+        if version != stream.base + 1 or not 0 <= index < len(stream.unit.slices):
+            return
+        if round_ is None:
+            stream.awaited.add(index)
+        elif (flight := round_.flights[index]).phase is Phase.QUEUED:
+            if round_.priority > AWAITED_PRIORITY:  # its earlier entry in the queue will be skipped
+                self.links.queue.push(flight.slice.server, AWAITED_PRIORITY, flight)
 
     def enqueue(self, flight: Flight, trigger: Trigger) -> None:
         """Queue a tensor slice for sending, if the event ``trigger`` is valid in its state."""

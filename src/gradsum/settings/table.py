@@ -144,12 +144,14 @@ class Settings:
     credit_bytes: int | None = _option(
         None,
         automatic(size(1)),
-        "flow-control window per sender in bytes; one slice is always allowed; auto: 8 slices",
+        "flow-control window per sender in bytes; one slice is always allowed; auto: 8 slices, or "
+        "what the link needs",
     )
     skew_bytes: int | None = _option(
         None,
         automatic(size(1)),
-        "bytes that a worker may push ahead of the slowest active worker; auto: 4 slices",
+        "bytes that a worker may push ahead of the slowest active worker; auto: 4 slices, or what "
+        "the link needs",
     )
     pack_bytes: int = _option(
         MIB, size(0), "size in bytes of a buffer that small tensors share; 0: no packing"

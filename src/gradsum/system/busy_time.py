@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import threading
 import time
-import weakref
 from pathlib import Path
 from typing import Final
 
 import psutil
 
+from gradsum.system.procfs import read_numbers
+
 TASKS: Final = Path("/proc/self/task")
 THREAD: Final = Path("/proc/thread-self/schedstat")
-
-_local: Final = threading.local()
 
 
 class BusyTime:
@@ -53,36 +50,12 @@ class BusyTime:
         return found
 
 
-class ThreadBusyTime:
-    """Measures the time in which the thread that created it ran or waited for a core.
+def read_thread_busy_time(path: Path = THREAD) -> float:
+    """Return the seconds in which the calling thread has run or waited for a core.
 
-    The file stays open, because a thread gives up the GIL in each system call.
+    If the kernel does not count them, return its CPU time.
     """
-
-    def __init__(self, path: Path = THREAD) -> None:
-        self.thread = threading.get_native_id()
-        try:
-            self._file = os.open(path, os.O_RDONLY)
-        except OSError:
-            self._file = -1
-        else:
-            weakref.finalize(self, os.close, self._file).atexit = False
-
-    def read(self) -> float:
-        """Return the busy seconds so far, or the CPU time if the kernel does not count them."""
-        try:
-            ran, queued, _ = map(int, os.pread(self._file, 128, 0).split())
-        except (OSError, ValueError):
-            ran = queued = 0
-        return (ran + queued) / 1e9 if ran else time.thread_time()
-
-
-def read_thread_busy_time() -> float:
-    """Return the seconds in which the calling thread has run or waited for a core."""
-    meter: ThreadBusyTime | None = getattr(_local, "meter", None)
-    if meter is None or meter.thread != threading.get_native_id():  # the ID changes in a fork
-        meter = _local.meter = ThreadBusyTime()
-    return meter.read()
+    return sum(read_numbers(path)[:2]) / 1e9 or time.thread_time()
 
 
 def _cpu_times() -> dict[str, float]:

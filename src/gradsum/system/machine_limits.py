@@ -13,7 +13,11 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from gradsum.system.procfs import read_numbers
+
 PROC: Final = Path("/proc/self")
+
+_ticks: Final[list[int]] = []  # all and idle, at the last call of ``load``
 
 
 class Memory(NamedTuple):
@@ -40,13 +44,15 @@ def memory(proc: Path = PROC) -> Memory:
 def load() -> float:
     """Return the machine's CPU utilization (0 to 1) since the previous call; 0 on the first
     call."""
-    return float(psutil.cpu_percent()) / 100
+    ticks = read_numbers("/proc/stat")[:8]  # the time of guests, which follows, is counted in these
+    before, _ticks[:] = _ticks[:], (sum(ticks), sum(ticks[3:5]))
+    total, idle = (now - then for now, then in zip(_ticks, before or _ticks, strict=True))
+    return min(max(1 - idle / total, 0.0), 1.0) if total > 0 else 0.0
 
 
 def resident() -> int:
     """Return the resident set size of this process in bytes, or 0 if it is unknown."""
-    pages = _read(PROC / "statm").split()[1:2]
-    return int(pages[0]) * os.sysconf("SC_PAGE_SIZE") if pages else 0
+    return sum(read_numbers(PROC / "statm")[1:2]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def cores(proc: Path = PROC) -> float:

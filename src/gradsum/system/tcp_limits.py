@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from gradsum.system.procfs import read_numbers
+
 SYSCTLS: Final = Path("/proc/sys/net/ipv4")
 TCP: Final = "tcp"  # the key of a member's limits in its heartbeats
-REFRESH: Final = 30.0  # seconds for which heartbeats repeat the limits that were read
 
 
 class TcpLimits(NamedTuple):
@@ -28,7 +28,7 @@ class TcpLimits(NamedTuple):
 def read_limits(folder: Path | None = None) -> TcpLimits | None:
     """Return this machine's TCP limits, or None if the kernel does not show them."""
     names = ("tcp_wmem", "tcp_rmem", "tcp_slow_start_after_idle")
-    send, receive, restarts = (_read_last_number((folder or SYSCTLS) / name) for name in names)
+    send, receive, restarts = (sum(read_numbers((folder or SYSCTLS) / n)[-1:]) for n in names)
     return parse_limits((send, receive, restarts > 0))
 
 
@@ -40,20 +40,7 @@ def parse_limits(value: Any) -> TcpLimits | None:
     return None
 
 
-def describe_limits(now: float) -> dict[str, Any]:
-    """Return this machine's TCP limits for a heartbeat. ``now`` is the monotonic time."""
-    limits = _read_once(now // REFRESH)
+def describe_limits() -> dict[str, Any]:
+    """Return this machine's TCP limits for a heartbeat."""
+    limits = read_limits()
     return {} if limits is None else {TCP: tuple(limits)}
-
-
-@functools.lru_cache(maxsize=1)
-def _read_once(period: float) -> TcpLimits | None:
-    """Read the limits once per period, since each system call gives up the GIL."""
-    return read_limits()
-
-
-def _read_last_number(path: Path) -> int:
-    try:
-        return int(path.read_bytes().split()[-1])
-    except (OSError, ValueError, IndexError):
-        return 0

@@ -1,0 +1,155 @@
+"""A poller that does a whole turn's socket and payload work in one call of the C extension.
+
+pyzmq releases the GIL in every call. Beside a thread that runs Python, getting it back takes 5 ms
+each time. A NativePoller releases it once per turn: it writes, encrypts and sends what was queued,
+waits, receives and decrypts. It behaves like a Poller, which serves where it is unavailable.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
+
+import zmq
+import zmq.backend
+
+from gradsum.proto import kernels
+from gradsum.proto.data import PRIORITY_OFFSET
+from gradsum.proto.sealing import MESSAGE_COST, TAG_BYTES, KeyState
+from gradsum.proto.transport.poller import LATEST, Mode, Poller, Received
+
+BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn
+BATCH_RATE: Final = 16e9  # further bytes for each second that the last turn waited for the GIL
+_COUNTER: Final = 1  # the flag of an eventfd; the others are those of Mode
+_LIBCRYPTO: Final = ("libcrypto.so.3", "libcrypto.so.1.1")
+
+
+@cache
+def bind_libraries(native: Any) -> tuple[bool, bool]:
+    """Give the C extension the functions of libzmq and libcrypto, and return which it has found.
+
+    It uses pyzmq's libzmq, and the libcrypto of Python's hashlib or else the system's.
+    """
+    backend = import_module(zmq.backend.Socket.__module__)
+    try:
+        crypto = getattr(import_module("_hashlib"), "__file__", None)
+    except ImportError:
+        crypto = None
+    path = getattr(backend, "__file__", "")
+    has_zmq = path.endswith(".so") and native.bind_zmq(path)
+    return has_zmq, any(map(native.bind_cipher, (crypto, *_LIBCRYPTO)))
+
+
+def create_poller(*wakers: int, defers: bool = False) -> Poller:
+    """Return a NativePoller, or a Poller if the C extension is unavailable.
+
+    Args:
+        wakers: Eventfds with which other threads end a ``poll``.
+        defers: Leave the work for payloads to the next ``poll``, which does it without the GIL.
+    """
+    native = kernels.native
+    if native is None or not bind_libraries(native)[0]:
+        return Poller(*wakers)
+    return NativePoller(native, wakers, defers)
+
+
+class _NativeSealer:
+    """Encrypts in a pump, and accepts the bodies that it has already decrypted."""
+
+    def __init__(self, pump: Any, message_type: type) -> None:
+        self.seal = pump.seal
+        self._unseal = pump.unseal
+        self._message_type = message_type
+
+    def unseal(self, key: bytes, number: int, head: bytes, body: memoryview) -> memoryview | None:
+        owner: Any = body.obj
+        if type(owner) is self._message_type and owner.unsealed:
+            is_authentic = owner.unsealed == number
+        else:
+            is_authentic = self._unseal(key, number, head, body)
+        return body[:-TAG_BYTES] if is_authentic else None
+
+
+class NativePoller(Poller):
+    """Implements Poller with the C extension's Pump."""
+
+    def __init__(self, native: Any, wakers: tuple[int, ...], defers: bool) -> None:
+        self._pump = pump = native.Pump(defers, PRIORITY_OFFSET)
+        self._indices: dict[Any, int] = {}
+        self._inboxes: dict[Any, list[Received]] = {}
+        self._descriptors: dict[Any, dict[bytes, int]] = {}
+        self.used = set()
+        self.defer_writes = pump.defer_writes
+        if pump.has_cipher():
+            self.sealer = _NativeSealer(pump, native.Message)
+        for waker in wakers:
+            self._indices[waker] = pump.watch(waker, waker, 0, -1, 0, _COUNTER, None, None)
+
+    def register(self, source: Any, *, monitor: Any = None, mode: Mode | None = None) -> None:
+        if isinstance(source, int):
+            self._indices[source] = self._pump.watch(source, source, 0, -1, 0, 0, None, None)
+            return
+        if mode is not None:
+            self._inboxes[source] = []
+            if Mode.ROUTED in mode:
+                self._descriptors[source] = {}
+        self._indices[source] = self._pump.watch(
+            source,
+            source.getsockopt(zmq.FD),
+            source.underlying,
+            *((-1, 0) if monitor is None else (monitor.getsockopt(zmq.FD), monitor.underlying)),
+            0 if mode is None else mode.value,
+            self._inboxes.get(source),
+            self._descriptors.get(source),
+        )
+
+    def unregister(self, socket: Any) -> None:
+        self._inboxes.pop(socket, None)
+        self._descriptors.pop(socket, None)
+        self.used.discard(socket)
+        if (index := self._indices.pop(socket, None)) is not None:
+            self._pump.unwatch(index)
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def send(self, socket: Any, route: bytes, head: bytes, body: memoryview | None) -> bool:
+        index = self._indices.get(socket)
+        return index is not None and self._pump.send(index, route, head, body)
+
+    def has_failed(self, socket: Any) -> bool:
+        return socket in self._indices and self._pump.has_failed(self._indices[socket])
+
+    def receive(self, socket: Any) -> list[Received]:
+        inbox = self._inboxes[socket]
+        messages = inbox[:]
+        inbox.clear()
+        return messages
+
+    def find_descriptor(self, socket: Any, route: bytes) -> int:
+        return self._descriptors[socket][route]
+
+    def expect(self, socket: Any, state: KeyState) -> None:
+        if self.sealer is not None and socket in self._indices:
+            self._pump.expect(self._indices[socket], *state, MESSAGE_COST)
+
+    def finish_writes(self) -> bool:
+        return bool(self._pump.finish_writes())
+
+    def poll(self, timeout: int, batch_end: float = 0.0, priority: int = 0) -> set[Any]:
+        pump = self._pump
+        while self.used:
+            if (index := self._indices.get(self.used.pop())) is not None:
+                pump.touch(index)
+        limit = BATCH_BYTES + int(BATCH_RATE * self.gil_wait)
+        ready: set[Any] = pump.run(min(timeout, LATEST) / 1000, batch_end, priority, limit)
+        self.gil_wait = pump.waited
+        return ready
+
+    def flush(self) -> None:
+        self._pump.flush()
+
+    def close(self) -> None:
+        self._indices.clear()
+        self._pump.close()
