@@ -41,7 +41,8 @@ def pack(payload: Any, rate: float = 0.0) -> bytes | None:
     if sum([view[at : at + BLOCK].tobytes() == _ZEROS for at in range(0, end, stride)]) < needed:
         return None
     if kernels.native is not None:
-        return kernels.native.pack_blocks(view, MAX_FRACTION * view.nbytes)
+        packed: bytes | None = kernels.native.pack_blocks(view, MAX_FRACTION * view.nbytes)
+        return packed
     given = np.frombuffer(view, np.uint8)
     full = given.size // BLOCK
     blocks = given[: full * BLOCK].view("u8").reshape(full, -1)

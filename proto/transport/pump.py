@@ -57,7 +57,7 @@ def create_poller(*wakers: int, defers: bool = False) -> Poller:
 class _NativeSealer:
     """Encrypts in a pump, and accepts the bodies that it has already decrypted."""
 
-    def __init__(self, pump: Any, message_type: type) -> None:
+    def __init__(self, pump: Any, message_type: Any) -> None:
         self.seal = pump.seal
         self._unseal = pump.unseal
         self._message_type = message_type
