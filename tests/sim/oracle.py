@@ -64,6 +64,7 @@ class Box:
     """A Sink that keeps the sum as float64 and how many bytes were written, element by element."""
 
     average = False
+    needs_completion = False
 
     def __init__(self, spec: TensorSpec) -> None:
         self.spec = spec

@@ -131,3 +131,18 @@ def test_an_idle_thread_keeps_no_sink_alive(worker: Worker) -> None:
     worker.release.set()
     worker.completions.drain(LIMIT)
     assert sink() is None
+
+
+def test_a_callback_that_waits_for_a_later_one_fails_the_job_and_is_released(
+    worker: Worker,
+) -> None:
+    is_blocked, completions = threading.Event(), worker.completions
+    completions.check_stall(5.0, 0.0)
+    worker.complete(callback=lambda: (is_blocked.set(), worker.release.wait(LIMIT)), slow=False)
+    worker.complete(callback=worker.release.set, slow=False)
+    assert is_blocked.wait(LIMIT)
+    completions.check_stall(5.0, 4.0)
+    with pytest.raises(StallTimeout, match="not complete after 5 s"):
+        completions.check_stall(5.0, 6.0)
+    completions.stop()
+    assert worker.release.is_set()

@@ -10,11 +10,12 @@ that are queued here, and runs their callbacks.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections.abc import Callable
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 
 from gradsum.errors import GradsumError, ProtocolError, StallTimeout
 from gradsum.worker.interfaces import COMPLETION_THREAD
@@ -38,6 +39,8 @@ class Completions:
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._submitted = 0  # written by the I/O thread only, which takes no lock
         self._finished = 0
+        self._moved = (-1, 0.0)  # the value of ``_finished`` at its last change, and the time
+        self._is_stalled = False
         self._progress = threading.Condition()
         self._thread = threading.Thread(target=self._serve, name=COMPLETION_THREAD, daemon=True)
 
@@ -54,8 +57,22 @@ class Completions:
         else:
             self._finish(op, self._submit)
 
+    def check_stall(self, limit: float, now: float) -> None:
+        """Raise StallTimeout if the thread has been in one piece of work for ``limit`` seconds."""
+        if self._finished != self._moved[0] or self._finished == self._submitted:
+            self._moved = self._finished, now
+        elif now - self._moved[1] > limit:
+            self._is_stalled = True
+            raise _stall_error(limit)
+
     def stop(self) -> None:
-        """Ask the completion thread to exit after the queued work, without waiting for it."""
+        """Ask the completion thread to exit after the queued work, without waiting for it.
+
+        If it has stalled, do that work here: a callback may be waiting for one that is behind it.
+        """
+        with contextlib.suppress(Empty):
+            while self._is_stalled and (work := self._queue.get_nowait()) is not None:
+                self._run(work)
         self._queue.put(None)
 
     def _submit(self, work: Callable[[], None]) -> None:
@@ -79,10 +96,7 @@ class Completions:
         submitted = self._submitted
         with self._progress:
             if not self._progress.wait_for(lambda: self._finished >= submitted, limit):
-                raise StallTimeout(
-                    f"sums that have arrived are not complete after {limit:g} s",
-                    hint="check whether a callback of a sum's future blocks, or a device hangs",
-                )
+                raise _stall_error(limit)
 
     def join(self, limit: float) -> None:
         """Wait up to ``limit`` seconds for the thread to exit, after ``stop``.
@@ -96,20 +110,30 @@ class Completions:
 
     def _serve(self) -> None:
         while (work := self._queue.get()) is not None:
-            try:
-                work()
-            except GradsumError as error:
-                self._fail(error)
-            except BaseException as error:  # other threads wait for this one, so they must be told
-                log.exception("the completion thread has failed")
-                self._fail(ProtocolError(f"gradsum's completion thread has failed: {error!r}"))
+            self._run(work)
             del work  # an idle thread must not keep tensors alive
             with self._progress:
                 self._finished += 1
                 self._progress.notify_all()
+
+    def _run(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except GradsumError as error:
+            self._fail(error)
+        except BaseException as error:  # other threads wait for this one, so they must be told
+            log.exception("the completion thread has failed")
+            self._fail(ProtocolError(f"gradsum's completion thread has failed: {error!r}"))
 
     def _finish_queued(self, op: Op) -> None:
         if op.handle.done():  # it has failed, and its tensor may be in use again
             op.release_references()
         else:
             self._finish(op, None)
+
+
+def _stall_error(limit: float) -> StallTimeout:
+    return StallTimeout(
+        f"sums that have arrived are not complete after {limit:g} s",
+        hint="check whether a callback of a sum's future blocks, or a device hangs",
+    )
