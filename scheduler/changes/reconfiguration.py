@@ -146,7 +146,9 @@ class Reconfiguration:
         elif training_ranks and not frozen_reason(self._table):
             workers = [self._members.workers[rank] for rank in sorted(training_ranks)]
             stopped = self._stopped_steps.detect(workers, self._table.nbytes, now)
-            self.fences.stepless = stopped and now >= self._immediate_at and self._keeps_ranks()
+            # The rounding of a float16 sum that overflows depends on its slice.
+            is_allowed = now >= self._immediate_at and not self.current.deterministic
+            self.fences.stepless = stopped and is_allowed and self._keeps_ranks()
             if not stopped and all(worker.step for worker in workers):
                 self.fences.queue_deferred()
             self.auto_replan.advance(self.current, workers, now)

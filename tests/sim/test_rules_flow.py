@@ -138,3 +138,44 @@ def test_f6_a_new_connection_repeats_each_push_once_when_it_has_credit():
     worker.tell(0, peer.Credit(0, 10_000, 10_000))
     assert [s.header.version for s in worker.sent] == [1, 1]
     assert worker.core.links.by_peer[0].lane.sent == 272
+
+
+def test_f3_ranks_are_reminded_only_if_they_push_in_different_orders():
+    server = OneServer(spec("a"), spec("b"), spec("c"), workers=3)
+    for rank, key in ((0, 0), (0, 1), (1, 0)):
+        server.push(rank, 1, array(1, 1, 1, 1), key=key)
+    assert not any(server.heard(rank, peer.Open) for rank in range(3))
+    server.push(1, 1, array(1, 1, 1, 1), key=2)
+    reminders = [
+        [(each.key, each.missing) for each in server.heard(r, peer.Open)] for r in range(3)
+    ]
+    assert reminders == [[], [(1, (1,))], [(0, (2,)), (1, (2,))]]
+
+
+@pytest.mark.parametrize("is_submitted", [True, False])
+def test_f3_a_slice_that_others_have_pushed_overtakes_gradients_but_no_urgent_sum(is_submitted):
+    worker = OneWorker(spec("a"), spec("b"), spec("c"), credit=0)
+    worker.submit(1, array(1, 1, 1, 1), key=0, priority=0)
+    worker.submit(1, array(1, 1, 1, 1), key=2, priority=-5)
+    worker.core.operations.stream(1)
+    if not is_submitted:
+        worker.tell(0, peer.Open(1, 0, 1, (0,)))
+    worker.submit(1, array(1, 1, 1, 1), key=1, priority=9)
+    if is_submitted:
+        worker.tell(0, peer.Open(1, 0, 1, (0,)), peer.Open(1, 7, 1, (0,)))
+    worker.tell(0, peer.Credit(0, 10_000, 10_000))
+    worker.tell(0, peer.Open(1, 0, 1, (0,)))
+    assert [(sent.header.key, sent.header.priority) for sent in worker.sent] == [
+        (2, -5),
+        (1, 9),
+        (0, 0),
+    ]
+
+
+@pytest.mark.parametrize(("priority", "is_harmful"), [(0, False), (1, False), (-1, True)])
+def test_e10_a_pause_must_not_hold_an_urgent_sum_behind_others(priority, is_harmful):
+    worker = OneWorker(spec("a"), spec("b"))
+    worker.submit(1, array(1, 1, 1, 1), key=0)
+    worker.step(working.Pause())
+    worker.submit(1, array(1, 1, 1, 1), key=1, priority=priority)
+    assert worker.core.operations.is_pause_harmful(worker.now + 60) == is_harmful

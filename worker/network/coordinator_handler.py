@@ -54,7 +54,7 @@ class CoordinatorHandler:
         self._watchdog = watchdog
         self._refresh_address = refresh_address
         self._fence_progress = FenceProgress()
-        self._reached_fence = 0
+        self._reached_fence = self._refused_fence = 0
         self._started_at = time.monotonic()
         self._reminder = Reminder()
         self._expert_reporter = ExpertReporter()
@@ -193,6 +193,10 @@ class CoordinatorHandler:
             return
         if not progress.begun:
             self._server_io.feed(protocol.Pause(), now)
+        if number == gate.immediate_fence != self._refused_fence:
+            if core.operations.is_pause_harmful(now):
+                self._refused_fence = number
+                self._coordinator_protocol.outbox.append(FenceAck(number, False, gate.step))
         message = progress.next_message(number, core, now)
         if message is not None:
             self._coordinator_protocol.outbox.append(message)

@@ -75,6 +75,19 @@ class Operations:
         """Defer all new operations until the next plan takes effect."""
         self._paused = True
 
+    def is_pause_harmful(self, now: float) -> bool:
+        """Return whether a deferred operation must not wait for the pending ones (protocol rule
+        E10).
+
+        It is more urgent than one of them, or the input of one may be waiting for its result.
+        """
+        urgency = min((op.priority for op in self._held), default=None)
+        return urgency is not None and any(
+            urgency < op.priority or (op.ready is not None and now - op.since > LONG)
+            for ops in self._ops.values()
+            for op in ops.values()
+        )
+
     def resume(self) -> list[Op]:
         """Stop deferring operations.
 
