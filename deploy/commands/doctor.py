@@ -136,23 +136,24 @@ def _packages(context: CheckContext) -> Iterator[Finding]:
 def _kernels(context: CheckContext) -> Iterator[Finding]:
     if kernels.native is not None:
         yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
-        yield _check_transfers(*bind_libraries(kernels.native))
         return
     text = f"numpy, which sums 16-bit floats several times slower: {kernels.unavailable}"
     hint = "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"
-    hint = hint if "not built" in text else ""
-    yield Finding("kernels", WARN, text, hint)
-    yield Finding("transfers", WARN, "slow while the training thread runs Python", hint)
+    yield Finding("kernels", WARN, text, hint if "not built" in text else "")
 
 
-def _check_transfers(has_zmq: bool, has_cipher: bool) -> Finding:
-    if has_zmq and has_cipher:
-        return Finding("transfers", OK, "sent, received and encrypted without the GIL")
-    if has_zmq:
+def _transfers(context: CheckContext) -> Iterator[Finding]:
+    slow = "slow while the training thread runs Python"
+    if kernels.native is None:
+        yield Finding("transfers", WARN, f"{slow}: {kernels.unavailable}", "see the check kernels")
+    elif not bind_libraries(kernels.native)[0]:
+        text = f"{slow}: pyzmq's libzmq is not accessible"
+        yield Finding("transfers", WARN, text, "install a wheel of pyzmq from PyPI")
+    elif not bind_libraries(kernels.native)[1]:
         text = "encrypted with the GIL, which slows training: OpenSSL's libcrypto was not found"
-        return Finding("transfers", WARN, text, "install the system's OpenSSL library (libssl3)")
-    text = "slow while the training thread runs Python: pyzmq's libzmq is not accessible"
-    return Finding("transfers", WARN, text, "install a wheel of pyzmq from PyPI")
+        yield Finding("transfers", WARN, text, "install the system's OpenSSL library (libssl3)")
+    else:
+        yield Finding("transfers", OK, "sent, received and encrypted without the GIL")
 
 
 def _cores(context: CheckContext) -> Iterator[Finding]:
@@ -433,6 +434,7 @@ CHECKS: tuple[Check, ...] = (
     _python,
     _packages,
     _kernels,
+    _transfers,
     _cores,
     _memory,
     _files,

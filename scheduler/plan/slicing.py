@@ -128,11 +128,6 @@ class Layout:
                 self._add((key,))
         self.known = len(self._table)
 
-    def count_slices(self, key: int) -> int:
-        """Return the number of slices of the unit with this key, or 0 if there is none."""
-        unit = self.units.get(key)
-        return 0 if unit is None else len(unit.slices)
-
     def _pack(self, packed: int) -> None:
         """Lay out the tensors in the order in which they become ready, packing the small ones."""
         if not self._packing:

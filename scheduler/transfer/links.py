@@ -56,7 +56,8 @@ class Link(Generic[T]):
         self.stalled_at = -1  # the acknowledged offset at the last ping, if bytes were in flight
         self.stalled_for = 0.0
         self.pinged = 0.0
-        self.latency = math.inf  # the shortest round trip of a small message
+        self.latency = math.inf  # the shortest round trip of a message
+        self.probe: tuple[int, float] | None = None  # end offset and time of a frame in flight
 
 
 class Links(Generic[T]):
@@ -68,6 +69,7 @@ class Links(Generic[T]):
         schedule: Transfer queue preset.
         urgent: Send by priority rather than in FIFO order.
         skew: Throttle senders that get too far ahead of the slowest one.
+        count_slices: Returns the number of slices of a unit, given its key.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class Links(Generic[T]):
         *,
         urgent: bool,
         skew: bool,
+        count_slices: Callable[[int], int] = lambda key: 0,
     ) -> None:
         self.by_peer: dict[int, Link[T]] = {}
         self.queue: TransferQueue[T] = TransferQueue(urgent=urgent)
@@ -85,9 +88,11 @@ class Links(Generic[T]):
         self.bytes_sent = 0
         self.due = math.inf
         """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
+        self.batch = NO_BATCH
+        """For how long the next messages may wait to be handled together, likewise."""
         self._burst: float = BURST
         self._batcher = Batcher(SERVER_SECONDS if skew else WORKER_SECONDS)
-        self._batch = NO_BATCH
+        self._count_slices = count_slices
         self._latest: Header | None = None  # of the last frame that has arrived
         self._planned: Header | None = None  # the same, when the last batch was planned
         self._received = 0
@@ -151,6 +156,7 @@ class Links(Generic[T]):
             del self.by_peer[number], self._inflows[number]
             self._pending.pop(number, None)
             self.queue.close(number)
+            self._update_latency()
             self.uplink.interrupt(self.queue.in_flight)
 
     def clear(self) -> None:
@@ -163,12 +169,15 @@ class Links(Generic[T]):
             link.releases.clear()
 
     def record_latency(self, number: int, seconds: float) -> None:
-        """Record the round trip of a small message to a peer."""
+        """Record the round trip of a message to a peer. Only the shortest counts."""
         link = self.by_peer[number]
         if seconds < link.latency:
             link.latency = seconds
-            known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
-            self.uplink.latency = max(known)
+            self._update_latency()
+
+    def _update_latency(self) -> None:
+        known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
+        self.uplink.latency = max(known, default=0.0)
 
     def check_progress(self, number: int, now: float) -> None:
         """Check that data sent to a peer is still being acknowledged. Call it for each ping
@@ -221,21 +230,6 @@ class Links(Generic[T]):
         self._batcher.record_turn(gil_wait, is_awaited)
         self._burst = math.inf if gil_wait > GIL_KEPT else BURST
 
-    def plan_batch(self, count_slices: Callable[[int], int], now: float) -> Batch:
-        """Return for how long the next messages may wait to be handled together.
-
-        Call it before ``drain``, whose grants wait as long. ``count_slices`` returns the number of
-        slices of a unit, given its key.
-        """
-        last = self._latest
-        if last is not self._planned and last is not None and self._schedule.slices is None:
-            self._planned = last
-            credit = min(self._window, self._skew.slack) if self._skewed else self._window
-            self._batch = self._batcher.plan(
-                last, count_slices(last.key), self._received, credit * len(self.by_peer), now
-            )
-        return self._batch
-
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
         lane = self.by_peer[number].lane
@@ -273,8 +267,11 @@ class Links(Generic[T]):
         if queue.arrived != self._measured:
             uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
             self._measured = queue.arrived
-            if self._schedule.slices is None:
-                queue.measure_bursts()
+            for lane in queue.measure_bursts(adapt=self._schedule.slices is None):
+                link = self.by_peer[lane.number]
+                if link.probe is not None and lane.seen >= link.probe[0]:
+                    self.record_latency(lane.number, now - link.probe[1])
+                    link.probe = None
             if uplink.bound != self._fitted:
                 self._fit_windows()
         if self._skewed:
@@ -301,6 +298,8 @@ class Links(Generic[T]):
                 served[lane.number] = link
                 link.inflow.told = link.inflow.grant(self._window, self._skew)
                 link.grant_due = math.inf
+                if link.probe is None and GRANT_DELAY < link.latency < math.inf:
+                    link.probe = lane.sent, now  # a busy peer may have delayed the first sample
             frame.grant = link.inflow.told
             if link.releases:
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
@@ -321,8 +320,14 @@ class Links(Generic[T]):
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Remove and return the control records to send now, by peer.
 
-        Set ``due`` to the next send time.
+        Set ``due`` to the next send time, and ``batch``.
         """
+        last = self._latest
+        if last is not self._planned and last is not None and self._schedule.slices is None:
+            self._planned, self.batch = (
+                last,
+                self._plan_batch(last, now) if last.slice else NO_BATCH,
+            )
         envelopes: dict[int, list[Any]] = {}
         self.due = now if self._more else math.inf
         pending, self._pending = self._pending, {}
@@ -343,7 +348,7 @@ class Links(Generic[T]):
             if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now
             elif seen > told_seen and link.grant_due == math.inf:
-                link.grant_due = max(now + self._grant_delay, self._batch.end)
+                link.grant_due = max(now + self._grant_delay, self.batch.end)
             if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
                 envelopes[number] = self._fill_envelope(link, grant)
             if not link.releases:
@@ -357,6 +362,11 @@ class Links(Generic[T]):
                 self._pending[number] = link
                 self.due = min(self.due, due)
         return envelopes
+
+    def _plan_batch(self, last: Header, now: float) -> Batch:
+        credit = min(self._window, self._skew.slack) if self._skewed else self._window
+        slices = self._count_slices(last.key)
+        return self._batcher.plan(last, slices, self._received, credit * len(self.by_peer), now)
 
     @staticmethod
     def _fill_envelope(link: Link[T], grant: Grant) -> list[Any]:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final, Generic, TypeVar
 
@@ -82,7 +82,9 @@ class TransferQueue(Generic[T]):
 
     def close(self, number: int) -> None:
         """Remove a destination and its queued items."""
-        self.in_flight -= self.lanes.pop(number).in_flight
+        lane = self.lanes.pop(number)
+        self.in_flight -= lane.in_flight
+        self._acknowledged.pop(lane, None)
 
     def push(self, number: int, priority: int, item: T) -> None:
         """Queue an item for destination ``number``. Lower ``priority`` values are sent first."""
@@ -108,11 +110,12 @@ class TransferQueue(Generic[T]):
         elif seen == lane.seen:
             lane.hold, lane.limit = max(hold, lane.hold), max(limit, lane.limit)
 
-    def measure_bursts(self) -> None:
-        """Update each lane's ``burst`` from the acknowledgments since the last call."""
-        for lane, nbytes in self._acknowledged.items():
+    def measure_bursts(self, *, adapt: bool = True) -> Iterable[Lane[T]]:
+        """Return the lanes with acknowledgments since the last call, and ``adapt`` their bursts."""
+        acknowledged, self._acknowledged = self._acknowledged, {}
+        for lane, nbytes in acknowledged.items() if adapt else ():
             lane.burst = max(nbytes, BURST_DECAY * lane.burst)
-        self._acknowledged.clear()
+        return acknowledged
 
     def departures(self) -> Iterator[tuple[Lane[T], int, T]]:
         """Pop and yield (lane, priority, item) in priority order while credit allows.

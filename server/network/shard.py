@@ -360,8 +360,8 @@ class Shard:
     def _turn(self) -> None:
         now, listeners = time.monotonic(), self._listeners
         beat = self._protocol.next_deadline()
-        batch = (self._servers or self._engine).plan_batch(now)
         due = min(self._flush(now), beat, listeners.guard.due)
+        batch = (self._servers or self._engine.links).batch
         events = self._poller.poll(math.ceil(max(due - now, 0) * 1000), *batch)
         now = time.monotonic()
         if listeners.control in events:

@@ -24,7 +24,6 @@ from gradsum.proto import peer
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
-from gradsum.scheduler.transfer.batching import NO_BATCH, Batch
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.server.protocol.backlog import Backlog
@@ -205,11 +204,6 @@ class Engine:
     def next_deadline(self) -> float:
         """Return when ``transmit`` and ``drain`` must be called next if no event arrives."""
         return min(self.links.due, self._link_due)
-
-    def plan_batch(self, now: float) -> Batch:
-        """Return for how long the workers' next messages may wait to be handled together."""
-        layout = self.state.layout
-        return NO_BATCH if layout is None else self.links.plan_batch(layout.count_slices, now)
 
     # -- connections -------------------------------------------------------------------------
 

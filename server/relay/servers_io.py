@@ -136,9 +136,10 @@ class ServersIO:
         """Send pending messages to the servers and return the time of the next flush."""
         return math.inf if self._servers is None else self._servers.flush(now)
 
-    def plan_batch(self, now: float) -> Batch:
-        """Return for how long messages may wait, as the servers' sums set the relay's pace."""
-        return NO_BATCH if self._servers is None else self._servers.plan_batch(now)
+    @property
+    def batch(self) -> Batch:
+        """For how long the relay's next messages may wait. The servers' sums set its pace."""
+        return NO_BATCH if self._servers is None else self._servers.batch
 
     def describe(self, now: float) -> dict[str, Any]:
         """Return the relay's link statistics and counters for a heartbeat.

@@ -301,3 +301,16 @@ def test_everything_arrives_however_data_and_control_overtake_each_other(seed):
     assert (received, now) == (sent, math.inf)
     assert released == [ENTRY * len(payloads) for payloads in sent]
     assert [links.queue.in_flight for links in ends] == [0, 0]
+
+
+def test_a_round_trip_that_a_busy_peer_has_prolonged_is_corrected_and_forgotten():
+    links = make_links(peers=2)
+    links.record_latency(0, 0.5)
+    links.record_latency(1, 0.001)
+    assert links.describe(0.0)["trip"] == 0.5
+    send(links, PAYLOAD, now=1.0)
+    links.apply_grant(0, (COST, WINDOW, WINDOW))
+    links.transmit(1.25)
+    assert links.uplink.latency == 0.25
+    links.remove(0)
+    assert links.uplink.latency == 0.001

@@ -77,7 +77,7 @@ def test_a_comm_thread_that_was_held_up_takes_nobody_for_silent(unanswered) -> N
     """By a call that keeps the interpreter's lock: what others have sent is still to be read."""
     comm = Session(load({"coordinator": unanswered}, {}, None)).io_thread
     told: list[float] = []
-    comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now)
+    comm.server_io.servers = Mock(discount_pause=told.append, flush=lambda now: now, batch=())
     comm._coordinator = Mock(next_deadline=lambda: 0.0, at_fence=False)
     protocol = comm._coordinator_protocol
     protocol.last_heard = heard = comm._last_turn

@@ -185,8 +185,12 @@ class IOThread(threading.Thread):
                 keys=self._keys,
             )
             self._coordinator_protocol.start(time.monotonic())
-            while not self._stopping:
-                self._turn()
+            try:
+                while not self._stopping:
+                    self._turn()
+            finally:  # no sum may be written once its handle has failed
+                self._poller.flush()
+                self.server_io.report_outcomes()
         except GradsumError as error:
             self._watchdog.fail(error)
             self._coordinator_protocol.outbox.append(Abort(error.message))
@@ -207,10 +211,10 @@ class IOThread(threading.Thread):
 
     def _turn(self) -> None:
         now, server_io = time.monotonic(), self.server_io
-        batch = NO_BATCH if server_io.core is None else server_io.core.plan_batch(now)
         timeout = math.ceil(max(min(self._flush(now), self._tick_due) - now, 0) * 1000)
         if server_io.staged:
             timeout = min(timeout, DEVICE_POLL_MS)
+        batch = NO_BATCH if server_io.servers is None else server_io.servers.batch
         self._sleeping = True  # set before the inbox is checked, so that no work is missed
         events = self._poller.poll(0 if self._inbox or server_io.outcomes else timeout, *batch)
         self._sleeping = False
@@ -264,6 +268,7 @@ class IOThread(threading.Thread):
         if now < self._stall_check_due:
             return
         self._stall_check_due = now + STALL_CHECK_INTERVAL
+        self.completions.check_stall(self._settings.stall_timeout, now)
         if core is not None and servers is not None:
             self._coordinator_protocol.check_stall(self._watchdog.last_progress(core, now), now)
             self._coordinator.handle_events(now)

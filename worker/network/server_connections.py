@@ -88,9 +88,10 @@ class ServerConnections:
             due = min(due, connection.due)
         return due
 
-    def plan_batch(self, now: float) -> Batch:
-        """Return for how long the servers' next messages may wait to be handled together."""
-        return self._core.plan_batch(now)
+    @property
+    def batch(self) -> Batch:
+        """For how long the servers' next messages may wait, as of the last ``flush``."""
+        return self._core.links.batch
 
     def reconnect(self, action: Reconnect, now: float) -> None:
         """Reset the connection to a server on which the core has detected a protocol error."""

@@ -148,7 +148,10 @@ class ServerIO:
                 self.servers.reconnect(action, now)
 
     def report_outcomes(self) -> None:
-        """Complete or fail the handles of finished operations, unless sums remain to be written."""
+        """Complete or fail the handles of finished operations, unless sums remain to be written.
+
+        Until then callers neither read the memory nor push it again.
+        """
         while self.outcomes and self._poller.finish_writes():
             action = self.outcomes.popleft()
             if type(action) is protocol.Complete:

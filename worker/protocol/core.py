@@ -21,7 +21,6 @@ from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import Table
-from gradsum.scheduler.transfer.batching import NO_BATCH, Batch
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.worker.protocol.delivery import Delivery
@@ -153,11 +152,6 @@ class Core:
     def next_deadline(self) -> float:
         """Return when to call ``transmit`` and ``drain`` at the latest, in monotonic seconds."""
         return min(self.links.due, self._pull_due, self._ping_due)
-
-    def plan_batch(self, now: float) -> Batch:
-        """Return for how long the servers' next messages may wait to be handled together."""
-        layout = self.operations.layout
-        return NO_BATCH if layout is None else self.links.plan_batch(layout.count_slices, now)
 
     def joined_everywhere(self) -> bool:
         """Return whether every server knows that this rank has called ``join()``."""

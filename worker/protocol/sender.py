@@ -39,8 +39,17 @@ class Sender:
         self._counters = counters
         self._allocate = allocate
         self.links: Links[Flight | ReturnedSum] = Links(
-            self._build_frame, bounds, schedule, urgent=schedule.urgent_pushes, skew=False
+            self._build_frame,
+            bounds,
+            schedule,
+            urgent=schedule.urgent_pushes,
+            skew=False,
+            count_slices=self._count_slices,
         )
+
+    def _count_slices(self, key: int) -> int:
+        stream = self._operations.streams.get(key)
+        return 0 if stream is None else len(stream.unit.slices)
 
     def open_round(self, stream: Stream, now: float) -> bool:
         """Start sending a buffer if all its tensors are ready (protocol rule E8).
