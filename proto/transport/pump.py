@@ -81,7 +81,7 @@ class NativePoller(Poller):
         self._descriptors: dict[Any, dict[bytes, int]] = {}
         self.used = set()
         self.defer_writes = pump.defer_writes
-        if pump.has_cipher():
+        if defers and pump.has_cipher():  # cryptography is faster, but needs the GIL
             self.sealer = _NativeSealer(pump, native.Message)
         for waker in wakers:
             self._indices[waker] = pump.watch(waker, waker, 0, -1, 0, _COUNTER, None, None)

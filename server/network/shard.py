@@ -243,7 +243,6 @@ class Shard:
             guard=None if keys is None else self._listeners.guard,
             note=lambda text: self._recorder.note("refused", text=text),
             dump=self._dump,
-            sealer=self._poller.sealer,
         )
         self._servers = (
             None

@@ -21,7 +21,7 @@ from gradsum.proto import peer
 from gradsum.proto.channel import Channel, UnreadableMemory
 from gradsum.proto.data import Frame
 from gradsum.proto.limits import MAX_CONNECTIONS
-from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame, Sealer
+from gradsum.proto.sealing import SECRET_BYTES, TICKET_BYTES, CorruptFrame
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.port_guard import PortGuard
@@ -69,7 +69,6 @@ class Workers:
         note: Callable[[str], object] = id,
         dump: Callable[[str], object] = id,
         guard: PortGuard | None = None,
-        sealer: Sealer | None = None,
     ) -> None:
         """Create a server's connection manager, with no workers connected yet.
 
@@ -84,7 +83,6 @@ class Workers:
             note: Adds a logged error to the flight record.
             dump: Writes the flight record.
             guard: Closes connections that never complete a handshake.
-            sealer: Encrypts the bodies for the data socket.
         """
         self.data = data
         self.control = control
@@ -93,7 +91,6 @@ class Workers:
         self._engine = engine
         self._step = step
         self._keys, self._encrypt = keys, encrypt
-        self._sealer = sealer
         self._note, self._dump = note, dump
         self._guard = guard
         self._limited = RateLimited(log, 5.0)
@@ -198,7 +195,7 @@ class Workers:
             local=pid is not None,
         )
         read = partial(self._memory.read, rank, pid=pid)
-        channel = Channel(rank, accept, read, server=True, sealer=self._sealer)
+        channel = Channel(rank, accept, read, server=True)
         tickets = [each.ticket for each in accept.tickets]
         generation = _Generation(rank, attach.generation, channel, tickets, route)
         self._by_rank[rank] = self._by_control[route] = generation
