@@ -17,6 +17,7 @@ from gradsum.proto.codings.blocks import pack
 from gradsum.proto.data import Frame, Grant, Header
 from gradsum.scheduler.transfer.bandwidth import Uplink
 from gradsum.scheduler.transfer.batching import (
+    CONTENDED_FACTOR,
     NO_BATCH,
     SERVER_SECONDS,
     WORKER_SECONDS,
@@ -121,6 +122,9 @@ class Links(Generic[T]):
 
     def _fit_windows(self) -> None:
         bound = self._fitted = self.uplink.bound
+        # Where frames are rarer than turns, two acknowledgments at once are no sign of a batch.
+        gap = self._slice_bytes * len(self.by_peer) / (self.uplink.rate or math.inf)
+        self._adapts = self._schedule.slices is None and gap < CONTENDED_FACTOR * WORKER_SECONDS
         peers, lanes = len(self.by_peer), self.queue.lanes.values()
         bursts = BURSTS_IN_FLIGHT * max((lane.burst for lane in lanes), default=0.0)
         pipe = self._bounds.limit_pipe(max((bound or 0) / max(peers, 1), bursts), peers)
@@ -267,7 +271,7 @@ class Links(Generic[T]):
         if queue.arrived != self._measured:
             uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
             self._measured = queue.arrived
-            for lane in queue.measure_bursts(adapt=self._schedule.slices is None):
+            for lane in queue.measure_bursts(adapt=self._adapts):
                 link = self.by_peer[lane.number]
                 if link.probe is not None and lane.seen >= link.probe[0]:
                     self.record_latency(lane.number, now - link.probe[1])

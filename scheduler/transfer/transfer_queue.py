@@ -113,8 +113,8 @@ class TransferQueue(Generic[T]):
     def measure_bursts(self, *, adapt: bool = True) -> Iterable[Lane[T]]:
         """Return the lanes with acknowledgments since the last call, and ``adapt`` their bursts."""
         acknowledged, self._acknowledged = self._acknowledged, {}
-        for lane, nbytes in acknowledged.items() if adapt else ():
-            lane.burst = max(nbytes, BURST_DECAY * lane.burst)
+        for lane, nbytes in acknowledged.items():
+            lane.burst = max(nbytes, BURST_DECAY * lane.burst) if adapt else 0.0
         return acknowledged
 
     def departures(self) -> Iterator[tuple[Lane[T], int, T]]:

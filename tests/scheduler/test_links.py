@@ -314,3 +314,15 @@ def test_a_round_trip_that_a_busy_peer_has_prolonged_is_corrected_and_forgotten(
     assert links.uplink.latency == 0.25
     links.remove(0)
     assert links.uplink.latency == 0.001
+
+
+@pytest.mark.parametrize(("rate", "burst"), [(1e9, 3 * COST), (1e6, 0)])
+def test_bursts_count_only_where_frames_are_more_frequent_than_turns(rate, burst):
+    """On a slow link more bytes in flight would only overflow its queues."""
+    links = make_links()
+    links.uplink.rate = rate
+    links.resize(64 << 10)
+    send(links, *[PAYLOAD] * 4)
+    links.apply_grant(0, (4 * COST, 2 * WINDOW, 2 * WINDOW))
+    links.transmit(1.001)
+    assert links.by_peer[0].lane.burst == burst
