@@ -33,7 +33,7 @@ BUSY: Final = 0.92  # load from which processors, and not links, limit a machine
 
 SMALLEST: Final = 64 << 10  # bytes: lower bound with few workers
 COPIED: Final = 512 << 10  # bytes: limit for all workers' copies of a slice at the lower bound
-ROUND_SHARE: Final = 1 / 32  # the same limit as a fraction of a small round
+ROUND_SHARE: Final = 1 / 40  # the same limit as a fraction of a small round
 TINY: Final = 4 << 10  # bytes: lower bound for any number of workers
 LARGEST: Final = 4 << 20  # bytes: upper bound of measured slice sizes
 START: Final = 4 << 20  # bytes of a slice until links are measured
