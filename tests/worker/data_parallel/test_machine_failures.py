@@ -73,3 +73,12 @@ def test_the_watchdog_of_nccl_fires_long_after_the_timeout(monkeypatch):
     ranks = MachineRanks(((0, 1),), 0, "")
     Collectives(ranks, torch.device("cuda:1"), 300.0, torch.distributed.HashStore())
     assert connect.call_args.args[-1].total_seconds() > 2 * (300.0 + two_level_sums._GRACE)
+
+
+def test_a_failed_job_ends_the_wait_for_a_rank_that_never_connects():
+    client = Mock()
+    client.session.settings.stall_timeout = 10.0
+    client.session.check.side_effect = PeerLost("worker rank 1 has failed", hint="see its log")
+    ranks, store = MachineRanks(((0, 1),), 0, ""), torch.distributed.HashStore()
+    with pytest.raises(PeerLost, match="worker rank 1 has failed"):
+        two_level_sums.sums_of(client, ranks, torch.device("cpu"), store)

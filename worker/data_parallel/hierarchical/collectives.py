@@ -10,7 +10,9 @@ groups. On GPUs all calls therefore need one order (``ordered``), and one proces
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -48,12 +50,19 @@ class Collectives(Resource):
     _aborting: threading.Thread | None = None
 
     def __init__(
-        self, ranks: MachineRanks, device: torch.device, timeout: float, store: Store | None = None
+        self,
+        ranks: MachineRanks,
+        device: torch.device,
+        timeout: float,
+        store: Store | None = None,
+        check_job: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the machine's process groups, with a ``timeout`` in seconds for each collective.
 
-        ``store`` defaults to that of torch's default process group.
+        ``store`` defaults to that of torch's default process group. ``check_job`` raises if the
+        job fails while Gloo connects.
         """
+        self._check_job = check_job
         self.ranks = ranks
         self.device = device
         self.size = len(ranks.here)
@@ -71,7 +80,8 @@ class Collectives(Resource):
 
     def _open(self, store: Store, timeout: timedelta) -> Any:
         if self.device.type != "cuda":
-            return gloo.connect(store, self.local_rank, self.size, timeout)
+            connect = partial(gloo.connect, store, self.local_rank, self.size, timeout)
+            return gloo.connect_in_background(connect, self._check_job)
         watchdog = 2 * timeout + _WATCHDOG_MARGIN
         return nccl.connect(store, self.local_rank, self.size, self.device, watchdog)
 

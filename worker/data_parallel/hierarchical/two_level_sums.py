@@ -74,10 +74,11 @@ def sums_of(
     # imported when it is used: torch can be built without torch.distributed
     from gradsum.worker.data_parallel.hierarchical.collectives import Collectives
 
-    machine = Collectives(ranks, device, client.session.settings.stall_timeout, store)
+    session = client.session
+    machine = Collectives(ranks, device, session.settings.stall_timeout, store, session.check)
     client.features.add(machine)
     sums = TwoLevelSums(client, machine)
-    if client.session.elastic:
+    if session.elastic:
         client.features.add(sums)
     return sums
 
