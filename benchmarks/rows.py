@@ -518,15 +518,15 @@ def _list_failure_rows() -> Iterator[Row]:
     jobs = {"gradsum": steady, "fixed": steady.with_options(contender="fixed")}
     title = "no failures, with relays: samples, elastic / fixed"
     yield Row("nodes-steady", title, jobs, SPEEDUP, 0.98, turns=2)
-    grouped = elastic.with_settings(LOCAL="group")  # sums within a node as torchft's contender does
-    killed, peer = grouped.with_options(kills=4), nodes.with_options(kills=4)
+    killed, peer = elastic.with_options(kills=4, preload=True), nodes.with_options(kills=4)
     jobs = {
         "gradsum": killed,
-        "gradsum, relays": elastic.with_options(kills=4),
+        "gradsum, group": killed.with_settings(LOCAL="group"),
+        "gradsum, no preload": killed.with_options(preload=False),
         "torchft": replace(peer, needs=("torchft",)).with_options(contender="torchft"),
         "torchrun": peer.with_options(contender="torchrun"),
     }
-    calm = {"gradsum": killed, "undisturbed": grouped.with_options(period=30.0)}
+    calm = {"gradsum": killed, "undisturbed": elastic.with_options(period=30.0)}
     title, delay = "a kill every 15 s", reduce_samples(max, "kill_delay_s", "step_s")
     yield from _group(
         1,

@@ -27,11 +27,13 @@ from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import node_training, step_log
 from benchmarks.workloads.node_training import FINISH, RANKS_PER_NODE
+from gradsum.deploy.launch.preload import SPARE_NAME
 from gradsum.deploy.plan.run import GOODPUT
 from gradsum.system.parent_death import end_with_parent
 
 WITHIN: Final = 150.0  # seconds for all nodes to start, or to return after the last kill
 RESTARTS: Final = "--max-restarts=1000"
+PRELOAD: Final = "--preload=torch._dynamo,gradsum.torch"
 SERVICE_PORT: Final = 7700  # each machine has its own network namespace
 MASTER_PORT: Final = 29500
 
@@ -62,6 +64,7 @@ class KilledNode(Workload):
     warmup: int = 6  # steps of all ranks before that
     batch: int = 8  # sequences of each rank in a step
     frozen_bytes: int = 0  # of further weights, which a new node must receive
+    preload: bool = False  # of gradsum's launcher
 
     def set_up(self) -> None:
         if not self.spec.needs_lab:
@@ -136,6 +139,7 @@ class KilledNode(Workload):
             yield ["-m", "gradsum", "server", f"--bind={self._address}"]
             launch = ["-m", "gradsum", "launch", size, f"--nnodes={nodes}"]
             launch += [*elastic, RESTARTS] if elastic else [f"--master-addr={self._first}"]
+            launch += [PRELOAD] * self.preload
             yield [*launch, f"--node-rank={self.rank}", "--", sys.executable, *script]
 
     def _start(self, words: list[str], stack: ExitStack) -> subprocess.Popen[bytes]:
@@ -176,7 +180,8 @@ class KilledNode(Workload):
     def _find_victim(self) -> psutil.Process | None:
         for child in psutil.Process(self._processes[-1].pid).children():
             with suppress(psutil.NoSuchProcess):
-                if child.environ().get("LOCAL_RANK") == str(RANKS_PER_NODE - 1):
+                is_last = child.environ().get("LOCAL_RANK") == str(RANKS_PER_NODE - 1)
+                if is_last and child.name() != SPARE_NAME:
                     return child
         return None
 

@@ -22,10 +22,11 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import IO, Protocol
 
 import psutil
 
@@ -43,6 +44,18 @@ _STOPPED = re.compile(r"GradsumError: job .* was stopped by the command gradsum 
 _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
 
 
+class Process(Protocol):
+    """The part of ``subprocess.Popen`` that the launcher uses."""
+
+    pid: int
+    stdout: IO[bytes] | None
+    stderr: IO[bytes] | None
+    returncode: int | None
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait for the process to exit, and return its code."""
+
+
 @dataclass(slots=True)
 class Child:
     """A worker or daemon process that the launcher has started.
@@ -55,7 +68,7 @@ class Child:
     label: str
     name: str
     daemon: bool
-    process: subprocess.Popen[bytes]
+    process: Process
     command: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     has_stdin: bool = False
@@ -141,6 +154,22 @@ def become_reaper() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
+def start_process(
+    command: Sequence[str], env: Mapping[str, str], stdin: bool, pass_fds: Sequence[int] = ()
+) -> Process:
+    """Start a process in a session of its own, with its output in pipes. Raises OSError."""
+    return subprocess.Popen(
+        list(command),
+        env=dict(env),
+        stdin=None if stdin else subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        pass_fds=pass_fds,
+        start_new_session=True,
+        preexec_fn=partial(end_with_parent, os.getpid()),
+    )
+
+
 def spawn(
     command: Sequence[str],
     env: Mapping[str, str],
@@ -149,23 +178,15 @@ def spawn(
     name: str,
     daemon: bool,
     has_stdin: bool = False,
+    start: Callable[[Sequence[str], Mapping[str, str], bool], Process] = start_process,
 ) -> Child:
-    """Start a process in a session of its own, with its output in pipes. Raises OSError.
+    """Start a child. Raises OSError.
 
     Args:
         has_stdin: whether the child inherits the launcher's standard input, if that can be read.
     """
     has_stdin = has_stdin and _readable()
-    process = subprocess.Popen(
-        list(command),
-        env=dict(env),
-        stdin=None if has_stdin else subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        start_new_session=True,
-        preexec_fn=partial(end_with_parent, os.getpid()),
-    )
-    terminal = has_stdin and os.isatty(0)
+    process, terminal = start(command, env, has_stdin), has_stdin and os.isatty(0)
     return Child(label, name, daemon, process, tuple(command), env, has_stdin, terminal)
 
 

@@ -34,7 +34,7 @@ def resolve(words: Sequence[str], *, module: bool = False, no_python: bool = Fal
     if no_python:
         return [_program(words[0]), *words[1:]]
     if words[0] in ("python", "python3"):
-        _check_script(_script(words[1:]))
+        _check_script(find_script(words[1:]))
         return [sys.executable, *words[1:]]
     if words[0].endswith(".py") or not shutil.which(words[0]):
         _check_script(words[0])
@@ -49,7 +49,7 @@ def _program(word: str) -> str:
     return found
 
 
-def _script(arguments: Sequence[str]) -> str | None:
+def find_script(arguments: Sequence[str]) -> str | None:
     """Return the script among Python's arguments; None for ``-c``, ``-m``, ``-`` or no
     arguments."""
     words = iter(arguments)

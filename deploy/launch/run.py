@@ -39,13 +39,14 @@ from typing import Final
 import psutil
 
 from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX
-from gradsum.deploy.launch import unmodified_scripts, worker_environment
+from gradsum.deploy.launch import spares, unmodified_scripts, worker_environment
 from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
     descendants,
     send,
     spawn,
+    start_process,
     tree_roots,
 )
 from gradsum.deploy.launch.events import ChildMonitor
@@ -97,6 +98,7 @@ class Launch:
     daemon: tuple[str, ...] = DAEMON
     table_servers: int = 0  # to start in a standalone job
     override_backend: bool = False
+    preload: tuple[str, ...] = ()  # modules that a restarted worker need not import again
 
     @property
     def job_variables(self) -> dict[str, str]:
@@ -135,6 +137,10 @@ def validate_options(args: argparse.Namespace) -> None:
             "--join cannot be combined with --standalone or --nnodes",
             hint="use it with --coordinator HOST:PORT only",
         )
+    if args.preload and not args.max_restarts:
+        raise ConfigError(
+            "--preload shortens restarts, so it needs --max-restarts", hint="add --max-restarts N"
+        )
 
 
 def run(launch: Launch) -> int:
@@ -154,8 +160,12 @@ def run(launch: Launch) -> int:
         )
     shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
     require_ports(launch.port_range, launch.servers + launch.table_servers + shards)
-    become_reaper()
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
+    if launch.preload:
+        spares.validate_command(launch.command)
+        if warning := spares.describe_late_setup(launch.command):
+            console.note(warning)
+    become_reaper()
     with scratch(PREFIX) as folder:
         return _Launcher(launch, console, folder, shards).run()
 
@@ -252,6 +262,7 @@ class _Launcher:
         self._table_restarts = TableRestarts()
         self._node = NodeDirectory(folder)
         self._workers: list[Child] = []  # of the first start
+        self._spares: dict[str, spares.Spare] = {}  # by the worker's label
         self._node_killed_at: float | None = None  # while the workers exit for a restart
         self._done = False  # a worker has finished its work
         self._answered = 0  # signals acknowledged so far; any further one kills the job
@@ -293,6 +304,8 @@ class _Launcher:
             if self._launch.join:
                 env = worker_environment.without_global_rank(env)
                 label, name = f"new{local}", f"new worker {local}"
+            if self._launch.preload:
+                self._spares[label] = spares.Spare(self._launch.preload)
             self._spawn(self._launch.command, env, label, name, has_stdin=local == 0)
         self._workers = [child for child in self._monitor.children if not child.daemon]
         return True
@@ -312,7 +325,7 @@ class _Launcher:
         common["GRADSUM_NODE"] = self._node.renew()
         common["GRADSUM_NODE_SIZE"] = str(launch.layout.workers)
         common |= unmodified_scripts.prepare_workers(
-            launch.env, self._folder, launch.override_backend
+            launch.env, self._folder, launch.override_backend, preload=bool(launch.preload)
         )
         if address:
             common["GRADSUM_COORDINATOR"] = address
@@ -353,8 +366,17 @@ class _Launcher:
         daemon: bool = False,
         has_stdin: bool = False,
     ) -> None:
+        start = self._spares[label].start_process if label in self._spares else start_process
         try:
-            child = spawn(command, env, label=label, name=name, daemon=daemon, has_stdin=has_stdin)
+            child = spawn(
+                command,
+                env,
+                label=label,
+                name=name,
+                daemon=daemon,
+                has_stdin=has_stdin,
+                start=start,
+            )
         except OSError as error:
             raise ConfigError(
                 f"cannot start {command[0]}: {error.strerror}", hint="is it an executable file?"
@@ -412,7 +434,9 @@ class _Launcher:
             self._failed.append(child)  # the whole job is ending
             return
         self._node.announce_failure()
-        send(descendants(excluded=self._monitor.running(daemons=True)), signal.SIGKILL)
+        kept = {spare.find_pid() for spare in self._spares.values()}
+        processes = descendants(excluded=self._monitor.running(daemons=True))
+        send((process for process in processes if process.pid not in kept), signal.SIGKILL)
         if self._restartable:
             self._node_killed_at = time.monotonic()
             self._console.note(f"{cause}; starting all workers of this node again")
@@ -535,6 +559,8 @@ class _Launcher:
         """Terminate all remaining processes, workers first, and wait for them to exit."""
         start, monitor = time.monotonic(), self._monitor
         monitor.ending = True
+        for spare in self._spares.values():
+            spare.close()
         signaled: set[psutil.Process] = set()
         while (left := descendants()) or any(child.running for child in monitor.children):
             late = time.monotonic() - start - self._launch.grace

@@ -2,7 +2,7 @@
 
 The workers' side is ``_gradsum_autoload``. Torch loads it as an entry point since 2.5, unless that
 is disabled. A ``sitecustomize`` module covers the other cases, but not a wrapper script that
-replaces PYTHONPATH, so both are used.
+replaces PYTHONPATH, so both are used. ``--preload`` starts from the same module.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from _gradsum_autoload import JOINED, NODE_VARIABLE, OVERRIDE_VARIABLE, STARTED, WORKER_VARIABLE
+from gradsum.deploy.launch.preload import VARIABLE as PRELOAD_VARIABLE
 
-_SITECUSTOMIZE: Final = '''\
+_SITECUSTOMIZE: Final = f'''\
 """Written by gradsum launch. Runs in every Python process below a worker."""
 
 import os
@@ -35,15 +36,21 @@ try:
     import sitecustomize
 finally:
     sys.modules.setdefault("sitecustomize", this)
+    if "{PRELOAD_VARIABLE}" in os.environ:
+        from gradsum.deploy.launch import preload
+
+        preload.start()
 '''
 
 
-def prepare_workers(env: Mapping[str, str], folder: Path, override: bool) -> dict[str, str]:
+def prepare_workers(
+    env: Mapping[str, str], folder: Path, override: bool, *, preload: bool = False
+) -> dict[str, str]:
     """Return the variables to add to the workers' ``env``. Files for them go into ``folder``."""
     variables = {OVERRIDE_VARIABLE: "1"} if override else {}
     if WORKER_VARIABLE in env:  # a worker of another job has started this launcher
         variables[WORKER_VARIABLE] = ""
-    if override or not _has_autoload(env):
+    if override or preload or not _has_autoload(env):
         (site := folder / "site").mkdir(exist_ok=True)
         (site / "sitecustomize.py").write_text(_SITECUSTOMIZE, "utf-8")
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, (str(site), env.get("PYTHONPATH"))))

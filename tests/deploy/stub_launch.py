@@ -43,6 +43,7 @@ if __name__ == "__main__":
         max_restarts=int(os.environ.get("STUB_RESTARTS", "0")),
         table_servers=int(os.environ.get("STUB_TABLES", "0")),
         start_timeout=3.0 if os.environ.get("STUB_COORDINATOR") == "mute" else 60.0,
+        preload=tuple(os.environ.get("STUB_PRELOAD", "").split()),
         verbose="STUB_VERBOSE" in os.environ,
         daemon=(sys.executable, str(STUB)),
     )

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from tests.e2e.nodes import LIMIT, NodeJob
 from tests.support import ROOT
 from tests.support.polling import until
+from tests.support.unmodified import PATH
 
 NODES, SIZE = 3, 2
 WORKER = ROOT / "tests/nodes/faults_worker.py"
@@ -19,7 +20,7 @@ WORKER = ROOT / "tests/nodes/faults_worker.py"
 class FaultyJob(NodeJob):
     """Knows the *lives* of its nodes: pairs of a launcher's number and its whole restarts."""
 
-    def __init__(self, folder, kind, reported):
+    def __init__(self, folder, kind, reported, preload):
         super().__init__(folder, [WORKER, kind, reported], NODES, SIZE)
         self.steps = []
         self.doomed = set()  # the lives that the test has ended
@@ -28,10 +29,15 @@ class FaultyJob(NodeJob):
         self._pids = {}  # by life and local rank
         self._last_steps = {}  # by pid
         self._offset = 0
+        self._preload = preload
 
     def add_node(self, *options):
         options += (f"--min-workers={SIZE}", "--max-restarts=1000")
-        return self.launch(*options, LAUNCHER=str(len(self.launchers)))
+        env = {"LAUNCHER": str(len(self.launchers))}
+        if self._preload:  # not forked from the tests' warm process, which would skip it
+            options += ("--preload=torch._dynamo,torch.distributed.fsdp,gradsum.torch",)
+            env["PYTHONPATH"] = PATH
+        return self.launch(*options, **env)
 
     def update(self):
         """Read the new records, and fail if a node has ended that was not told to."""
@@ -96,9 +102,9 @@ class FaultyJob(NodeJob):
 
 
 @contextmanager
-def run_faulty_job(folder, kind, reported):
+def run_faulty_job(folder, kind, reported, preload=False):
     """Start three nodes in a job that has room for four, and goes on with one."""
-    job = FaultyJob(folder, kind, reported)
+    job = FaultyJob(folder, kind, reported, preload)
     try:
         job.start(NODES * SIZE, 1, None, f"--min-workers={SIZE}", f"--max-workers={4 * SIZE}")
         for node in range(NODES):

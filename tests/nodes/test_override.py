@@ -142,3 +142,10 @@ assert dist.group.WORLD.name() == dist.new_group().name() == "gloo"
     options = ("--standalone", "--min-workers", 1, FLAG)
     code, _, err = launch(tmp_path, *options, "--", "python", "-c", script)
     assert code == 0 and NOTE not in err, err
+
+
+def test_preloading_keeps_the_override(tmp_path):
+    options = ("--standalone", "--nproc-per-node", 2, FLAG, "--max-restarts=1")
+    code, out, err = launch(tmp_path, *options, "--preload=torch", "--", "python", "-c", PLAIN)
+    assert code == 0 and out.count("group gradsum True") == 2, out + err
+    assert "--preload" not in err

@@ -8,9 +8,11 @@ import os
 from collections import defaultdict
 from itertools import groupby
 
+import psutil
 import pytest
 import torch
 
+from gradsum.deploy.launch.preload import SPARE_NAME
 from tests.e2e.nodes import LIMIT
 from tests.nodes import faults_model as shared
 from tests.nodes.random_faults import SIZE, Faults, run_faulty_job
@@ -24,6 +26,11 @@ def group_by(records, *keys):
     for record in records:
         groups[tuple(record[key] for key in keys)].append(record)
     return [groups[key] for key in sorted(groups)]
+
+
+def count_spares(job):
+    launchers = [psutil.Process(job.launchers[number].pid) for number in job.list_launchers()]
+    return sum(child.name() == SPARE_NAME for each in launchers for child in each.children())
 
 
 def check_steps(steps, kind):
@@ -58,14 +65,30 @@ def test_replicas_stay_equal_through_random_faults(kind, count, tmp_path):
     print(f"{dict(faults.counts)}; {lives} nodes took part in {job.steps[-1]['step']} steps")
 
 
-@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=pytest.mark.long)])
-def test_nodes_that_leave_and_join_train_like_one_process(kind, tmp_path):
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_replicas_stay_equal_when_nodes_restart_from_spares(tmp_path):
+    with run_faulty_job(tmp_path, "fsdp", "digests", preload=True) as job:
+        job.wait_for_all()
+        Faults(job, SEED).cause(20)
+        job.wait_for_all()
+        assert job.alive, job.describe()
+        assert count_spares(job) == SIZE * len(job.list_launchers())
+    check_steps(job.steps, "fsdp")
+
+
+@pytest.mark.parametrize(
+    ("kind", "preload"),
+    [("ddp", False), ("ddp", True), pytest.param("fsdp", False, marks=pytest.mark.long)],
+    ids=["ddp", "ddp-preload", "fsdp"],
+)
+def test_nodes_that_leave_and_join_train_like_one_process(kind, preload, tmp_path):
     def admit(step, **node):
         for local_rank in range(SIZE):
             job.wait_for(event="ready", local_rank=local_rank, **node)
         (tmp_path / f"ready-{step}").touch()
 
-    with run_faulty_job(tmp_path, kind, "weights") as job:
+    with run_faulty_job(tmp_path, kind, "weights", preload) as job:
         job.doomed.add((0, 0))
         job.retired.add(1)
         admit(shared.RETURNS_AT, launcher=0, life=1)
@@ -76,6 +99,7 @@ def test_nodes_that_leave_and_join_train_like_one_process(kind, tmp_path):
         admit(shared.JOINS_AT, launcher=3)
         job.wait_for_all()
         job.wait_for_all()
+        assert count_spares(job) == preload * SIZE * len(job.list_launchers())
     check_steps(job.steps, kind)
     steps = group_by(job.steps, "step")[:-1]  # the last one may lack reports
     members = [sorted({(r["launcher"], r["life"]) for r in records}) for records in steps]

@@ -308,6 +308,15 @@ def _table_server_options(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, (*network, "cipher", "checksum", *LIVENESS, *LOGGING))
 
 
+def _parse_modules(text: str) -> tuple[str, ...]:
+    names = tuple(name.strip() for name in text.split(","))
+    if not all(part.isidentifier() for name in names for part in name.split(".")):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a list of module names, such as peft,gradsum.torch"
+        )
+    return names
+
+
 def _launch_options(parser: argparse.ArgumentParser) -> None:
     number, index, port = checked(count(1)), checked(count(0)), checked(count(1))
     parser.usage = "gradsum launch [options] -- python train.py [arguments]"
@@ -342,6 +351,14 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         default=0,
         metavar="N",
         help="restart failed workers and servers, up to N times in total, while the job runs",
+    )
+    add(
+        "--preload",
+        type=_parse_modules,
+        default=(),
+        metavar="MODULES",
+        help="import torch and these comma-separated modules before the script, and only once: "
+        "restarted workers are forked",
     )
     add("--join", action="store_true", help="join a running elastic job, taking free ranks")
     add("--nnodes", type=number, metavar="N", help="number of launchers (default 1, or Slurm's)")

@@ -242,6 +242,7 @@ def _launch(args: argparse.Namespace) -> int:
             port_range=settings.port_range,
             verbose=args.verbose,
             override_backend=settings.override_backend,
+            preload=args.preload,
         )
     )
 

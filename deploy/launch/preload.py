@@ -1,0 +1,183 @@
+"""The worker's side of ``--preload``: imports modules, and forks a spare before the script starts.
+
+This runs in ``sitecustomize``. The spare waits there until its launcher restarts the worker, forks
+the next spare, and returns. So Python itself runs the script and exits, as in any other process.
+
+A spare is a child of the launcher, which adopts it, and shares one socket with it. The launcher
+receives the spare's PID, and later sends the restart's variables with three file descriptors:
+stdout, stderr and the socket for the next spare. A spare exits when the launcher closes the socket.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import socket
+import sys
+import traceback
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from gradsum.system.parent_death import end_with_parent
+
+VARIABLE: Final = "_GRADSUM_PRELOAD"
+"""JSON: the launcher's PID, the socket's file descriptor, and the names of the modules."""
+
+SPARE_NAME: Final = "gradsum-spare"  # the process name, as top shows it
+MAX_MESSAGE: Final = 1 << 16
+
+_NAME: Final = Path("/proc/self/comm")
+_NVML_CHECK: Final = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps is_available() from starting CUDA
+_FORK_SAFE_THREADS: Final = frozenset({"jemalloc_bg_thd"})
+
+
+def start() -> None:
+    """Import the modules that the launcher has named. Returns once in every start of the worker."""
+    launcher, descriptor, modules = json.loads(os.environ.pop(VARIABLE))
+    channel = socket.socket(fileno=descriptor)
+    channel.set_inheritable(False)
+    try:
+        with _use_script_path(), _postpone_cuda():
+            reset_generators = _import_modules(modules)
+    except (
+        Exception,
+        SystemExit,
+    ) as error:  # Python would print it in one line, and run the script
+        traceback.print_exc()
+        print(f"ConfigError: --preload failed: {error!r}; check its modules", file=sys.stderr)
+        sys.stderr.flush()
+        os._exit(2)
+    if _is_fork_safe():
+        while _fork_spare(channel):
+            try:
+                channel = _wait_for_restart(channel)
+                end_with_parent(launcher)
+                reset_generators()
+            except BaseException:  # a spare must not go on to the script unasked
+                traceback.print_exc()
+                os._exit(1)
+    channel.close()
+
+
+@contextmanager
+def _use_script_path() -> Iterator[None]:
+    """Put first on ``sys.path`` what Python will put there, so that the same files are imported."""
+    if sys.flags.safe_path:
+        yield
+        return
+    if sys.argv[0] in ("", "-", "-c", "-m"):
+        first = os.getcwd()
+    else:
+        script = os.path.realpath(sys.argv[0])
+        first = script if os.path.isdir(script) else os.path.dirname(script)
+    sys.path.insert(0, first)
+    yield
+    with suppress(ValueError):
+        sys.path.remove(first)
+
+
+@contextmanager
+def _postpone_cuda() -> Iterator[None]:
+    """Let imports ask whether CUDA is available without initializing it, which no fork survives."""
+    was_set = _NVML_CHECK in os.environ
+    os.environ.setdefault(_NVML_CHECK, "1")
+    yield
+    if not was_set:
+        os.environ.pop(_NVML_CHECK, None)
+
+
+def _import_modules(names: Sequence[str]) -> Callable[[], None]:
+    """Import torch and ``names``. Returns a function that resets the random number generators.
+
+    It gives a spare the generators of a new process: with new seeds, except for those that the
+    modules have used, and so may have seeded.
+    """
+    torch, numpy = import_module("torch").default_generator, import_module("numpy.random")
+
+    def read_states() -> tuple[object, object, tuple[object, ...]]:
+        _, key, *position = numpy.get_state()
+        return torch.get_state().tolist(), (key.tolist(), position), random.getstate()
+
+    before = read_states()
+    for name in names:
+        import_module(name)
+    after = read_states()
+
+    def reset_generators() -> None:
+        if after[0] == before[0]:
+            torch.seed()
+        if after[1] == before[1]:
+            numpy.seed()
+        if after[2] != before[2]:
+            random.setstate(after[2])  # every fork gives it a new seed
+
+    return reset_generators
+
+
+def _fork() -> int:
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about threads
+        return os.fork()
+
+
+def _is_fork_safe() -> bool:
+    """Return whether no thread is running that a fork would lack, and print a warning otherwise."""
+    if not (child := _fork()):  # some libraries, such as OpenBLAS, stop their threads for a fork
+        os._exit(0)
+    os.waitpid(child, 0)
+    threads = set()
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # it has just ended
+            if int(task.name) != os.getpid():
+                threads.add((task / "comm").read_text(errors="replace").strip())
+    if threads := threads - _FORK_SAFE_THREADS:
+        print(
+            f"gradsum: --preload cannot shorten restarts, because its imports have started threads "
+            f"({', '.join(sorted(threads))}); remove the module that computes or uses a device",
+            file=sys.stderr,
+        )
+    return not threads
+
+
+def _fork_spare(channel: socket.socket) -> bool:
+    """Fork a process that the launcher adopts, and report its PID. Returns True in that process."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if child := _fork():
+        os.waitpid(child, 0)
+        return False
+    spare = -1
+    try:
+        if spare := _fork():
+            channel.send(str(spare).encode())
+    finally:
+        if spare:
+            os._exit(0)
+    return True
+
+
+def _wait_for_restart(channel: socket.socket) -> socket.socket:
+    """Wait as a spare, and then take over the worker's output and variables.
+
+    Returns the socket for the next spare. There is no deadline: the wait ends with the launcher.
+    """
+    name = _NAME.read_bytes().removesuffix(b"\n")
+    _NAME.write_text(SPARE_NAME)
+    os.setsid()
+    with open(os.devnull, "wb") as null:  # the worker's pipes must close when it exits
+        os.dup2(null.fileno(), 1)
+        os.dup2(null.fileno(), 2)
+    with channel:
+        message, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE, 3)
+    if not message:
+        os._exit(0)
+    for number in 1, 2:
+        os.dup2(descriptors[number - 1], number)
+        os.close(descriptors[number - 1])
+    os.environ.update(json.loads(message))
+    _NAME.write_bytes(name)
+    return socket.socket(fileno=descriptors[2])

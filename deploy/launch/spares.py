@@ -1,0 +1,131 @@
+"""The launcher's side of ``--preload``: restarts workers from their spares. See ``preload``."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import re
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+import psutil
+
+from gradsum.deploy.launch import preload
+from gradsum.deploy.launch.child_processes import Process, start_process
+from gradsum.deploy.launch.command import find_script
+from gradsum.errors import ConfigError
+
+_PYTHON: Final = re.compile(r"python[\d.]*t?")
+_NO_SITE: Final = re.compile(r"-[bBdiOPqRsuvx]*[EIS]")  # Python's options that skip sitecustomize
+_SETUP: Final = re.compile(
+    r"environ\[.*\] = |environ\.(setdefault|update)\(|putenv\(|load_dotenv\(|sys\.path\.insert\("
+)
+
+
+def validate_command(command: Sequence[str]) -> None:
+    """Raise ConfigError if a spare could not stand in for a new start of ``command``."""
+    if not _PYTHON.fullmatch(os.path.basename(command[0])):
+        raise ConfigError(
+            f"--preload needs a Python command, since a restart would not run {command[0]} again",
+            hint="run the wrapper around gradsum launch instead, or remove --preload",
+        )
+    for word in command[1:]:
+        if word in ("-c", "-m") or word == find_script(command[1:]):
+            break
+        if _NO_SITE.match(word):
+            raise ConfigError(
+                f"--preload cannot be combined with python {word}", hint="remove one of the two"
+            )
+
+
+def describe_late_setup(command: Sequence[str]) -> str | None:
+    """Return a warning if the script sets variables or paths for imports that follow them."""
+    script = find_script(command[1:])
+    try:
+        body = ast.parse(Path(script).read_bytes()).body if script else []
+    except (OSError, SyntaxError, ValueError):  # a directory, or Python reports the error
+        return None
+    imports = [node.lineno for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
+    for node in body:
+        if node.lineno < max(imports, default=0) and _SETUP.search(ast.unparse(node)):
+            return (
+                f"line {node.lineno} of {script} prepares imports, but the modules of --preload "
+                "are imported before it; set such variables in the launcher's environment"
+            )
+    return None
+
+
+@dataclass(slots=True)
+class _AdoptedProcess:
+    """A spare that has become a worker. It stands in for a ``Popen``."""
+
+    pid: int
+    stdout: IO[bytes] | None
+    stderr: IO[bytes] | None
+    returncode: int | None = None
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait for the process to exit, and return its code."""
+        if self.returncode is None:
+            self.returncode = int(psutil.Process(self.pid).wait(timeout) or 0)
+        return self.returncode
+
+
+class Spare:
+    """Starts one of the launcher's workers: from its spare if that is waiting, otherwise anew."""
+
+    def __init__(self, modules: Sequence[str]) -> None:
+        self._modules = modules
+        self._channel: socket.socket | None = None
+        self._pid: int | None = None
+        self._env: Mapping[str, str] = {}
+
+    def find_pid(self) -> int | None:
+        """Return the spare's PID. If it has not reported yet, it is given up."""
+        if self._channel is not None and self._pid is None:
+            try:
+                self._pid = int(self._channel.recv(preload.MAX_MESSAGE, socket.MSG_DONTWAIT))
+            except (OSError, ValueError):
+                self.close()
+        return self._pid
+
+    def start_process(self, command: Sequence[str], env: Mapping[str, str], stdin: bool) -> Process:
+        """Start the worker, which forks the next spare. Raises OSError."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            process = self._wake(env, theirs)
+            if process is None:
+                order = json.dumps([os.getpid(), theirs.fileno(), self._modules])
+                variables = {**env, preload.VARIABLE: order}
+                process = start_process(command, variables, stdin, pass_fds=[theirs.fileno()])
+        self.close()
+        self._channel, self._env = ours, env
+        return process
+
+    def _wake(self, env: Mapping[str, str], channel: socket.socket) -> Process | None:
+        """Turn the spare into a worker with these variables. Returns None if there is no spare."""
+        if (pid := self.find_pid()) is None or self._channel is None:
+            return None
+        changed = json.dumps({k: v for k, v in env.items() if self._env.get(k) != v}).encode()
+        (out, its_out), (err, its_err) = os.pipe(), os.pipe()
+        process = _AdoptedProcess(pid, os.fdopen(out, "rb"), os.fdopen(err, "rb"))
+        try:
+            socket.send_fds(self._channel, [changed], [its_out, its_err, channel.fileno()])
+        except OSError:  # it was killed
+            for pipe in filter(None, (process.stdout, process.stderr)):
+                pipe.close()
+            return None
+        finally:
+            os.close(its_out)
+            os.close(its_err)
+        return process
+
+    def close(self) -> None:
+        """Let the spare exit."""
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = self._pid = None
