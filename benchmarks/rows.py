@@ -517,7 +517,7 @@ def _list_failure_rows() -> Iterator[Row]:
     steady = elastic.with_options(period=20.0)
     jobs = {"gradsum": steady, "fixed": steady.with_options(contender="fixed")}
     title = "no failures, with relays: samples, elastic / fixed"
-    yield Row("nodes-steady", title, jobs, SPEEDUP, 0.98, turns=2)
+    yield Row("nodes-steady", title, jobs, SPEEDUP, 0.98, turns=5)
     killed, peer = elastic.with_options(kills=4, preload=True), nodes.with_options(kills=4)
     jobs = {
         "gradsum": killed,

@@ -10,10 +10,13 @@ stdout, stderr and the socket for the next spare. A spare exits when the launche
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import random
+import signal
 import socket
+import stat
 import sys
 import traceback
 import warnings
@@ -33,6 +36,7 @@ MAX_MESSAGE: Final = 1 << 16
 
 _NAME: Final = Path("/proc/self/comm")
 _NVML_CHECK: Final = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps is_available() from starting CUDA
+_USER_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
 _FORK_SAFE_THREADS: Final = frozenset({"jemalloc_bg_thd"})
 
 
@@ -41,6 +45,7 @@ def start() -> None:
     launcher, descriptor, modules = json.loads(os.environ.pop(VARIABLE))
     channel = socket.socket(fileno=descriptor)
     channel.set_inheritable(False)
+    inherited = _list_open_files()
     try:
         with _use_script_path(), _postpone_cuda():
             reset_generators = _import_modules(modules)
@@ -52,7 +57,12 @@ def start() -> None:
         print(f"ConfigError: --preload failed: {error!r}; check its modules", file=sys.stderr)
         sys.stderr.flush()
         os._exit(2)
-    if _is_fork_safe():
+    if obstacles := _list_obstacles(inherited):
+        _warn(
+            f"cannot shorten restarts, because its imports have left {', '.join(obstacles)}; "
+            "name only libraries, and none that computes or uses a device when it is imported"
+        )
+    else:
         while _fork_spare(channel):
             try:
                 channel = _wait_for_restart(channel)
@@ -62,6 +72,10 @@ def start() -> None:
                 traceback.print_exc()
                 os._exit(1)
     channel.close()
+
+
+def _warn(text: str) -> None:
+    print(f"gradsum: --preload {text}", file=sys.stderr)
 
 
 @contextmanager
@@ -77,6 +91,11 @@ def _use_script_path() -> Iterator[None]:
         first = script if os.path.isdir(script) else os.path.dirname(script)
     sys.path.insert(0, first)
     yield
+    if sys.path[0] != first:
+        _warn(
+            f"has put {sys.path[0]} first on sys.path, but Python will put {first} before it; "
+            "import the module that does this in the script instead"
+        )
     with suppress(ValueError):
         sys.path.remove(first)
 
@@ -124,8 +143,19 @@ def _fork() -> int:
         return os.fork()
 
 
-def _is_fork_safe() -> bool:
-    """Return whether no thread is running that a fork would lack, and print a warning otherwise."""
+def _list_open_files() -> set[str]:
+    """Return the open files, pipes and sockets whose position or data a fork would share."""
+    names = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # the descriptor of this listing
+            is_log = fcntl.fcntl(int(link.name), fcntl.F_GETFL) & os.O_APPEND
+            if not is_log and not stat.S_ISCHR(link.stat().st_mode):
+                names.add(os.readlink(link))
+    return names
+
+
+def _list_obstacles(inherited: set[str]) -> list[str]:
+    """Describe what a spare would lack or share, other than the ``inherited`` open files."""
     if not (child := _fork()):  # some libraries, such as OpenBLAS, stop their threads for a fork
         os._exit(0)
     os.waitpid(child, 0)
@@ -134,13 +164,11 @@ def _is_fork_safe() -> bool:
         with suppress(OSError):  # it has just ended
             if int(task.name) != os.getpid():
                 threads.add((task / "comm").read_text(errors="replace").strip())
-    if threads := threads - _FORK_SAFE_THREADS:
-        print(
-            f"gradsum: --preload cannot shorten restarts, because its imports have started threads "
-            f"({', '.join(sorted(threads))}); remove the module that computes or uses a device",
-            file=sys.stderr,
-        )
-    return not threads
+    obstacles = [f"a thread {name!r}" for name in sorted(threads - _FORK_SAFE_THREADS)]
+    with suppress(ChildProcessError):
+        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+            obstacles.append("a child process")
+    return obstacles + [f"an open file {name!r}" for name in sorted(_list_open_files() - inherited)]
 
 
 def _fork_spare(channel: socket.socket) -> bool:
@@ -165,6 +193,7 @@ def _wait_for_restart(channel: socket.socket) -> socket.socket:
 
     Returns the socket for the next spare. There is no deadline: the wait ends with the launcher.
     """
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _USER_SIGNALS)
     name = _NAME.read_bytes().removesuffix(b"\n")
     _NAME.write_text(SPARE_NAME)
     os.setsid()
@@ -180,4 +209,7 @@ def _wait_for_restart(channel: socket.socket) -> socket.socket:
         os.close(descriptors[number - 1])
     os.environ.update(json.loads(message))
     _NAME.write_bytes(name)
+    while signal.sigtimedwait(_USER_SIGNALS, 0):  # they were meant for the previous worker
+        pass
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return socket.socket(fileno=descriptors[2])

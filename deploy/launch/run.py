@@ -421,6 +421,13 @@ class _Launcher:
             self._restart_node(workers, time.monotonic() - self._node_killed_at)
         elif workers and not self._failed and self._node.is_stuck():
             self._fail_node(workers[0], "the job has evicted this node, whose workers do not exit")
+        else:
+            self._close_unneeded_spares(workers)
+
+    def _close_unneeded_spares(self, workers: list[Child]) -> None:
+        needed = {worker.label for worker in workers if self._restartable}
+        for label in self._spares.keys() - needed:
+            self._spares[label].close()
 
     def _has_lost_its_node(self, worker: Child) -> bool:
         """Return whether another worker has taken the node out of the job without this one."""

@@ -49,12 +49,19 @@ def describe_late_setup(command: Sequence[str]) -> str | None:
         body = ast.parse(Path(script).read_bytes()).body if script else []
     except (OSError, SyntaxError, ValueError):  # a directory, or Python reports the error
         return None
-    imports = [node.lineno for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
-    for node in body:
-        if node.lineno < max(imports, default=0) and _SETUP.search(ast.unparse(node)):
+    nodes = [node for statement in body for node in ast.walk(statement)]
+    imports = [
+        (n.lineno, n.col_offset) for n in nodes if isinstance(n, ast.Import | ast.ImportFrom)
+    ]
+    for node in nodes:
+        if (
+            isinstance(node, ast.Assign | ast.Expr)
+            and (node.lineno, node.col_offset) < max(imports, default=(0, 0))
+            and _SETUP.search(ast.unparse(node))
+        ):
             return (
-                f"line {node.lineno} of {script} prepares imports, but the modules of --preload "
-                "are imported before it; set such variables in the launcher's environment"
+                f"line {node.lineno} of {script} runs after the imports of --preload; if these "
+                "need what it sets, set that in the launcher's environment"
             )
     return None
 
@@ -73,6 +80,13 @@ class _AdoptedProcess:
         if self.returncode is None:
             self.returncode = int(psutil.Process(self.pid).wait(timeout) or 0)
         return self.returncode
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+    except ChildProcessError:
+        return False
 
 
 class Spare:
@@ -108,7 +122,7 @@ class Spare:
 
     def _wake(self, env: Mapping[str, str], channel: socket.socket) -> Process | None:
         """Turn the spare into a worker with these variables. Returns None if there is no spare."""
-        if (pid := self.find_pid()) is None or self._channel is None:
+        if (pid := self.find_pid()) is None or self._channel is None or not _is_running(pid):
             return None
         changed = json.dumps({k: v for k, v in env.items() if self._env.get(k) != v}).encode()
         (out, its_out), (err, its_err) = os.pipe(), os.pipe()

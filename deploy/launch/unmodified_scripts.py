@@ -34,6 +34,9 @@ sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)
 this = sys.modules.pop("sitecustomize")
 try:
     import sitecustomize
+except ModuleNotFoundError as error:
+    if error.name != "sitecustomize":
+        raise
 finally:
     sys.modules.setdefault("sitecustomize", this)
     if "{PRELOAD_VARIABLE}" in os.environ:

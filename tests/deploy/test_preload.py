@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 
@@ -17,7 +18,7 @@ from tests.support.processes import LIMIT
 
 LIBRARY = """
 import os
-IMPORTER, RANK = os.getpid(), os.environ["RANK"]
+IMPORTER, RANK, ASKED = os.getpid(), os.environ["RANK"], []
 """
 
 SCRIPT = """
@@ -27,6 +28,7 @@ import library, numpy, torch
 start, rank = int(os.environ.get("GRADSUM_RESTART_COUNT", 0)), os.environ["RANK"]
 record = {
     "start": start, "rank": rank, "pid": os.getpid(), "parent": os.getppid(),
+    "asked": len(library.ASKED),
     "importer": library.IMPORTER, "imported_rank": library.RANK, "node": os.environ["GRADSUM_NODE"],
     "random": [random.random(), numpy.random.rand(), torch.rand(1, dtype=torch.double).item()],
     "process": [
@@ -121,7 +123,7 @@ def test_a_node_restarts_each_rank_from_its_own_spare_and_keeps_the_seeds_of_imp
 
 
 def test_a_worker_without_a_spare_imports_again_and_nothing_outlives_the_launcher(stubs):
-    launcher = launch(stubs)
+    launcher = launch(stubs, restarts=3)
     first = wait_for_start(launcher, 0)
     until(lambda: find_spares(first), LIMIT)
     (spare,) = find_spares(first)
@@ -137,20 +139,40 @@ def test_a_worker_without_a_spare_imports_again_and_nothing_outlives_the_launche
     assert len(launcher.out.splitlines()) == 3
 
 
-def test_imports_that_start_a_thread_are_repeated(stubs):
-    thread = (
-        "import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()"
-    )
-    launcher = launch(stubs, library=thread)
+def test_imports_that_a_fork_would_break_are_repeated(stubs):
+    library = """
+import subprocess, sys, threading
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+helper, data, log = subprocess.Popen(["sleep", "600"]), open(__file__), open("log", "a")
+sys.path.insert(0, "vendor")
+"""
+    launcher = launch(stubs, library=library)
     second = restart(launcher, wait_for_start(launcher, 0))
     status, _, err = finish(stubs, launcher)
     assert status == 0 and second["importer"] == second["pid"]
-    assert "--preload cannot shorten restarts, because its imports have started threads" in err
+    assert re.search(r"left a thread '\S+', a child process, an open file '\S+library.py';", err)
+    assert "--preload has put vendor first on sys.path" in err
+
+
+def test_a_spare_gets_no_user_signal_and_ends_with_the_last_restart(stubs):
+    handler = (
+        "import signal\nsignal.signal(signal.SIGUSR1, lambda *_: ASKED.append(print('asked')))"
+    )
+    launcher = launch(stubs, library=handler, restarts=1)
+    first = wait_for_start(launcher, 0)
+    until(lambda: find_spares(first), LIMIT)
+    find_spares(first)[0].send_signal(signal.SIGUSR1)
+    second = restart(launcher, first)
+    until(lambda: len(psutil.Process(first["parent"]).children()) == 1, LIMIT)
+    launcher.send_signal(signal.SIGUSR1)
+    until(lambda: "] asked" in launcher.out, LIMIT)
+    status, out, _ = finish(stubs, launcher)
+    assert status == 0 and out.count("] asked") == 1 and second["asked"] == 0
 
 
 def test_a_failed_import_ends_the_worker_before_its_script(stubs):
     status, out, err = finish(stubs, launch(stubs, preload="libary", restarts=0))
-    assert (status, out) == (2, "")
+    assert (status, out) == (2, "") and "sitecustomize'" not in err
     assert "--preload failed" in err.splitlines()[-1] and "'libary'" in err.splitlines()[-1]
 
 
@@ -181,6 +203,8 @@ def test_only_the_options_of_python_are_checked():
         ("import os\nos.environ['HF_HOME']='cache'\nimport peft", 2),
         ("\ufeffimport os\r\n\r\nif x: os.environ.setdefault('A', '1')\r\nfrom a import b", 3),
         ("import sys\nsys.path.insert(0, 'fork')\nimport peft", 2),
+        ("import os; os.environ['HF_HOME'] = 'cache'; import peft", 1),
+        ("import os\nos.environ.update(A='1')\ndef main():\n    import peft", 2),
         ("import os, peft\nos.environ['TOKENIZERS_PARALLELISM'] = '0'", None),
         ("import os\nx = os.environ['RANK'] == '0'\nimport peft", None),
         ("import (", None),
