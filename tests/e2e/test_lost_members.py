@@ -138,6 +138,18 @@ def test_calls_after_an_abort_name_its_reason(service: Daemons) -> None:
     require_next_job(service)
 
 
+def test_a_call_that_an_abort_interrupts_names_its_reason(service: Daemons) -> None:
+    plain, other = join_beside(service, f"await:{service.folder / 'aborted'}", "sum:w")
+    abort = threading.Timer(0.5, plain.session.abort, ["another worker of its node has failed"])
+    abort.start()
+    with pytest.raises(UsageError, match="shut down, because this rank failed: another worker"):
+        plain.total("w", mine(0, 2))
+    abort.join()
+    (service.folder / "aborted").touch()
+    assert other.wait(20.0) != 0
+    require_next_job(service)
+
+
 def test_a_silent_worker_is_named_after_the_lease(service: Daemons) -> None:
     plain, other = join_beside(service, "forever:silence")
     os.kill(other.pid, signal.SIGSTOP)

@@ -170,8 +170,7 @@ class Session:
             SystemExit: This rank has left gracefully, or the job has finished.
         """
         if self.job.closed and self._abort_reason:
-            text = f"gradsum has been shut down, because this rank failed: {self._abort_reason}"
-            raise UsageError(text, hint="restart the worker")
+            raise self._describe_abort()
         if self.job.closed:
             raise UsageError("gradsum has been shut down", hint="call gradsum.init() again")
         if self.job.failure is not None:
@@ -233,9 +232,14 @@ class Session:
         self.io_thread.join(self.settings.shutdown_timeout)
         self.io_thread.completions.join(self.settings.shutdown_timeout)
         hint = "wait for operations on other threads to finish before calling shutdown()"
-        self.job.abort_waits(UsageError("gradsum was shut down during this call", hint=hint))
+        error = UsageError("gradsum was shut down during this call", hint=hint)
+        self.job.abort_waits(self._describe_abort() if self._abort_reason else error)
         if self.timeline is not None:
             self.timeline.trace.write()
+
+    def _describe_abort(self) -> UsageError:
+        text = f"gradsum has been shut down, because this rank failed: {self._abort_reason}"
+        return UsageError(text, hint="restart the worker, unless its launcher does")
 
     # -- waiting ------------------------------------------------------------------------------
 
