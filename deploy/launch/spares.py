@@ -43,27 +43,52 @@ def validate_command(command: Sequence[str]) -> None:
 
 
 def describe_late_setup(command: Sequence[str]) -> str | None:
-    """Return a warning if the script sets variables or paths for imports that follow them."""
-    script = find_script(command[1:])
-    try:
-        body = ast.parse(Path(script).read_bytes()).body if script else []
-    except (OSError, SyntaxError, ValueError):  # a directory, or Python reports the error
+    """Return a warning if the script sets variables or paths for imports that follow them.
+
+    The modules that it imports from its own directory are read too, but not their imports.
+    """
+    if script := find_script(command[1:]):
+        main = Path(script)
+        folder = main.parent
+    elif "-m" in command[:-1]:
+        folder = Path()
+        main = _find_module(folder, command[command.index("-m") + 1], "__main__.py")
+    else:
         return None
-    nodes = [node for statement in body for node in ast.walk(statement)]
-    imports = [
-        (n.lineno, n.col_offset) for n in nodes if isinstance(n, ast.Import | ast.ImportFrom)
-    ]
-    for node in nodes:
-        if (
-            isinstance(node, ast.Assign | ast.Expr)
-            and (node.lineno, node.col_offset) < max(imports, default=(0, 0))
-            and _SETUP.search(ast.unparse(node))
-        ):
+    nodes = _parse(main)
+    imports = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    last = max(map(_locate, imports), default=(0, 0))
+    early = [(main, node) for node in nodes if _locate(node) < last]
+    for node in imports:
+        names = [node.module] if isinstance(node, ast.ImportFrom) else [n.name for n in node.names]
+        for name in filter(None, names):
+            path = _find_module(folder, name, "__init__.py")
+            early += [(path, statement) for statement in _parse(path)]
+    for path, statement in early:
+        if isinstance(statement, ast.Assign | ast.Expr) and _SETUP.search(ast.unparse(statement)):
             return (
-                f"line {node.lineno} of {script} runs after the imports of --preload; if these "
+                f"line {statement.lineno} of {path} runs after the imports of --preload; if these "
                 "need what it sets, set that in the launcher's environment"
             )
     return None
+
+
+def _find_module(folder: Path, name: str, package_file: str) -> Path:
+    path = folder.joinpath(*name.split("."))
+    return path / package_file if path.is_dir() else Path(f"{path}.py")
+
+
+def _parse(path: Path) -> list[ast.stmt]:
+    """Return all statements of a file, also nested ones."""
+    try:
+        tree = ast.parse(path.read_bytes())
+    except (OSError, SyntaxError, ValueError):  # not a file of the user's, or Python reports it
+        return []
+    return [node for node in ast.walk(tree) if isinstance(node, ast.stmt)]
+
+
+def _locate(node: ast.stmt) -> tuple[int, int]:
+    return node.lineno, node.col_offset
 
 
 @dataclass(slots=True)

@@ -214,3 +214,12 @@ def test_setup_that_would_come_too_late_is_reported(tmp_path, text, line):
     (script := tmp_path / "train.py").write_bytes(text.encode())
     warning = describe_late_setup(["python", "-u", str(script)])
     assert warning.startswith(f"line {line} of {script}") if line else warning is None
+
+
+def test_setup_is_found_in_a_module_and_in_its_neighbours(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/__main__.py").write_text("import os\nfrom app.settings import LR\nimport peft")
+    assert describe_late_setup(["python", "-m", "app"]) is None
+    (tmp_path / "app/settings.py").write_text("import dotenv\ndotenv.load_dotenv()")
+    assert describe_late_setup(["python", "-m", "app"]).startswith("line 2 of app/settings.py")
