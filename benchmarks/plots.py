@@ -46,9 +46,11 @@ def draw_headlines(rows: Sequence[Result], path: Path) -> None:
 
     jobs = {label: variants[0] for label, variants in failures["contenders"].items()}
     rates = [job["spread"]["samples_per_s"]["median"] for job in jobs.values()]
-    bars = kills.bar([label.replace(", ", ",\n") for label in jobs], rates, color=_color(jobs))
+    bars = kills.barh([label.replace(", ", ",\n") for label in jobs], rates, color=_color(jobs))
+    kills.invert_yaxis()
+    kills.margins(x=0.2)
     kills.bar_label(bars, fmt="%.1f", fontsize=8)
-    kills.set(title="3 nodes, one killed every 15 s", ylabel="samples per second")
+    kills.set(title="3 nodes, one killed every 15 s", xlabel="samples per second")
     figure.supxlabel("Emulated links, no GPU. All processes share one machine's cores.", fontsize=8)
     for axes in figure.axes:
         for text in axes.title, axes.xaxis.label, axes.yaxis.label:
