@@ -30,7 +30,7 @@ _COMMAND_OPTIONS: Final[Mapping[str, str]] = {
         "tune": "file",
         "top": "interval",
         "doctor": "device deadline",
-        "launch": "standalone nproc_per_node max_restarts join nnodes node_rank master_addr "
+        "launch": "standalone nproc_per_node max_restarts preload join nnodes node_rank master_addr "
         "master_port module no_python grace verbose relay_shards",
         "server": "shards shard relay jobs",
         "table-server": "memory",
