@@ -384,7 +384,11 @@ def _step_with_scaler(
         for record in covered.values():
             record.scaler = scaler
         result = original(scaler, optimizer, *args, **kwargs)
-        idle = [opt for opt, record in covered.items() if record.steps == steps[record]]
+        idle = [
+            opt
+            for opt, record in covered.items()  # reading the flags waits for the device
+            if record.steps == steps[record] and (record.loaded or list_followers(opt))
+        ]
         if idle and any(list_overflow_flags(scaler, optimizer)):
             for opt in idle:
                 _report_skipped(opt)

@@ -10,6 +10,7 @@ from torch.distributed.checkpoint.state_dict import (
     set_optimizer_state_dict,
 )
 
+from gradsum.worker.steps import events
 from gradsum.worker.tensors.saved_state import SavedState
 from tests.worker.steps.listeners import Chain, Listener, fresh
 
@@ -96,3 +97,14 @@ def test_state_passes_through_distributed_checkpoint(tmp_path, option, saved, ea
     set_optimizer_state_dict(*second, optim_state_dict=state["o"], options=options)
     assert (loader or Listener(second[1])).state == saved
     assert saver.steps == []
+
+
+def test_overflow_flags_are_not_read_for_an_optimizer_that_nobody_follows(monkeypatch):
+    reads = []
+    monkeypatch.setattr(events, "list_overflow_flags", lambda *args: reads.append(args) or [])
+    events.observe_scalers("step")
+    weight = torch.nn.Parameter(torch.ones(1))
+    optimizer, scaler = torch.optim.SGD([weight], lr=1.0), GradScaler("cpu")
+    scaler.scale(weight.sum() * float("inf")).backward()
+    scaler.step(optimizer)
+    assert reads == [] and weight.item() == 1.0
