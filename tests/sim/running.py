@@ -123,6 +123,11 @@ class Answers:
             found = {counts for rank in sure for counts in by_rank[rank]}
             if not found:
                 continue
+            ranks = set(cluster.coordinator.table[key].policy.ranks)
+            if self._job.in_turn and ranks and ranks <= killed:  # nobody can keep or read it (R4)
+                if not ordered(found):
+                    raise Violation(f"{key} [{place}]: {sorted(found, key=sum)}")
+                continue
             last = decode(self._job, _final(cluster, key, place), f"the end of {key} [{place}]")
             if not ordered(found | {last}) or any(sum(counts) > sum(last) for counts in found):
                 raise Violation(f"{key} [{place}]: {sorted(found, key=sum)}, at the end {last}")

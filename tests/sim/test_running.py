@@ -22,6 +22,12 @@ def test_seeds(start: int, losses: bool) -> None:
     assert answers > 50
 
 
+def test_a_job_outlives_the_only_rank_of_a_value_and_then_its_server() -> None:
+    job = running(2468, losses=True)
+    cluster = run(job)
+    assert job.in_turn and cluster.oracle.killed == {0} and cluster.servers[0].killed
+
+
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("start", LONG[::500])
