@@ -62,7 +62,6 @@ class Collectives(Resource):
         ``store`` defaults to that of torch's default process group. ``check_job`` raises if the
         job fails while Gloo connects.
         """
-        self._check_job = check_job
         self.ranks = ranks
         self.device = device
         self.size = len(ranks.here)
@@ -73,15 +72,14 @@ class Collectives(Resource):
         name = f"gradsum {ranks.token} {device.type} {ranks.here[0]}"
         prefixed = PrefixStore(name, store or get_default_store())
         limit = timedelta(seconds=timeout)
-        self._sums = self._open(PrefixStore("sums", prefixed), limit)
-        self._results = (
-            self._sums if self.ordered else self._open(PrefixStore("results", prefixed), limit)
-        )
+        self._sums = self._results = self._open(PrefixStore("sums", prefixed), limit, check_job)
+        if not self.ordered:
+            self._results = self._open(PrefixStore("results", prefixed), limit, check_job)
 
-    def _open(self, store: Store, timeout: timedelta) -> Any:
+    def _open(self, store: Store, timeout: timedelta, check_job: Callable[[], None]) -> Any:
         if self.device.type != "cuda":
             connect = partial(gloo.connect, store, self.local_rank, self.size, timeout)
-            return gloo.connect_in_background(connect, self._check_job)
+            return gloo.connect_in_background(connect, check_job)
         watchdog = 2 * timeout + _WATCHDOG_MARGIN
         return nccl.connect(store, self.local_rank, self.size, self.device, watchdog)
 
