@@ -49,10 +49,8 @@ def start() -> None:
     try:
         with _use_script_path(), _postpone_cuda():
             reset_generators = _import_modules(modules)
-    except (
-        Exception,
-        SystemExit,
-    ) as error:  # Python would print it in one line, and run the script
+    except (Exception, SystemExit) as error:
+        # Python would report an error of sitecustomize in one line, and still run the script.
         traceback.print_exc()
         print(f"ConfigError: --preload failed: {error!r}; check its modules", file=sys.stderr)
         sys.stderr.flush()
@@ -68,7 +66,7 @@ def start() -> None:
                 channel = _wait_for_restart(channel)
                 end_with_parent(launcher)
                 reset_generators()
-            except BaseException:  # a spare must not go on to the script unasked
+            except BaseException:  # otherwise Python would run the script in this spare
                 traceback.print_exc()
                 os._exit(1)
     channel.close()
@@ -116,11 +114,11 @@ def _import_modules(names: Sequence[str]) -> Callable[[], None]:
     It gives a spare the generators of a new process: with new seeds, except for those that the
     modules have used, and so may have seeded.
     """
-    torch, numpy = import_module("torch").default_generator, import_module("numpy.random")
+    torch_rng, numpy_rng = import_module("torch").default_generator, import_module("numpy.random")
 
     def read_states() -> tuple[object, object, tuple[object, ...]]:
-        _, key, *position = numpy.get_state()
-        return torch.get_state().tolist(), (key.tolist(), position), random.getstate()
+        _, key, *position = numpy_rng.get_state()
+        return torch_rng.get_state().tolist(), (key.tolist(), position), random.getstate()
 
     before = read_states()
     for name in names:
@@ -129,9 +127,9 @@ def _import_modules(names: Sequence[str]) -> Callable[[], None]:
 
     def reset_generators() -> None:
         if after[0] == before[0]:
-            torch.seed()
+            torch_rng.seed()
         if after[1] == before[1]:
-            numpy.seed()
+            numpy_rng.seed()
         if after[2] != before[2]:
             random.setstate(after[2])  # every fork gives it a new seed
 

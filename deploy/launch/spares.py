@@ -33,8 +33,9 @@ def validate_command(command: Sequence[str]) -> None:
             f"--preload needs a Python command, since a restart would not run {command[0]} again",
             hint="run the wrapper around gradsum launch instead, or remove --preload",
         )
+    script = find_script(command[1:])
     for word in command[1:]:
-        if word in ("-c", "-m") or word == find_script(command[1:]):
+        if word in ("-c", "-m", script):
             break
         if _NO_SITE.match(word):
             raise ConfigError(
@@ -115,7 +116,7 @@ def _is_running(pid: int) -> bool:
 
 
 class Spare:
-    """Starts one of the launcher's workers: from its spare if that is waiting, otherwise anew."""
+    """Starts one worker, from its spare if there is one, and otherwise as a new process."""
 
     def __init__(self, modules: Sequence[str]) -> None:
         self._modules = modules
@@ -124,7 +125,7 @@ class Spare:
         self._env: Mapping[str, str] = {}
 
     def find_pid(self) -> int | None:
-        """Return the spare's PID. If it has not reported yet, it is given up."""
+        """Return the spare's PID, or close its socket and return None if it has not sent one."""
         if self._channel is not None and self._pid is None:
             try:
                 self._pid = int(self._channel.recv(preload.MAX_MESSAGE, socket.MSG_DONTWAIT))

@@ -124,7 +124,8 @@ class Answers:
             if not found:
                 continue
             ranks = set(cluster.coordinator.table[key].policy.ranks)
-            if self._job.in_turn and ranks and ranks <= killed:  # nobody can keep or read it (R4)
+            # All ranks of this value are dead and none can join (R4), so it has no backup.
+            if self._job.in_turn and ranks and ranks <= killed:
                 if not ordered(found):
                     raise Violation(f"{key} [{place}]: {sorted(found, key=sum)}")
                 continue
