@@ -1,6 +1,7 @@
 """The exchange with keys: equal results, nothing readable, and strangers that cost nothing."""
 
 import random
+import select
 import socket
 from contextlib import suppress
 from unittest.mock import Mock
@@ -99,7 +100,12 @@ def pour(address, first):
     sent, filler = 0, part(bytes(1 << 16), MORE)
     with socket.create_connection(address, LIMIT) as raw, suppress(ConnectionError):
         raw.sendall(first)
+        poller = select.poll()
+        poller.register(raw, select.POLLOUT | select.POLLRDHUP)
         while sent < 400 << 20:
+            ((_, events),) = poller.poll(1000 * LIMIT)
+            if events & select.POLLRDHUP:  # with a full window, send() would not notice the close
+                break
             sent += raw.send(filler)
     return sent
 
