@@ -21,7 +21,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -57,7 +57,9 @@ class _Sample(NamedTuple):
 class _Reporter(Resource):
     """Sends the fingerprints of all checks of one job, once they have reached the host."""
 
-    def __init__(self, session: ReportingSession, fatal: bool, timeout: float) -> None:
+    def __init__(self, client: Client) -> None:
+        self.client = weakref.ref(client)
+        """Not kept by the checks: the collector clears the weak references in what it frees."""
         self.checks: weakref.WeakSet[DriftCheck] = weakref.WeakSet()
         self.models: weakref.WeakKeyDictionary[torch.nn.Module, str] = weakref.WeakKeyDictionary()
         """The name of each model's first check, so that all its checks give one warning."""
@@ -65,8 +67,9 @@ class _Reporter(Resource):
         self.started = 0
         """The number of checks that have begun a step."""
         self.queue: deque[tuple[str, str, int, _Sample]] = deque()  # point, model and step
-        self._session = session
-        self._fatal, self._timeout = fatal, timeout
+        self._session = cast(ReportingSession, client.session)
+        settings = client.session.settings
+        self._fatal, self._timeout = settings.drift == "error", settings.shutdown_timeout
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
     def _after_update(self, *_: object) -> None:
@@ -121,13 +124,6 @@ def is_enabled(client: Client) -> bool:
     return is_shared and session.settings.drift != "off" and hasattr(session, "report_fingerprints")
 
 
-def _get_reporter(client: Client) -> _Reporter:
-    session: Any = client.session
-    is_fatal, timeout = session.settings.drift == "error", session.settings.shutdown_timeout
-    features = client.features
-    return features.find(_Reporter) or features.keep(_Reporter(session, is_fatal, timeout))
-
-
 class DriftCheck:
     """Has the replicas of a model compared at growing intervals, and at the end.
 
@@ -153,7 +149,6 @@ class DriftCheck:
         pending: Callable[[], Iterable[torch.Tensor]] = list,
         subject: str = "",
     ) -> None:
-        self._client = weakref.ref(client)
         self._name, self._subject = name, subject or name
         self._model = None if model is None else weakref.ref(model)
         self._parameters, self._pending = parameters, pending
@@ -163,11 +158,13 @@ class DriftCheck:
         self._due = self._keeps_sample = False
         self._sample: _Sample | None = None
         self._trained: Named = []  # kept for the last comparison, which the model may not live to
+        self._holders: dict[int, Holders | None] = {}  # by ID; their records die with the model
         self._versions: list[int] = []
         self._listed: Named | None = None  # the trainable parameters when the sample was taken
         self._probe: WriteProbe | None = None
         if is_enabled(client):
-            self._reporter = reporter = _get_reporter(client)
+            reporter = client.features.find(_Reporter) or client.features.keep(_Reporter(client))
+            self._reporter = reporter
             reporter.checks.add(self)
             if model is not None:
                 self._subject = reporter.models.setdefault(model, self._subject)
@@ -215,6 +212,8 @@ class DriftCheck:
     def _hold(self, reporter: _Reporter, trained: Named) -> None:
         """Keep the trainable parameters for the last comparison."""
         self._trained = trained
+        tensors = [parameter for _, parameter in trained]
+        self._holders = dict(zip(map(id, tensors), find_holders(tensors), strict=True))
         if self._model is not None and trained:
             used = [p for _, p in trained if p.grad is not None] or [trained[-1][1]]
             reporter.probes[self._name] = self._probe = WriteProbe(used[-1])
@@ -259,7 +258,7 @@ class DriftCheck:
     def cancel(self) -> None:
         """Stop comparing, and release the parameters."""
         self._reporter = self._sample = self._listed = self._probe = None
-        self._trained = []
+        self._trained, self._holders = [], {}
 
     def __del__(self, suppress: Any = contextlib.suppress) -> None:
         # gradsum's own threads must not wait for a device, which may be waiting for their sums.
@@ -302,14 +301,16 @@ class DriftCheck:
         writes: dict[int, int] | None = None,
         probes: Iterable[torch.Tensor] = (),
     ) -> _Sample:
-        client, parameters, tensors = self._client(), [], []
+        client = self._reporter.client() if self._reporter else None
+        parameters, tensors = [], []
         skipped = {id(table.anchor) for table in list_tables()} | set(map(id, self._pending()))
         for steps in client.features.select(LocalStepper) if client else ():
             if steps.drift is not self:
                 skipped.update(map(id, steps.parameters.values()))
         rank = client.session.rank if client else -1
         counts: dict[tuple[str, str], int] = {}
-        for (name, p), holders in zip(named, find_holders(p for _, p in named), strict=True):
+        for (name, p), recorded in zip(named, find_holders(p for _, p in named), strict=True):
+            holders = recorded or self._holders.get(id(p))
             if id(p) in skipped or is_ignored_by_ddp(p):
                 continue
             if holders and (rank not in holders.ranks or len(holders.ranks) == 1):

@@ -125,6 +125,25 @@ def drift_in_the_last_step_is_found_although_the_model_is_freed(stage):
             assert backend or weight() is None
 
 
+@scenario(ranks=(4,))
+def experts_of_a_freed_model_are_compared_only_with_their_replicas(stage):
+    for way, change in itertools.product(("model", "nameless", "gradsum's DDP"), (0, 1)):
+        with expect(stage, *["experts", "and 3 after step 3"] * change):
+            torch.manual_seed(0)
+            model = gradsum.moe.MoE(4, 2)  # the slices of stacked experts have the same name
+            gradsum.moe.shard(model, replicas=2)
+            forward, optimizer = WAYS[way][1](model, sgd(model))
+            for _ in range(3):
+                optimizer.zero_grad()
+                forward(torch.randn(stage.size, 8, 4)[stage.rank]).square().mean().backward()
+                optimizer.step()
+            next(model.experts.parameters()).detach().add_(change * (stage.rank == 3))
+            cycle = [model, forward, optimizer]
+            cycle.append(cycle)  # the collector clears weak references before it runs finalizers
+            del model, forward, optimizer, cycle
+            gc.collect()
+
+
 @scenario()
 def rank_0_may_load_other_weights_after_training(stage):
     for way, through_data in itertools.product(("model", "backend"), (False, True)):
