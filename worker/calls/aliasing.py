@@ -97,10 +97,12 @@ class OpenMemory:
             self._uses.setdefault(_storage(tensor), []).append(use)
 
     def _forget_done(self) -> None:
-        for handle, (tensor, writes) in self.blocking.copy().items():
-            use = _Use(handle.name, _span(tensor), writes, handle)
-            self._uses.setdefault(_storage(tensor), []).append(use)
-            self.blocking.pop(handle, None)
+        for handle in list(self.blocking):
+            if (entry := self.blocking.get(handle)) is not None:  # its thread may have removed it
+                tensor, writes = entry
+                use = _Use(handle.name, _span(tensor), writes, handle)
+                self._uses.setdefault(_storage(tensor), []).append(use)
+                self.blocking.pop(handle, None)
         self._lists = [use for use in self._lists if not use.handle.done()]
         for storage, uses in list(self._uses.items()):
             rest = [use for use in uses if use.handle is not None and not use.handle.done()]

@@ -40,13 +40,14 @@ class Registry:
     def remove(self, member: object) -> None:
         """Unregister an object, if it is registered."""
         self._kept.pop(id(member), None)
-        for number, reference in self._references.copy().items():
-            if reference() is member:
+        for number in list(self._references):
+            if (reference := self._references.get(number)) and reference() is member:
                 del self._references[number]
 
     def select(self, kind: Callable[..., T]) -> list[T]:
         """Return the registered instances of a class, in the order of registration."""
-        members = (reference() for reference in self._references.copy().values())
+        # Not dict.copy(), whose result is corrupt if a collection within it removes an entry.
+        members = (reference() for reference in list(self._references.values()))
         return [cast(T, member) for member in members if isinstance(member, cast(type, kind))]
 
     def keep(self, member: T) -> T:

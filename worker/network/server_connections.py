@@ -165,7 +165,8 @@ class ServerConnections:
 
     def transports(self) -> dict[int, str]:
         """Return the transport to each server: "shm" or "tcp". Any thread may call it."""
-        return {place: "shm" if c.local else "tcp" for place, c in self.by_server.copy().items()}
+        found = ((place, self.by_server.get(place)) for place in list(self.by_server))
+        return {place: "shm" if c.local else "tcp" for place, c in found if c is not None}
 
     def describe(self, now: float) -> dict[str, Any]:
         """Return the counters for heartbeats, the transports, and the servers that are silent."""

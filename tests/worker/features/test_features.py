@@ -11,6 +11,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.features import conflicts
 from gradsum.worker.features.components import Component
 from gradsum.worker.features.conflicts import CONFLICTS, Conflict, Feature, Scope
+from gradsum.worker.features.registry import Registry
 from tests.worker.features import table
 from tests.worker.naive import NaiveCluster, NaiveSession
 
@@ -47,6 +48,28 @@ def test_hooks_run_in_the_order_of_registration_until_removal_or_collection(clie
     gc.collect()
     client.flush()
     assert calls == [2, 0, 1, 3, 2, 3]
+
+
+@pytest.mark.parametrize("call", ["select", "remove"])
+def test_the_collector_may_free_a_member_at_any_allocation(client, call):
+    kept, thresholds = [Trainer(None, []) for _ in range(5)], gc.get_threshold()
+    for allocations in range(20):
+        features = Registry(client.session)
+        gc.collect(0)
+        freed = Trainer(None, [])
+        freed.calls.append(freed)
+        for member in (freed, *kept):
+            features.add(member)
+        del freed
+        drained = [{} for _ in range(100)]  # only a dict that is not recycled starts a collection
+        gc.set_threshold(gc.get_count()[0] + allocations)
+        try:
+            getattr(features, call)(Trainer)
+        finally:
+            gc.set_threshold(*thresholds)
+        del drained
+        gc.collect(0)
+        assert features.select(Trainer)[-5:] == kept
 
 
 @pytest.mark.parametrize("scope", [Scope.JOB, Scope.MODEL])

@@ -34,7 +34,7 @@ def _load_module(original: Callable[..., Any], module: Any, *args: Any, **kwargs
     result = original(module, *args, **kwargs)
     written = set(module.parameters()) if _active else set()
     for synchronizer in filter(None, (reference() for reference in _active.valuerefs())):
-        parameters = synchronizer.parameters.copy().values()
+        parameters = list(synchronizer.parameters.values())
         if 2 * len(written.intersection(parameters)) > len(parameters):
             synchronizer.watch.announce_load()
     return result
