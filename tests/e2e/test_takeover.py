@@ -22,6 +22,9 @@ STEPS = 300
 
 def train(daemons: Daemons, victims: int) -> list[dict[str, Any]]:
     """Three ranks train; meanwhile so many servers are killed, and others come."""
+    coordinator = daemons.coordinator
+    assert coordinator is not None
+    start = len(coordinator.err)  # what precedes is the log of an earlier job
     script = str(Path(__file__).with_name("elastic_worker.py"))
     ranks = [
         daemons.spawn(
@@ -33,14 +36,14 @@ def train(daemons: Daemons, victims: int) -> list[dict[str, Any]]:
         )
         for rank in range(3)
     ]
-    coordinator = daemons.coordinator
-    assert coordinator is not None
-    until(lambda: "plan version 2 is active" in coordinator.err, 2 * START, "gradients are packed")
+    until(lambda: coordinator.err[start:].count("is active") > 1, 2 * START, "gradients are packed")
     for victim in [daemons.servers.pop(0) for _ in range(victims)]:
         assert all(rank.running for rank in ranks)
         os.kill(victim.pid, signal.SIGKILL)
         daemons.add_server()
     assert [rank.wait(60.0) for rank in ranks] == [0, 0, 0], ranks[0].err
+    training = coordinator.err[start:].partition("is active")[2].partition("leaves: shutdown")[0]
+    assert training.count("ended: its connection closed") == victims, "killed during training"
     return [json.loads(rank.out.splitlines()[-1]) for rank in ranks]
 
 
