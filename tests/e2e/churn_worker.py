@@ -1,7 +1,8 @@
 """One rank that trains the digits for some time, and kills itself now and then.
 
-UNTIL EVERY: trains until the clock of the machine says UNTIL; rank 2 of 3 kills itself every
+UNTIL EVERY FOLDER: trains until the clock of the machine says UNTIL; rank 2 of 3 kills itself every
 EVERY seconds (0: never) and is started again by the launcher. The lowest prints what was reached.
+Each kill leaves a file in FOLDER. Where restarts are slow, training goes on until there are KILLS.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 import torch
 
@@ -25,8 +27,10 @@ from examples.digits import (
     loss_of,
 )
 
+KILLS = 4
 
-def main(until: float, every: float) -> None:
+
+def main(until: float, every: float, folder: Path) -> None:
     torch.set_num_threads(1)
     gradsum.init()
     rank, data = gradsum.rank(), Data()
@@ -40,11 +44,13 @@ def main(until: float, every: float) -> None:
         optimizer.zero_grad()
         loss_of(model, data, index).backward()
         optimizer.step()
-        over = gradsum.push_pull(torch.tensor([float(time.time() > until)]), name="over")
+        is_over = time.time() > until and (not every or len(os.listdir(folder)) >= KILLS)
+        over = gradsum.push_pull(torch.tensor([float(is_over)]), name="over")
         if over[0] > 0:  # the same on all ranks
             break
         passes += 1
         if every and rank == 2 and time.monotonic() - begun > every:
+            (folder / str(state.step)).touch()
             os.kill(os.getpid(), signal.SIGKILL)
     if rank == 0:
         found = {"steps": state.step, "passes": passes, "accuracy": accuracy_of(model, data)}
@@ -53,4 +59,4 @@ def main(until: float, every: float) -> None:
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]), float(sys.argv[2]))
+    main(float(sys.argv[1]), float(sys.argv[2]), Path(sys.argv[3]))

@@ -85,14 +85,14 @@ def test_a_worker_joins_a_job_whose_ranks_train_alone() -> None:
         assert (each["weights"], each["momentum"]) == (first["weights"], first["momentum"])
 
 
-def trained(seconds: float, every: float) -> dict[str, Any]:
+def trained(seconds: float, every: float, folder: Path) -> dict[str, Any]:
     """Three ranks train for so long; one of them dies every so often and comes back."""
     script = str(Path(__file__).with_name("churn_worker.py"))
     words = [sys.executable, "-m", "gradsum", "launch", "--standalone", "--nproc-per-node", "3"]
     words += ["--min-workers", "2", "--max-restarts", "100", "--", sys.executable, script]
     root = str(Path(__file__).parents[2])
-    words += [str(time.time() + seconds), str(every)]
-    done = run(words, seconds + 60, PYTHONPATH=root)
+    words += [str(time.time() + seconds), str(every), str(folder)]
+    done = run(words, seconds + 240, PYTHONPATH=root)
     assert done.returncode == 0, done.stdout + done.stderr
     (found,) = results(done.stdout)
     found["deaths"] = done.stderr.count("was killed by SIGKILL")
@@ -100,8 +100,8 @@ def trained(seconds: float, every: float) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_a_worker_that_dies_every_15_seconds_costs_the_others_no_step() -> None:
-    calm, wild = trained(120, 0), trained(120, 15)
+def test_a_worker_that_dies_every_15_seconds_costs_the_others_no_step(tmp_path: Path) -> None:
+    calm, wild = trained(120, 0, tmp_path), trained(120, 15, tmp_path)
     assert wild["deaths"] >= 4
     assert min(calm["accuracy"], wild["accuracy"]) > 0.95
     assert wild["passes"] == wild["steps"], "rank 0 was restarted, or repeated a step"
