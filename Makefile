@@ -61,9 +61,10 @@ test-frameworks: $(VENV)/.installed-frameworks
 test-nodes: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest $(subst -n 3,-n 2,$(QUICK)) tests/nodes
 
+# worksteal hands out runs of adjacent tests, so that the ranks of a habit start once.
 test-device: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
-	$(BIN)/python -m pytest -q -n 2 --dist loadgroup tests/device
+	$(BIN)/python -m pytest -q -n 2 --dist worksteal tests/device
 	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q tests/gpu tests/device/units
 
 test-long: $(VENV)/.installed-frameworks

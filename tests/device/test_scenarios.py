@@ -10,10 +10,7 @@ from tests.device.scenarios import collect
 from tests.e2e.runner import ScenarioRunner
 
 
-@pytest.fixture(
-    scope="module",
-    params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in HABITS],
-)
+@pytest.fixture(scope="module", params=list(HABITS))
 def runner(request, tmp_path_factory):
     variables = {"SIM_HABIT": request.param, "SIM_DEVICE": HABITS[request.param].device_type}
     script = Path(__file__).with_name("play.py")
