@@ -6,6 +6,7 @@ Earlier releases wrote no checksum, so the content is validated in any case.
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import io
 import pickle  # noqa: TID251  (DCP's metadata is a pickle; only its own classes are loaded)
@@ -31,9 +32,21 @@ _GLOBALS: Final = {
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):
+            return _get_member
         if (module, name) not in _GLOBALS:
             raise pickle.UnpicklingError(f"unexpected class {module}.{name}")
         return super().find_class(module, name)
+
+
+def _get_member(owner: object, name: str) -> enum.Enum:
+    """Return a member of an enum, which Python 3.11.2 pickles as a call of ``getattr``.
+
+    ``getattr`` itself would let a file reach any function.
+    """
+    if not isinstance(owner, enum.EnumType) or name not in owner.__members__:
+        raise pickle.UnpicklingError(f"unexpected attribute {name!r:.100}")
+    return owner[name]
 
 
 def encode_index(metadata: dcp.Metadata) -> bytes:

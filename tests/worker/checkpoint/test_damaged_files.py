@@ -1,5 +1,6 @@
 """A damaged or crafted checkpoint loads the right values or raises one of gradsum's errors."""
 
+import enum
 import io
 import json
 import pickle
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from numpy.lib import format as npy
+from torch.distributed.checkpoint import metadata as dcp
 
 import gradsum
 from gradsum.errors import MismatchError, UsageError
@@ -57,6 +59,34 @@ def test_an_index_without_a_checksum_is_validated(index):
     index.write_bytes(index.read_bytes().rpartition(b"\ngradsum sha256")[0])
     assert loads_right(index.parent)
     assert sum(loads_right(index.parent) for _ in flip_bits(index, 300)) < 100
+
+
+def rewrite_enums(index, reduce):
+    """Pickle an index again, with ``reduce(member)`` for the members of enums."""
+    metadata = pickle.loads(index.read_bytes())
+
+    class Pickler(pickle.Pickler):
+        def reducer_override(self, value):
+            return reduce(value) if isinstance(value, enum.Enum) else NotImplemented
+
+    with index.open("wb") as file:
+        Pickler(file).dump(metadata)
+
+
+@pytest.mark.parametrize("by_name", [True, False], ids=["3.11.2", "3.11.7"])
+def test_an_index_loads_however_python_pickled_its_enums(index, by_name):
+    rewrite_enums(
+        index, lambda it: (getattr, (type(it), it.name)) if by_name else (type(it), (it.value,))
+    )
+    assert (b"getattr" in index.read_bytes()) == by_name
+    assert loads_right(index.parent)
+
+
+@pytest.mark.parametrize("owner", [None, dcp.Metadata], ids=["enum", "class"])
+def test_an_index_reads_no_other_attribute(index, owner):
+    rewrite_enums(index, lambda it: (getattr, (owner or type(it), "__init__")))
+    with pytest.raises(UsageError, match="unexpected attribute '__init__'"):
+        gradsum.load_checkpoint(index.parent, torch.nn.Linear(8, 8))
 
 
 def test_a_wrong_bit_in_a_tensor_is_refused(index):
