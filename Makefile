@@ -65,7 +65,7 @@ test-nodes: $(VENV)/.installed-frameworks
 test-device: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 	$(BIN)/python -m pytest -q -n 2 --dist worksteal tests/device
-	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q tests/gpu tests/device/units
+	PYTHONPATH=$(CURDIR)/tests/device/site:$(CURDIR) $(BIN)/python -m pytest -q -n 2 --dist loadfile tests/gpu tests/device/units
 
 test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download"

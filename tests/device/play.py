@@ -9,6 +9,8 @@ from tests.device import simulator
 from tests.device.habits import HABITS
 from tests.device.simulator import nccl
 
+# A context is reported only when it is created, so one from a preload would hide a fault.
+assert not any(map(simulator.lib.sim_has_context, range(2)))
 habit = HABITS[os.environ["SIM_HABIT"]]
 if habit.has_nccl:
     nccl.install()

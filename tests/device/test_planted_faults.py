@@ -1,22 +1,17 @@
 """The simulator notices each planted bug, but not its correct form, and scenarios fail for them."""
 
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from tests.device import planted
-from tests.device.habits import HABITS
-from tests.e2e.runner import ScenarioFailed, ScenarioRunner
+from tests.device.runners import create_runner
+from tests.e2e.runner import ScenarioFailed
 
 
 @pytest.fixture(scope="module", params=["plain", "npu"])
 def runner(request, tmp_path_factory):
-    variables = {"SIM_HABIT": request.param, "SIM_DEVICE": HABITS[request.param].device_type}
-    script = Path(__file__).with_name("play.py")
-    with closing(
-        ScenarioRunner(tmp_path_factory.mktemp("runner"), script=script, variables=variables)
-    ) as runner:
+    with closing(create_runner(tmp_path_factory.mktemp("runner"), request.param)) as runner:
         yield runner
 
 

@@ -1,22 +1,19 @@
 """Every scenario under every habit. Each habit has its own worker processes."""
 
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from tests.device.habits import HABITS
+from tests.device.runners import create_runner
 from tests.device.scenarios import collect
-from tests.e2e.runner import ScenarioRunner
 
 
 @pytest.fixture(scope="module", params=list(HABITS))
 def runner(request, tmp_path_factory):
-    variables = {"SIM_HABIT": request.param, "SIM_DEVICE": HABITS[request.param].device_type}
-    script = Path(__file__).with_name("play.py")
-    with closing(
-        ScenarioRunner(tmp_path_factory.mktemp("runner"), script=script, variables=variables)
-    ) as runner:
+    habit, folder = request.param, tmp_path_factory.mktemp("runner")
+    # One habit's workers are new interpreters, which must also shut down cleanly with a device.
+    with closing(create_runner(folder, habit, forked=habit != "plain")) as runner:
         yield runner
         assert not runner.close()
 

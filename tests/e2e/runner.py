@@ -39,7 +39,7 @@ class Worker(Process):
     """The process of one rank."""
 
     def __init__(
-        self, folder: Path, rank: int, forked: bool, script: Path, env: dict[str, str]
+        self, folder: Path, rank: int, preload: tuple[str, ...], script: Path, env: dict[str, str]
     ) -> None:
         self.rank = rank
         self.task = folder / f"task.{rank}"
@@ -57,7 +57,6 @@ class Worker(Process):
             }
         )
         words = [sys.executable, str(script), str(folder), str(os.getpid())]
-        preload = ("torch._dynamo", "pytest") if forked else ()
         log = folder / f"worker.{rank}"
         super().__init__(f"rank {rank}", words, folder, env, log=log, preload=preload)
 
@@ -104,21 +103,22 @@ class Progress:
 class ScenarioRunner:
     """Workers and services, each started when a scenario first needs it.
 
-    ``forked`` workers start quickly, but share a hash seed and skip the interpreter's shutdown.
+    With ``preload``, workers are forked from a process that has imported these modules. They start
+    quickly, but share a hash seed and skip the interpreter's shutdown.
     Workers run ``script``, with ``variables`` and ``settings`` in their environment.
     """
 
     def __init__(
         self,
         folder: Path,
-        forked: bool = False,
+        preload: tuple[str, ...] = (),
         *,
         script: Path = WORKER,
         variables=None,
         **settings: str,
     ) -> None:
         self._script, self._env = script, to_variables(settings) | (variables or {})
-        self._forked = forked
+        self._preload = preload
         self._complaints: list[str] = []
         self._root = folder
         self._folder = self._make_folder("workers")
@@ -181,7 +181,7 @@ class ScenarioRunner:
 
     def _start_workers(self, ranks: int) -> list[Worker]:
         for rank in range(len(self._workers), ranks):
-            self._workers.append(Worker(self._folder, rank, self._forked, self._script, self._env))
+            self._workers.append(Worker(self._folder, rank, self._preload, self._script, self._env))
         workers = self._workers[:ranks]
 
         def have_started() -> bool:

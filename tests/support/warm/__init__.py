@@ -46,8 +46,7 @@ def _socket() -> str:
 
 def variables(words: Iterable[str]) -> dict[str, str]:
     """For the environment of a command of these words; nothing if none of them imports torch."""
-    # The simulated device must be loaded before torch.
-    if "tests.device.simulator" in sys.modules or not any(map(_heavy, words)):
+    if not any(map(_heavy, words)):
         return {}
     found = [str(FOLDER), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {"WARM_SOCKET": _socket(), "PYTHONPATH": os.pathsep.join(found)}

@@ -21,6 +21,7 @@ from typing import Any
 
 DAEMONS = ("coordinator", "server")
 SCRIPTS = ("/plain_worker.py", "/relayed_worker.py", "/chains.py")
+AT_IMPORT = ("PYTHONPATH", "SIM_DEVICE")  # variables on which a preload depends
 _LOCK = threading.Lock()
 _ADOPT = 36  # PR_SET_CHILD_SUBREAPER
 
@@ -35,13 +36,13 @@ def can_fork(words: Sequence[str]) -> bool:
 
 
 @functools.cache
-def _connection(preload: tuple[str, ...]) -> socket.socket:
+def _connection(preload: tuple[str, ...], **variables: str) -> socket.socket:
     ours, theirs = socket.socketpair()
     clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADSUM_")}
     parent = subprocess.Popen(
         [sys.executable, __file__, str(theirs.fileno()), *preload],
         pass_fds=[theirs.fileno()],
-        env=clean | {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"},
+        env=clean | variables | {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"},
         start_new_session=True,
     )
     theirs.close()
@@ -57,8 +58,9 @@ def fork(
     ignored = [n for n in (1, 2, 15) if signal.getsignal(n) is signal.SIG_IGN]
     ask = {"words": words[1:], "folder": str(folder), "env": dict(env), "ignored": ignored}
     data = json.dumps(ask).encode()
+    variables = {name: env[name] for name in AT_IMPORT if preload and name in env}
     with _LOCK:
-        connection, prctl = _connection(preload), ctypes.CDLL(None).prctl
+        connection, prctl = _connection(preload, **variables), ctypes.CDLL(None).prctl
         prctl(_ADOPT, 1, 0, 0, 0)
         try:
             with open(os.devnull, "rb") as nothing:
