@@ -9,6 +9,7 @@ ALONE   = $(shell grep -rl --include='*.py' 'mark[.]alone' tests)
 KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
+E2E    := tests/e2e tests/combinations tests/deploy
 FAULTS := tests/sim tests/chaos $(patsubst %,tests/e2e/test_%.py,bad_input capture junk lost_members restarts)
 QUICK  := -q -n 3 --dist loadfile --no-loadscope-reorder -m "not long and not alone and not deploy"
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
@@ -16,12 +17,13 @@ FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-faults test-frameworks test-nodes test-device test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short paper lint bytecode wheel clean
+.PHONY: help install demo test test-e2e test-faults test-frameworks test-nodes test-device test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       install, then train a model by 2 workers and 2 summation servers"
 	@echo "make test       install, check types and imports, run the tests, try the built wheel"
+	@echo "make test-e2e   jobs of real processes: scenarios, combinations of features, the launcher and tools"
 	@echo "make test-faults  the simulator, and real processes under faults and junk"
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
@@ -50,7 +52,10 @@ demo: $(VENV)/.installed
 test: $(VENV)/.installed-test
 	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
-	$(BIN)/python -m pytest $(QUICK) $(addprefix --ignore=,$(FAULTS) tests/frameworks tests/nodes tests/device)
+	$(BIN)/python -m pytest $(QUICK) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks tests/nodes tests/device)
+
+test-e2e: $(VENV)/.installed-test
+	$(BIN)/python -m pytest $(QUICK) $(E2E) $(addprefix --ignore=,$(FAULTS))
 
 test-faults: $(VENV)/.installed-test
 	$(BIN)/python -m pytest $(QUICK) $(FAULTS)
