@@ -6,12 +6,13 @@ import contextlib
 import math
 import sys
 import time
+from socket import create_connection
 from typing import Any, Final, cast
 
 import zmq
 
 from gradsum.errors import Unreachable
-from gradsum.proto.address import Address
+from gradsum.proto.address import Address, parse_address
 from gradsum.proto.control import CONTROL
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, NOW, Socket, connect_dealer, new_context
@@ -22,6 +23,9 @@ _OUTCOMES: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL,
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL,
 )
+_SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f\x03"  # a ZMTP 3 greeting up to its major version
+_MECHANISM: Final = slice(12, 32)  # in a greeting
+_GREETING_TIMEOUT: Final = 1.0
 
 
 def request(
@@ -66,10 +70,10 @@ def request(
 
 
 class _Handshakes:
-    """Collects the outcomes of a socket's handshakes in ``events``."""
+    """Collects the outcomes of a socket's handshakes in ``events``, each with its last endpoint."""
 
     def __init__(self) -> None:
-        self.events: set[int] = set()
+        self.events: dict[int, str] = {}
         self._watched: dict[Socket, Socket] = {}  # by monitor
 
     def watch(self, socket: Socket) -> None:
@@ -84,8 +88,8 @@ class _Handshakes:
             for ready, _ in zmq.zmq_poll(polled, math.ceil(left * 1000)):
                 if ready is socket:
                     return True
-                event = cast(Socket, ready).recv_multipart()[0]
-                self.events.add(int.from_bytes(event[:2], sys.byteorder))
+                event, endpoint = cast(Socket, ready).recv_multipart()
+                self.events[int.from_bytes(event[:2], sys.byteorder)] = endpoint.decode()
         return bool(socket.poll(0, flag))
 
     def close(self) -> None:
@@ -94,7 +98,26 @@ class _Handshakes:
             socket.disable_monitor()
 
 
-def _explain_silence(events: set[int], keys: Keys | None) -> tuple[str, str]:
+def _read_mechanism(endpoint: str) -> bytes:
+    """Return the security mechanism in a peer's greeting, or b"" if it sends none.
+
+    A peer that rejects our mechanism may close the connection before it has named its own, and
+    ZeroMQ then reports the same as for a wrong key. So this greeting stops before the mechanism.
+    """
+    with (
+        contextlib.suppress(OSError),
+        create_connection(parse_address(endpoint), _GREETING_TIMEOUT) as connection,
+    ):
+        deadline, greeting = time.monotonic() + _GREETING_TIMEOUT, b""
+        connection.sendall(_SIGNATURE)
+        while time.monotonic() < deadline and (more := connection.recv(64)):
+            greeting += more
+            if len(greeting) >= _MECHANISM.stop:
+                return greeting[_MECHANISM].rstrip(b"\0")
+    return b""
+
+
+def _explain_silence(events: dict[int, str], keys: Keys | None) -> tuple[str, str]:
     """Return what the handshakes say about a missing answer, and the remedy."""
     if not events or zmq.EVENT_HANDSHAKE_SUCCEEDED in events:
         return "", (
@@ -102,6 +125,8 @@ def _explain_silence(events: set[int], keys: Keys | None) -> tuple[str, str]:
             "if it was started with keys, add --keys DIR"
         )
     is_other_mechanism = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL in events
+    if not is_other_mechanism and (closed := events.get(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)):
+        is_other_mechanism = _read_mechanism(closed) == (b"CURVE" if keys is None else b"NULL")
     if keys is None:
         cause = (
             "requires keys" if is_other_mechanism else "closes the connection, as if it has keys"
