@@ -101,7 +101,9 @@ def test_a_restarted_worker_imports_nothing_and_is_like_a_new_one(stubs):
     assert len({number for record in records for number in record["random"]}) == 9
 
     (stubs.folder / "end").write_text("0")
-    plain = wait_for_start(launch(stubs, "--lr", "a b", preload=""), 0)["process"]
+    launcher = launch(stubs, "--lr", "a b", preload="")
+    plain = wait_for_start(launcher, 0)["process"]
+    assert launcher.wait() == 0
     for record in records:
         variables = record["process"][3]
         record["process"][3] = [n for n in variables if n != "PYTHONPATH" or n in plain[3]]

@@ -189,9 +189,13 @@ class Processes:
 
     def close(self) -> None:
         """Kill what is left, and fail if a descendant was."""
+        has_killed = any(process.running for process in self._started)
         for process in self._started:
             process.kill()
             process.communicate(timeout=LIMIT)
+        if has_killed:  # its children get their signal only now
+            with contextlib.suppress(AssertionError):
+                until(lambda: not self.find_pids())
         left = self.find_pids()
         for pid in left:
             os.kill(pid, signal.SIGKILL)
