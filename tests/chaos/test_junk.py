@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gradsum.proto.transport import port_guard
 from gradsum.proto.transport.keys import generate
 from tests.chaos.junk_streams import flood, prepare_drizzle
 from tests.e2e.junk import (
@@ -27,7 +29,7 @@ from tests.support.daemons import running
 from tests.support.polling import until
 
 MIB = 1 << 20
-STRETCHES = 25
+SUMS_IN_DRIZZLE = 7500
 CURVE = GREETING.replace(b"NULL\0", b"CURVE")
 ENDLESS = b"\x03" + (60_000).to_bytes(8, "big") + bytes(60_000)
 """A frame after which the message goes on."""
@@ -138,12 +140,17 @@ def test_a_drizzle_of_junk_resets_no_connection_and_repeats_no_push(tmp_path: Pa
 
     with running(tmp_path, workers=2, servers=1) as daemons:
         with members([daemons.settings(rank, 2) for rank in (0, 1)]) as job:
-            sent = 0
-            for _ in range(STRETCHES):
+            sent = done = 0
+            while done < SUMS_IN_DRIZZLE:
                 with prepare_drizzle(daemons, job) as junk:
+                    renewal = time.monotonic() + port_guard.TIMEOUT / 3
                     before = sum_large(1)
                     junk.on.set()
-                    assert sum_large(300) == before
+                    while True:
+                        assert sum_large(10) == before
+                        done += 10
+                        if time.monotonic() > renewal:
+                            break
                 assert junk.sent
                 sent += junk.sent
             until(lambda: rejected(daemons) > sent / 2, 20.0, "the server has seen it")
