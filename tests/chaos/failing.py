@@ -148,7 +148,8 @@ def arm(order: str, reached: Path | None) -> None:
         left -= 1
         if left:
             return
-        setattr(owner, method, real)
+        if getattr(owner, method) is method_with_failure:  # otherwise a later order wraps it
+            setattr(owner, method, real)
         if reached is not None:
             try:
                 reached.symlink_to(str(os.getpid()))  # whole at once, and by one process only

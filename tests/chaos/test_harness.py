@@ -9,6 +9,8 @@ from operator import attrgetter
 import numpy as np
 import pytest
 
+from gradsum.server.protocol.takeover import Takeover
+from tests.chaos import failing
 from tests.chaos.failing import POINTS
 from tests.chaos.faults import Fault, Rule, deliveries
 from tests.chaos.verdict import Life, Line, counted, judge
@@ -114,3 +116,18 @@ def test_every_point_at_which_processes_fail_is_in_the_code(name: str) -> None:
     point = POINTS[name]
     method = attrgetter(point.method)(importlib.import_module(f"gradsum.{point.module}"))
     assert callable(method)
+
+
+def test_an_order_that_another_process_fulfilled_does_not_remove_the_next(tmp_path, monkeypatch):
+    failures = []
+    monkeypatch.setattr(Takeover, "record_report", lambda self: None)
+    monkeypatch.setitem(failing.ACTIONS, "stop", lambda: failures.append("stop"))
+    (tmp_path / "old").symlink_to("1")
+    failing.arm("takeover:1:stop", tmp_path / "old")
+    failing.arm("takeover:2:stop", tmp_path / "new")
+    counts = []
+    for _ in range(3):
+        Takeover.record_report(None)
+        counts.append(len(failures))
+    assert counts == [0, 1, 1]
+    assert (tmp_path / "new").is_symlink()
