@@ -101,6 +101,10 @@ def format_trip(seconds: float) -> str:
 def _blame_processor(members: Sequence[Usage], cost: float) -> Bottleneck | None:
     """Name a thread or a machine that is saturated while sums are awaited or in flight."""
     active = max(cost, *(member.sending for member in members))
+    workers = [member for member in members if member.is_worker]
+    if all(worker.deferred for worker in workers):
+        # Sending is an estimate, and too high for a starved sender. Pending time is measured.
+        active = min(active, max(worker.pending for worker in workers))
     busiest = max(members, key=lambda member: member.busy)
     if busiest.busy >= max(MIN_BUSY, SATURATED * active):
         return _blame_thread(busiest)

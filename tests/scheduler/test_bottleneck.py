@@ -44,6 +44,18 @@ from .driver import CoreDriver
             {"busy": 0.9},
             ("server", "server 0"),
         ),
+        (
+            {"deferred": 0.81},
+            {"deferred": 0.81},
+            {"sending": 1.0, "busy": 0.74},
+            ("server", "server 0"),
+        ),
+        (
+            {"deferred": 0.81},
+            {"deferred": 0.81},
+            {"sending": 1.0, "busy": 0.55},
+            ("link", "server 0"),
+        ),
     ],
 )
 def test_kinds(first: Any, second: Any, server: Any, expected: tuple[str, str]) -> None:
