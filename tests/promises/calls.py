@@ -15,7 +15,7 @@ import gradsum.horovod as hvd
 import gradsum.moe
 import gradsum.torch
 from gradsum.config import load
-from tests.support.process_groups import process_group
+from tests.support.process_groups import KEPT, process_group
 
 
 def _tensor() -> torch.Tensor:
@@ -53,6 +53,15 @@ def _attached() -> Any:
     with process_group("gradsum", dist.HashStore(), 0, 1):
         model = gradsum.torch.attach(nn.parallel.DistributedDataParallel(nn.Linear(2, 1)))
         return dist.get_backend(), type(model) is nn.parallel.DistributedDataParallel
+
+
+def _node_group() -> Any:
+    returned = gradsum.torch.init_node_group()
+    KEPT.append(dist.group.WORLD)
+    dist.destroy_process_group()
+    gradsum.shutdown()  # a job keeps its node
+    gradsum.init(load({}, {}))
+    return returned
 
 
 def _steps() -> Any:
@@ -210,4 +219,5 @@ CALLS: dict[str, Callable[[], Any]] = {
     "gradsum.moe.shard": _sharded,
     "gradsum.moe.stats": lambda: _routed(gradsum.moe.stats),
     "gradsum.torch.attach": _attached,
+    "gradsum.torch.init_node_group": _node_group,
 }

@@ -33,6 +33,7 @@ from tests.promises.models import (
     make_values,
     train,
 )
+from tests.promises.nodes import in_nodes
 from tests.support.process_groups import process_group
 
 NAMES: list[str] = list(restored.PROGRAMS)
@@ -152,6 +153,34 @@ def push_pull_gradients():
         results += [total, *torch.autograd.grad((total * own(2, seed=1)).sum(), weight)]
     logged = gradsum.push_pull(weight.sum(), name="logged").numpy().tolist()
     return [results, logged, gradsum.push_pull_async(weight.square(), name="async").wait()]
+
+
+@program
+def push_pull_differentiable():
+    weight, results = nn.Parameter(own(2)), []
+    for flows in (True, False):
+        mean = gradsum.push_pull(weight.square(), name=f"mean {flows}", differentiable=flows)
+        results += [mean, *torch.autograd.grad(mean @ weight, weight)]
+    return results
+
+
+@program
+def flow_control_settings():
+    """The settings reach only the workers: all programs share the servers."""
+    tensors = [own(1_500_001, seed=seed) for seed in range(3)]
+    handles = [gradsum.push_pull_async(t, name=str(i), priority=i) for i, t in enumerate(tensors)]
+    sums = [summarize(handle.wait()) for handle in handles]
+    model = make_mlp()
+    train(model, wrap(model), range(3))
+    return [sums, flatten(model)]
+
+
+flow_control_settings.variables = {
+    "GRADSUM_CREDIT_BYTES": "65536",
+    "GRADSUM_SKEW_BYTES": "32768",
+    "GRADSUM_SCHEDULE": "fifo",
+    "GRADSUM_TRANSPORT": "tcp",
+}
 
 
 @program
@@ -383,6 +412,31 @@ def backend():
         return [dist.get_backend(), total, mean, integers, largest, sent, gathered, flatten(model)]
 
 
+def train_in_nodes():
+    model = gradsum.torch.attach(nn.parallel.DistributedDataParallel(make_mlp(gradsum.rank())))
+    optimizer = make_sgd(model)
+    train(model, optimizer, gradsum.State(model=model, optimizer=optimizer).steps(3))
+    total = own(2)
+    dist.all_reduce(total)
+    return {
+        "node": [dist.get_rank(), dist.get_world_size(), total],
+        "job": [gradsum.rank(), gradsum.size(), gradsum.push_pull(own(2), False, "total")],
+        "weights": flatten(model),
+    }
+
+
+@program
+@in_nodes(size=2)
+def ddp_in_one_node():
+    return train_in_nodes()
+
+
+@program
+@in_nodes(size=1)
+def ddp_in_two_nodes():
+    return train_in_nodes()
+
+
 # -- local steps ----------------------------------------------------------------------------------
 
 
@@ -554,6 +608,16 @@ def hosted_training():
 
 
 @program
+def hosted_training_with_sparse_adam():
+    table = gradsum.HostedEmbedding("adam", 6, 2, optimizer="sparse_adam")
+    table.load(make_values(1, 6, 2))
+    optimizer = torch.optim.SparseAdam(table.parameters(), lr=0.05)
+    gradsum.DistributedOptimizer(optimizer, model=table)
+    train(table, optimizer, range(3), compute_embedding_loss)
+    return table.fetch_weight()
+
+
+@program
 def hosted_bags_with_clipping():
     table = gradsum.HostedEmbeddingBag("bags", 6, 2, mode="mean", replicas=2)
     table.load(make_values(1, 6, 2))
@@ -611,6 +675,41 @@ def pipeline_that_shrinks():
     pipe.rebalance(2, stages=1)
     losses += [pipe.step(*make_batch(step, pipe.replica)) for step in (1, 2)]
     return [losses, pipe.replicas, flatten(gradsum.full_state_dict(pipe.model))]
+
+
+@program
+def pipeline_with_given_microbatches():
+    def draw(step):
+        inputs, targets = make_batch(step, 0)
+        return gradsum.Microbatches([(inputs[:1], targets[:1]), (inputs[1:], targets[1:])])
+
+    pipe = make_pipeline(make_blocks(), stages=[[0, 1]], cut=[2])
+    losses = [pipe.step(draw(step)) for step in range(3)]
+    return [losses, pipe.evaluate(draw(3)), flatten(gradsum.full_state_dict(pipe.model))]
+
+
+@program
+def pipeline_with_several_optimizers():
+    pipe = gradsum.Pipeline(
+        make_blocks(),
+        lambda parameters: [
+            torch.optim.SGD([p for p in parameters if p.ndim == 2], lr=0.1, momentum=0.5),
+            torch.optim.AdamW([p for p in parameters if p.ndim == 1], lr=0.01),
+        ],
+        example=make_batch(0, 0),
+        loss_fn=nn.functional.mse_loss,
+        stages=[[0, 1]],
+        cut=[2],
+        max_grad_norm=0.3,
+    )
+    losses = [pipe.step(*make_batch(step, 0)) for step in range(3)]
+    return [losses, len(pipe.optimizers), flatten(gradsum.full_state_dict(pipe.model))]
+
+
+@program
+def pipeline_weights_of_other_stages():
+    pipe = make_pipeline(make_blocks(), stages=[[0, 1]], cut=[2])
+    return [name_error(block[0].bias.tolist) for block in pipe.model]
 
 
 @program
@@ -694,6 +793,14 @@ def sampler_order():
         seen = [batch.item() for batch in state.batches(DataLoader(range(12), sampler=ours))]
         results.append([len(seen), seen == list(theirs)])
     return results
+
+
+@program
+def state_with_a_tensor():
+    state = gradsum.State(center=own(2))
+    for step in state.steps(3):
+        state.center = state.center.lerp(gradsum.push_pull(own(2, seed=step), name="mean"), 0.5)
+    return state.center
 
 
 @program

@@ -18,6 +18,10 @@ Shape = Any
 INTERNAL = {
     *("begin_step", "end_step", "load_state", "prepare_load", "save_state", "state_name"),
     *("get_batch", "get_buffers", "get_client"),
+    *("apply_delayed_steps", "describe_use", "get_counters", "list_pending", "mark_frozen"),
+    *("note_broadcast", "prepare_to_leave", "raise_counters", "suspend_sums"),
+    *("describe_layout", "trace_positions"),
+    *("is_inside_no_sync", "replace_parameters", "unhook_local"),
 }
 """Undocumented members of public classes, which only gradsum itself uses."""
 

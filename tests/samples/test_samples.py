@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import shutil
@@ -20,19 +19,13 @@ from gradsum.cli import entry_point as cli
 from gradsum.proto.control import Gather, Gathered, Heartbeat
 from gradsum.proto.plans import Go, PlanMessage
 from gradsum.proto.transport.keys import ROLES, Keys
-from gradsum.scheduler.coordinator.core import CoordinatorCore
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.coordinator.jobs.hosted_job import JobFactory, claim_journal
-from gradsum.scheduler.coordinator.journaled_core import (
-    JournaledCore,
-    read_coordinator_id,
-    require_same_size,
-)
 from gradsum.scheduler.journal.file import JournalFile
-from gradsum.scheduler.members.events import Action, Event
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.tuning.tune_file import TuneFile
 from gradsum.scheduler.tuning.tuner import Setting
+from tests.samples.successor import Successor
 from tests.scheduler.driver import CoreDriver, spec
 from tests.support.daemons import START, running
 
@@ -52,25 +45,6 @@ def say(capsys: pytest.CaptureFixture[str]) -> Say:
         return found
 
     return call
-
-
-class Successor(CoreDriver):
-    """Today's coordinator on the journal of an earlier one, and the members of its job."""
-
-    def __init__(self, journal: Path) -> None:
-        super().__init__(workers=2, servers=1)
-        file = JournalFile(journal)
-        require_same_size(file.durable, self.config)
-        for (role, rank), seat in file.durable.seats.items():
-            self.tokens[f"{role[0]}{rank}".encode()] = seat.token
-        counter = itertools.count()
-        self.core = CoordinatorCore(
-            self.config, read_coordinator_id(file), lambda: b"later%011d" % next(counter)
-        )
-        self._journaled = JournaledCore(self.core, file, "the next one", self.now)
-
-    def take(self, event: Event) -> list[Action]:
-        return self._journaled.step(event, self.now)
 
 
 def test_a_coordinator_goes_on_with_the_job_of_a_journal(tmp_path: Path) -> None:
