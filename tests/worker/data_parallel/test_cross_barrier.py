@@ -482,3 +482,21 @@ def test_a_delayed_step_is_not_applied_to_written_weights():
             optimizer.flush()
 
     NaiveCluster(2).run(work)
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_training_in_evaluation_mode_warns_once_that_nothing_overlaps(training, caplog):
+    def work(client):
+        model = layers().eval()
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = wrap(client, inner, model=model, cross_barrier=True)
+        model(data(0, 0))  # a validation before the training
+        for step in range(3):
+            optimizer.zero_grad()
+            model.train(training)(data(0, step)).sum().backward()
+            optimizer.step()
+        optimizer.flush()
+
+    with caplog.at_level(logging.WARNING, "gradsum"):
+        NaiveCluster(1).run(work)
+    assert caplog.text.count("call model.train()") == (not training)

@@ -14,6 +14,7 @@ this pass must also wait before it reads a parameter whose update is delayed. Ru
 from __future__ import annotations
 
 import contextlib
+import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Generic, TypeVar
@@ -27,6 +28,8 @@ from gradsum.worker.compat.modules import (
     is_compiled,
     register_load_pre_hook,
 )
+
+log = logging.getLogger(__name__)
 
 ModuleCallback = Callable[[torch.nn.Module], None]
 ApplySteps = Callable[[Iterable[torch.Tensor]], None]
@@ -95,6 +98,7 @@ class Readers(ForwardOrder):
         self._foreign: dict[int, dict[int, torch.Tensor]] = {}
         self._used: set[int] = set()
         self._entries: set[int] = {id(model)}
+        self._modes: set[bool] = set()  # ``training`` in the recorded passes with gradients
         self._unread: list[torch.Tensor] = []
         self._call_stack: list[torch.nn.Module] = []
         self._observer: _ReadObserver | None = None
@@ -141,6 +145,8 @@ class Readers(ForwardOrder):
         self._used.update(id(parameter) for parameter in self._own[id(module)]())
         if not self._call_stack:
             self._entries.add(id(module))
+            if torch.is_grad_enabled():
+                self._modes.add(module.training)
             if not self._compiled:
                 self._observer = _ReadObserver(self._on_read)
                 self._observer.__enter__()  # type: ignore[no-untyped-call]
@@ -167,6 +173,13 @@ class Readers(ForwardOrder):
         Parameters that no module read get their delayed updates when the whole model is called.
         """
         super().end()
+        if self._modes == {False}:
+            log.warning(
+                "cross_barrier=True overlaps nothing, because the model is trained in evaluation "
+                "mode, where a forward pass waits for all sums; call model.train(), which "
+                "from_pretrained() does not do"
+            )
+        self._modes.clear()
         for hook in self._exit_hooks:
             hook.remove()
         self._exit_hooks.clear()
