@@ -77,6 +77,7 @@ class Frame:
     - grant: credit for the opposite direction. releases: concatenated RELEASE entries.
     - packed: the payload without its zeros, if it is sent in that form.
     - origin: the sender's record of the slice; not transmitted.
+    - awaits_sum: whether its receiver will answer it with a sum; not transmitted.
     """
 
     peer: int
@@ -86,3 +87,4 @@ class Frame:
     releases: bytes = b""
     packed: memoryview | None = None
     origin: Any = None
+    awaits_sum: bool = False

@@ -116,12 +116,14 @@ class Pump:
         It stops when the plaintexts, and ``cost`` for each, have used up ``budget``.
         """
 
-    def run(self, timeout: float, batch_end: float, priority: int, limit: int, /) -> set[Any]:
+    def run(
+        self, timeout: float, batch_end: float, priority: int, limit: int, frames: int = ..., /
+    ) -> set[Any]:
         """Do the queued work, wait up to ``timeout`` seconds, and return the ready sources' keys.
 
-        After a message of an ordered connection it waits for more until ``batch_end``, in monotonic
-        seconds, unless a frame's priority is below ``priority`` or a source has delivered ``limit``
-        bytes.
+        After a data frame it waits for more until ``batch_end``, in monotonic seconds, unless
+        ``frames`` have arrived, a frame's priority is below ``priority``, or a source has delivered
+        ``limit`` bytes.
         """
 
     def flush(self) -> None:

@@ -173,8 +173,7 @@ static bool read_source(Pump *pump, int index, size_t limit, long long priority)
         source->count++;
         source->nbytes += zmq.msg_size(&arrival->parts[1]) + zmq.msg_size(&arrival->parts[2]);
         source->is_ready = true;
-        is_urgent |= !(source->flags & ORDERED) ||
-                     (source->flags & FRAMES && is_more_urgent(pump, &arrival->parts[1], priority));
+        is_urgent |= !(source->flags & FRAMES) || is_more_urgent(pump, &arrival->parts[1], priority);
     }
     source->is_dirty = source->has_hung_up || source->has_failed;
     return is_urgent;
@@ -192,9 +191,9 @@ static bool note_event(Pump *pump, uint64_t entry) {
     return source->is_ready = !(source->flags & COUNTER) || read(source->fd, &count, 8) == 8;
 }
 
-/* Wait until `deadline`, or until there is a message and `batch_end` has passed. */
+/* Wait until `deadline`, until there are `frames` messages, or one after `batch_end`. */
 static void wait_for_batch(Pump *pump, double deadline, double batch_end, size_t limit,
-                           long long priority) {
+                           long long priority, size_t frames) {
     bool is_over = false;
     for (bool has_polled = false;; has_polled = true) {
         for (int n = 0; n < pump->source_count; n++) {
@@ -203,6 +202,7 @@ static void wait_for_batch(Pump *pump, double deadline, double batch_end, size_t
             if (source->is_paused) is_over = source->is_ready = true;
             else if (source->is_dirty) is_over |= read_source(pump, index, limit, priority);
         }
+        is_over |= pump->arrival_count && pump->arrival_count >= frames;
         double end = pump->arrival_count && batch_end < deadline ? batch_end : deadline;
         double left = is_over ? 0 : end - read_clock();
         if (has_polled && left <= 0) return;
@@ -301,8 +301,8 @@ static bool deliver_arrival(Source *source, Arrival *arrival) {
 static PyObject *pump_run(Pump *pump, PyObject *args) {
     double timeout, batch_end;
     long long priority;
-    Py_ssize_t limit;
-    if (!PyArg_ParseTuple(args, "ddLn:run", &timeout, &batch_end, &priority, &limit) ||
+    Py_ssize_t limit, frames = MAX_ARRIVALS;
+    if (!PyArg_ParseTuple(args, "ddLn|n:run", &timeout, &batch_end, &priority, &limit, &frames) ||
         !require_usable(pump) || !require(timeout <= 3600 && limit > 0, "unsupported limits"))
         return NULL;
     for (int i = 0; i < pump->source_count; i++) {
@@ -318,7 +318,7 @@ static PyObject *pump_run(Pump *pump, PyObject *args) {
     release_returned_loans();
     PyThreadState *state = PyEval_SaveThread();
     for (Py_ssize_t i = 0; i < pump->job_count; i++) run_job(pump, &pump->jobs[i]);
-    wait_for_batch(pump, deadline, batch_end, limit, priority);
+    wait_for_batch(pump, deadline, batch_end, limit, priority, frames);
     double done = read_clock();
     PyEval_RestoreThread(state);
     pump->waited = read_clock() - done;

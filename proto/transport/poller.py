@@ -181,11 +181,13 @@ class Poller:
             frames.append(frame)
         return frames
 
-    def poll(self, timeout: int, batch_end: float = 0.0, priority: int = 0) -> set[Any]:
+    def poll(
+        self, timeout: int, batch_end: float = 0.0, priority: int = 0, frames: int = BATCH
+    ) -> set[Any]:
         """Wait up to ``timeout`` milliseconds and return the readable sockets and descriptors.
 
-        May return an empty set early. It may also collect the messages of ordered connections until
-        ``batch_end``, in monotonic seconds, unless a frame is more urgent than ``priority``.
+        May return an empty set early. It may also collect up to ``frames`` data frames until
+        ``batch_end``, in monotonic seconds, unless one is more urgent than ``priority``.
         """
         asked, self.used = self.used, set()
         for socket in asked:

@@ -18,7 +18,7 @@ from gradsum.proto import kernels
 from gradsum.proto.ciphers import AEGIS, AES_GCM, TAG_BYTES, Sealer
 from gradsum.proto.data import PRIORITY_OFFSET
 from gradsum.proto.sealing import MESSAGE_COST, KeyState
-from gradsum.proto.transport.poller import LATEST, Mode, Poller, Received
+from gradsum.proto.transport.poller import BATCH, LATEST, Mode, Poller, Received
 
 BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn
 BATCH_RATE: Final = 16e9  # further bytes for each second that the last turn waited for the GIL
@@ -171,13 +171,15 @@ class NativePoller(Poller):
     def finish_writes(self) -> bool:
         return bool(self._pump.finish_writes())
 
-    def poll(self, timeout: int, batch_end: float = 0.0, priority: int = 0) -> set[Any]:
+    def poll(
+        self, timeout: int, batch_end: float = 0.0, priority: int = 0, frames: int = BATCH
+    ) -> set[Any]:
         pump = self._pump
         while self.used:
             if (index := self._indices.get(self.used.pop())) is not None:
                 pump.touch(index)
         limit = BATCH_BYTES + int(BATCH_RATE * self.gil_wait)
-        ready: set[Any] = pump.run(min(timeout, LATEST) / 1000, batch_end, priority, limit)
+        ready: set[Any] = pump.run(min(timeout, LATEST) / 1000, batch_end, priority, limit, frames)
         self.gil_wait = pump.waited
         return ready
 

@@ -59,7 +59,8 @@ class AutoReplan:
         senders = self._members.relays.senders(plan, workers)
         reachable = self._fences.stepless or all(worker.step for worker in workers)
         if reachable and self._measured(senders):
-            if self.tuning is None or not self.tuning.begun:
+            is_whole = len(workers) == len(plan.members)  # no rank has finished
+            if is_whole and (self.tuning is None or not self.tuning.begun):
                 self._reslice(plan, senders, now)
             if now >= self._moved + REBALANCE_COOLDOWN:
                 self._rebalance(plan, senders, now)
@@ -78,18 +79,20 @@ class AutoReplan:
 
     def _measured(self, senders: list[Member]) -> bool:
         """Return whether the job spans machines and all senders have measured their bandwidth."""
-        return not self._members.one_machine and all(speaker.uplink for speaker in senders)
+        # Rounding can depend on the slices, so a small deterministic job keeps its first ones.
+        rates = (each.uplink if self._config.deterministic else each.send_rate for each in senders)
+        return not self._members.one_machine and all(rates)
 
     def _reslice(self, plan: PlanMessage, senders: list[Member], now: float) -> None:
         if not self._config.auto_slices or self._fences.busy:
             return
-        slices, servers = self._slices, list(self._members.servers.values())
+        slices, known = self._slices, self._members.servers
+        servers = [known[it.number] for it in plan.servers if it.weight and it.number in known]
         size = slices.propose_size(senders, servers, plan.slice_bytes, self._table.nbytes, now)
         if size is not None:
             self._outbox.log(
                 "info",
-                f"switching to slices of {size} bytes for links of {slices.rate:.3g} B/s; "
-                f"transfers are limited by {slices.limit.value}",
+                f"switching to slices of {size} bytes for links of {slices.rate:.3g} B/s",
             )
             self._fences.request(Change(slice_bytes=size))
 
@@ -140,9 +143,9 @@ class AutoReplan:
         took = tuning.sample({w.rank: w.pace for w in workers}, busy=self._fences.busy)
         if took is None:
             return
-        measured = self._members.one_machine or all(speaker.uplink for speaker in senders)
+        measured = self._members.one_machine or all(speaker.send_rate for speaker in senders)
         name = fingerprint(self._table.digest, len(senders), len(plan.servers))
-        ready = (measured and not self._slices.load.undecided) or not self._config.auto_slices
+        ready = measured or not self._config.auto_slices
         change = tuning.propose(took, now, name, ready=ready)
         if change is not None:
             slices = f"slices of {change.slice_bytes} bytes, {change.window} in flight"

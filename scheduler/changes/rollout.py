@@ -16,18 +16,21 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.plan.placement import weights
-from gradsum.scheduler.transfer.slice_size import LOCAL, START
+from gradsum.scheduler.transfer.slice_size import LARGEST, LOCAL, START
 
 
 def _first_slices(config: Config, members: Membership) -> int:
     """Return the slice size to use until bandwidth is measured.
 
-    It shrinks with the number of servers, so that a mid-sized tensor is not limited by one server's
-    link.
+    Between machines it is small, since large slices cost seconds on a slow link. On one machine,
+    and in deterministic mode, it may never change: it then depends only on the number of servers,
+    so that they share a mid-sized tensor.
     """
     if not config.auto_slices:
         return config.slice_bytes
-    return LOCAL if members.together else START // min(max(len(members.servers), 1), 4)
+    if not members.one_machine and not config.deterministic:
+        return START
+    return LOCAL if members.together else LARGEST // min(max(len(members.servers), 1), 4)
 
 
 def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMessage:

@@ -40,13 +40,11 @@ class StoppedSteps:
         """
         before, self._marks, found = self._marks, {}, False
         for worker in workers:
-            counter = worker.info.get("pushed")
-            total = counter if isinstance(counter, int) else 0
             mark = before.get(worker.incarnation)
             if mark is None or mark.step != worker.step:
-                mark = _Mark(worker.step, now, total)
+                mark = _Mark(worker.step, now, worker.pushed)
             self._marks[worker.incarnation] = mark
-            seconds, pushed = now - mark.time, total - mark.pushed
+            seconds, pushed = now - mark.time, worker.pushed - mark.pushed
             found |= seconds >= MIN_SECONDS and pushed > MIN_PASSES * nbytes
             found |= seconds >= FIRST_STEP_SECONDS and pushed > 0 and not worker.step
         return found

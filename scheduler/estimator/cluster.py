@@ -15,9 +15,7 @@ from typing import Final
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.plan.placement import shares
-from gradsum.scheduler.transfer.bandwidth import LATENCY_GAIN, QUEUE_DELAY
-from gradsum.scheduler.transfer.credit import Bounds
-from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, ideal_slices
+from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
 
 EXACT: Final = 16  # workers up to which every machine is simulated
 
@@ -102,15 +100,13 @@ class Cluster:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
         rate, senders = min(self.workers), len(self.workers) * copies
-        choose = partial(ideal_slices, work=self.cpu.frame, nbytes=nbytes, trip=2 * self.latency)
-        size = choose(rate, senders)
-        load = self._estimate_load(rate, size)
-        return choose(rate / max(load, 1), senders, busy=load >= BUSY)
-
-    def estimate_pipe(self, lanes: int) -> int:
-        """Return the bytes that a simulated sender needs in flight on each of its ``lanes``."""
-        seconds = QUEUE_DELAY + LATENCY_GAIN * 2 * self.latency
-        return Bounds().limit_pipe(max(self.workers) * seconds / lanes, lanes)
+        rate /= copies
+        servers = sum(part > 0 for parts in shares(self.workers, self.servers) for part in parts)
+        choose = partial(compute_slice_size, senders=senders, nbytes=nbytes, servers=servers)
+        size = choose(rate)
+        if (load := self._estimate_load(rate, round_slice_size(size))) >= BUSY:
+            size = choose(rate / max(load, 1), busy=True)
+        return round_slice_size(size)
 
     def _estimate_load(self, rate: float, size: int) -> float:
         """Estimate the simulated CPU load: cores needed to saturate the links per available

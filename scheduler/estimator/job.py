@@ -9,7 +9,6 @@ from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Layout, Slice, Unit
 from gradsum.scheduler.plan.table import Table, TensorSpec
-from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import Schedule
 
 
@@ -29,7 +28,7 @@ class SimulatedJob:
         frame_bytes: Size of the real slices that a simulated slice represents.
         layers_of: The layers in each unit.
         units_of: The units of each layer.
-        pipe: The bytes that a sender needs in flight to one receiver.
+        weights: Each server's share of the bytes.
         trip: The round trip of a small message, in seconds.
     """
 
@@ -41,7 +40,7 @@ class SimulatedJob:
     frame_bytes: int
     layers_of: dict[int, tuple[int, ...]]
     units_of: tuple[tuple[int, ...], ...]
-    pipe: int = 0
+    weights: tuple[float, ...]
     trip: float = 0.0
 
     def priority(self, unit: int) -> int:
@@ -59,16 +58,6 @@ class SimulatedJob:
         """The simulated job's tensors and packed buffers, by key."""
         return self.layout.units
 
-    @property
-    def window(self) -> int:
-        """The bytes that a simulated sender may have in flight to one receiver."""
-        return Bounds().window(self.slice_bytes, 0, self.pipe)
-
-    @property
-    def slack(self) -> int:
-        """The bytes by which a simulated sender may lead the slowest one before it is throttled."""
-        return Bounds().slack(self.slice_bytes, self.pipe)
-
 
 def build_job(
     profile: Profile,
@@ -79,7 +68,6 @@ def build_job(
     frame_bytes: int,
     pack_bytes: int,
     weights: tuple[float, ...],
-    pipe: int = 0,
     trip: float = 0.0,
 ) -> SimulatedJob:
     """Build the simulated job for a model, packing its tensors in backward order."""
@@ -116,6 +104,6 @@ def build_job(
         frame_bytes,
         layers_of,
         units_of,
-        pipe,
+        weights,
         trip,
     )

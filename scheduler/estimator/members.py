@@ -7,129 +7,15 @@ number of machines, and carries a slice once per worker for each of them (see cl
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
 
-from gradsum.proto.data import Grant
+from gradsum.proto import peer
 from gradsum.scheduler.estimator.clock import VirtualClock
 from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
 from gradsum.scheduler.estimator.network import Network, SimulatedMachine
-from gradsum.scheduler.estimator.threads import BatchingThread, Traffic
-from gradsum.scheduler.transfer.bandwidth import Uplink
-from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Inflow, Skew
-from gradsum.scheduler.transfer.transfer_queue import TransferQueue
-
-
-class SliceReceiver(Protocol):
-    """A simulated process that can receive slices."""
-
-    machine: SimulatedMachine
-
-    def arrive(self, sender: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a tensor slice that the simulated network delivers."""
-
-
-class _Lane(NamedTuple):
-    receiver: SliceReceiver
-    out: float
-    into: float
-    frames: float
-
-
-class SendPort:
-    """The send queue and link of a simulated process. ``number`` identifies it to receivers."""
-
-    def __init__(
-        self,
-        number: int,
-        clock: VirtualClock,
-        network: Network,
-        machine: SimulatedMachine,
-        job: SimulatedJob,
-        thread: BatchingThread,
-        queue: TransferQueue[SliceVersion],
-    ) -> None:
-        """Create a simulated send port whose ``queue`` is drained by ``thread``, which also
-        receives.
-        """
-        self.thread = thread
-        self._number = number
-        self._clock = clock
-        self._network = network
-        self._machine = machine
-        self._job = job
-        self._queue = queue
-        self._uplink = Uplink()
-        self._uplink.latency = job.trip
-        self._lanes: dict[int, _Lane] = {}
-        thread.serve(self._depart)
-
-    def open(
-        self, lane: int, receiver: SliceReceiver, *, out: float, into: float, frames: float
-    ) -> None:
-        """Open a simulated connection to a receiver, with one flow control window of credit.
-
-        It stands for several real connections, so each slice is charged ``out`` times to this
-        machine's link, ``into`` times to the receiver's, and ``frames`` times to the thread.
-        """
-        self._lanes[lane] = _Lane(receiver, out, into, frames)
-        self._queue.open(lane, self._job.window)
-
-    def push(self, lane: int, piece: SliceVersion, priority: int) -> None:
-        """Queue a tensor slice for sending on the simulated connection with index ``lane``."""
-        self._queue.push(lane, priority, piece)
-
-    def take(
-        self, lane: int, piece: SliceVersion, event: Callable[[], None], added: float = 0.0
-    ) -> None:
-        """Simulate the CPU time to receive a slice and sum ``added`` copies, then call
-        ``event``.
-        """
-        self.thread.take(self._count_traffic(lane, piece), event, added * piece.slice.length)
-
-    def _count_traffic(self, lane: int, piece: SliceVersion) -> Traffic:
-        """Return the frames and network bytes that a simulated slice transfer represents.
-
-        Bytes that stay within a machine use shared memory and are not counted.
-        """
-        receiver, _, _, copies = self._lanes[lane]
-        remote = 1 - 1 / self._machine.count if receiver.machine is self._machine else 1
-        return self._job.frames(piece, copies), remote * copies * piece.slice.length
-
-    def apply_grant(self, lane: int, grant: Grant) -> None:
-        """Apply flow control credit from a simulated receiver and resume sending."""
-        before = self._queue.arrived
-        self._queue.grant(self._queue.lanes[lane], *grant)
-        self._uplink.arrived(self._queue.arrived - before, self._queue.in_flight, self._clock.now)
-        self._queue.bound = self._job.schedule.bound(self._uplink.bound, self._job.slice_bytes)
-        self.thread.pump()
-
-    def _depart(self) -> Traffic | None:
-        departure = next(self._queue.departures(), None)
-        if departure is None:
-            return None
-        lane, priority, piece = departure
-        self._uplink.departed(self._clock.now)
-        receiver, out, into, _ = self._lanes[lane.number]
-        nbytes = piece.slice.length + FRAME_COST
-        self._queue.charge(lane, priority, nbytes)
-        offset = lane.sent
-        self._network.send(
-            self._machine,
-            receiver.machine,
-            nbytes * out,
-            nbytes * into,
-            lambda: receiver.arrive(self._number, piece, offset),
-        )
-        return self._count_traffic(lane.number, piece)
-
-
-class ServerEndpoint(SliceReceiver, Protocol):
-    """The interface of a simulated server that its clients use."""
-
-    number: int
-    port: SendPort
+from gradsum.scheduler.estimator.port import Port, Route
+from gradsum.scheduler.estimator.threads import SimulatedThread
+from gradsum.scheduler.transfer.reminders import Reminders
 
 
 class SimulatedClient:
@@ -142,7 +28,7 @@ class SimulatedClient:
         network: Network,
         machine: SimulatedMachine,
         job: SimulatedJob,
-        thread: BatchingThread,
+        thread: SimulatedThread,
         received: Callable[[SliceVersion], None],
         workers: int = 1,
     ) -> None:
@@ -150,46 +36,22 @@ class SimulatedClient:
 
         ``received`` is called with each sum.
         """
-        self.rank = rank
         self.machine = machine
         self.workers = workers
-        self._clock = clock
-        self._network = network
-        self._job = job
-        self._received = received
-        self._shards: Sequence[ServerEndpoint] = ()
-        queue = TransferQueue[SliceVersion](urgent=job.schedule.urgent_pushes)
-        self.port = SendPort(rank, clock, network, machine, job, thread, queue)
-
-    def connect(self, shards: Sequence[ServerEndpoint]) -> None:
-        """Open simulated connections to the servers or the local relay, with initial send
-        credit.
-        """
-        self._shards = shards
-        for shard in shards:
-            copies = self.workers * self.machine.count / shard.machine.count
-            self.port.open(shard.number, shard, out=self.workers, into=copies, frames=1)
+        self.port = Port(
+            rank, clock, network, machine, job, thread, lambda _, it: received(it), is_server=False
+        )
 
     def push(self, piece: SliceVersion) -> None:
         """Queue a gradient slice for the simulated server that sums it."""
-        lane = piece.slice.server if len(self._shards) > 1 else 0  # a relay takes every slice
-        self.port.push(lane, piece, self._job.priority(piece.unit))
-
-    def arrive(self, shard: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a summed slice that the simulated network delivers to this client."""
-        self.port.take(shard, piece, lambda: self._receive(shard, piece, offset))
-
-    def _receive(self, shard: int, piece: SliceVersion, offset: int) -> None:
-        target, limit = self._shards[shard].port, offset + self._job.window
-        self._network.tell(lambda: target.apply_grant(self.rank, (offset, limit, limit)))
-        self._received(piece)
-        self.port.thread.pump()
+        has_choice = len(self.port.links.by_peer) > 1  # a relay takes every slice
+        self.port.push(piece.slice.server if has_choice else 0, piece)
 
 
 class SimulatedServer:
     """A simulated server, which returns a slice's sum once all clients have pushed it.
 
-    It grants flow control credit as a real server does (F1, F2).
+    It connects to its ``clients``, and sums ``share`` of their bytes.
     """
 
     def __init__(
@@ -199,42 +61,33 @@ class SimulatedServer:
         network: Network,
         machine: SimulatedMachine,
         job: SimulatedJob,
-        thread: BatchingThread,
+        thread: SimulatedThread,
         clients: Sequence[SimulatedClient],
+        share: float = 1.0,
     ) -> None:
-        self.number = number
-        self.machine = machine
-        self._clock = clock
-        self._network = network
-        self._job = job
-        self._clients = clients
-        queue = TransferQueue[SliceVersion](urgent=job.schedule.urgent_replies)
-        self.port = SendPort(number, clock, network, machine, job, thread, queue)
-        self._skew = Skew(job.slack)
-        self._inflows = [Inflow() for _ in clients]
-        self._copies: Counter[SliceVersion] = Counter()
-        self._recheck_pending = False
-        self._added: list[float] = []
+        port = Port(number, clock, network, machine, job, thread, self._receive, is_server=True)
+        self._port = port
+        self._ranks = [client.port.number for client in clients]
+        self._missing: dict[SliceVersion, set[int]] = {}
+        self._reminders = Reminders[SliceVersion](lambda piece, rank: rank in self._missing[piece])
         for client in clients:
             machines = client.machine.count / machine.count
             copies = client.workers * machines
-            self.port.open(client.rank, client, out=copies, into=client.workers, frames=copies)
-            self._added.append(copies - machines)
+            port.connect(Route(client.port, copies, client.workers, copies, copies - machines))
+            client.port.connect(Route(port, client.workers, copies), share)
 
-    def arrive(self, rank: int, piece: SliceVersion, offset: int) -> None:
-        """Handle a gradient slice that the simulated network delivers to this server."""
-        self.port.take(rank, piece, lambda: self._receive(rank, piece, offset), self._added[rank])
-
-    def _receive(self, rank: int, piece: SliceVersion, offset: int) -> None:
-        inflow = self._inflows[rank]
-        inflow.seen, inflow.last = offset, self._clock.now
-        inflow.progress += piece.slice.length
-        self._grants()
-        self._copies[piece] += 1
-        if self._copies[piece] == len(self._clients):
-            del self._copies[piece]
+    def _receive(self, rank: int, piece: SliceVersion) -> None:
+        if piece not in self._missing:
+            self._missing[piece] = set(self._ranks)
+        self._missing[piece].remove(rank)
+        for waiting in self._reminders.record_push(piece, rank):
+            name = waiting.unit, waiting.slice.number, waiting.version
+            for missing in self._missing[waiting]:
+                self._port.links.tell(missing, peer.Open(*name, (missing,)))
+        if not self._missing[piece]:
+            del self._missing[piece]
+            self._reminders.remove_round(piece)
             self._complete(piece)
-        self.port.thread.pump()
 
     def _complete(self, piece: SliceVersion) -> None:
         """Send the sum of a slice that all simulated clients have pushed."""
@@ -242,36 +95,8 @@ class SimulatedServer:
 
     def _answer(self, piece: SliceVersion) -> None:
         """Queue a summed slice for sending to all simulated clients."""
-        priority = self._job.priority(piece.unit)
-        for reader in self._clients:
-            self.port.push(reader.rank, piece, priority)
-
-    def _grants(self) -> None:
-        """Send flow control credit to the simulated clients, and recheck later if one is
-        throttled.
-        """
-        self._skew.update(self._inflows, self._clock.now)
-        for client in self._clients:
-            self._tell(client)
-        told = [inflow.told for inflow in self._inflows]
-        held = any(hold < limit for _, hold, limit in told)
-        quiet = self._clock.now - max(inflow.last for inflow in self._inflows)
-        if (
-            held and not self._recheck_pending and quiet < 2 * ACTIVE
-        ):  # after that, time alone changes nothing
-            self._recheck_pending = True
-            self._clock.at(self._clock.now + ACTIVE, self._recheck)
-
-    def _tell(self, client: SimulatedClient) -> None:
-        inflow = self._inflows[client.rank]
-        grant = inflow.grant(self._job.window, self._skew)
-        if grant > inflow.told:
-            inflow.told = grant
-            self._network.tell(lambda: client.port.apply_grant(self.number, grant))
-
-    def _recheck(self) -> None:
-        self._recheck_pending = False
-        self._grants()
+        for rank in self._ranks:
+            self._port.push(rank, piece)
 
 
 class SimulatedRelay(SimulatedServer):
@@ -287,13 +112,12 @@ class SimulatedRelay(SimulatedServer):
         network: Network,
         machine: SimulatedMachine,
         job: SimulatedJob,
-        thread: BatchingThread,
+        thread: SimulatedThread,
         workers: SimulatedClient,
     ) -> None:
         """Create the simulated relay of machine ``rank``, sharing the ``thread`` of its server."""
         super().__init__(0, clock, Network(clock, 0.0), workers.machine, job, thread, [workers])
         self.upstream = SimulatedClient(rank, clock, network, machine, job, thread, self._answer)
-        workers.connect([self])
 
     def _complete(self, piece: SliceVersion) -> None:
         self.upstream.push(piece)
@@ -318,7 +142,7 @@ class SimulatedWorker:
         network: Network,
         machine: SimulatedMachine,
         job: SimulatedJob,
-        thread: BatchingThread,
+        thread: SimulatedThread,
         workers: int = 1,
     ) -> None:
         """Create a simulated worker that represents ``workers`` identical workers of one
@@ -377,7 +201,6 @@ class SimulatedWorker:
             self._unready[key] -= 1
             if not self._unready[key]:
                 self._submit(key)
-        self.client.port.thread.pump()
         self._layer -= 1
         if self._layer < 0:
             self.begin()

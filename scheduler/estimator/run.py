@@ -23,7 +23,7 @@ from gradsum.scheduler.estimator.members import (
 )
 from gradsum.scheduler.estimator.network import Network, SimulatedMachine
 from gradsum.scheduler.estimator.profiles import Profile
-from gradsum.scheduler.estimator.threads import BatchingThread, Cores, EagerThread
+from gradsum.scheduler.estimator.threads import Cores, SimulatedThread
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 
 WARMUP: Final = 2  # steps until the state is steady
@@ -73,7 +73,6 @@ def simulate(
         pack_bytes=pack_bytes,
         frame_bytes=size,
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
-        pipe=cluster.estimate_pipe(len(workers)),
         trip=2 * cluster.latency,
     )
     clock = VirtualClock()
@@ -97,21 +96,21 @@ def simulate(
     )
 
 
-def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
+def _create_server_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> SimulatedThread:
     """Create one simulated thread that is as fast as all processes of a server together."""
-    cpu, thread = cluster.cpu, EagerThread if cluster.per_machine > 1 else BatchingThread
+    cpu = cluster.cpu
     costs, shards = cpu.server, cpu.shards
     pools = (Cores(shards * cpu.io_threads), costs.io, inf), (cores, costs.total, ADDS)
     own = Cost(costs.protocol.frame / shards, costs.protocol.byte / shards)
-    return thread(clock, own, ADDS * shards, pools)
+    return SimulatedThread(clock, own, ADDS * shards, pools)
 
 
-def _create_worker_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> BatchingThread:
+def _create_worker_thread(clock: VirtualClock, cluster: Cluster, cores: Cores) -> SimulatedThread:
     """Create a simulated worker's thread, which uses CPU time for all workers of its machine."""
     costs, count = cluster.cpu.worker, cluster.per_machine
     together = Cost(count * costs.total.frame, count * costs.total.byte)
     pools = (Cores(cluster.cpu.io_threads), costs.io, inf), (cores, together, inf)
-    return BatchingThread(clock, costs.protocol, pools=pools)
+    return SimulatedThread(clock, costs.protocol, pools=pools)
 
 
 def _members(
@@ -142,10 +141,6 @@ def _members(
             replica = SimulatedWorker(rank, clock, network, machine, job, thread, count)
             clients.append(replica.client)
         replicas.append(replica)
-    shards = [
-        SimulatedServer(number, clock, network, machine, job, servers[number], clients)
-        for number, machine in enumerate(machines)
-    ]
-    for client in clients:
-        client.connect(shards)
+    for number, (machine, share) in enumerate(zip(machines, job.weights, strict=True)):
+        SimulatedServer(number, clock, network, machine, job, servers[number], clients, share)
     return replicas

@@ -14,7 +14,6 @@ from typing import Any, Final
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Hello
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
-from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 
 WORKER: Final = "worker"
 SERVER: Final = "server"
@@ -96,19 +95,15 @@ class Member:
         return self._rate("trip")
 
     @property
-    def held(self) -> float:
-        """The fraction of its rate's samples in which the member waited for a slower sender."""
-        return self._rate("held")
+    def send_rate(self) -> float:
+        """The member's ``uplink``, or the rate of its bursts if they are too short for that."""
+        return self.uplink or self._rate("burst")
 
     @property
-    def contention(self) -> float:
-        """The recent fraction of turns in which a busy training thread held the GIL."""
-        return self._rate("contention")
-
-    @property
-    def work(self) -> float:
-        """The member's fixed processing time per frame, in seconds."""
-        return self._rate("work") or DEFAULT_FRAME_SECONDS
+    def pushed(self) -> int:
+        """Total bytes that a worker or relay has pushed."""
+        nbytes = self.info.get("pushed")
+        return nbytes if isinstance(nbytes, int) else 0
 
     @property
     def waited(self) -> float:

@@ -1,7 +1,7 @@
 """Credit: the receiver's side of flow control, which limits what each sender may send (F1, F2).
 
-``Inflow`` follows one connection. ``Skew`` holds a sender within ``slack`` bytes of the slowest one
-that was active in the last 30 ms. This hint expires by itself and never blocks progress.
+``Inflow`` follows one connection. With the setting ``skew_bytes``, ``Skew`` holds a sender close to
+the slowest one that was active in the last 30 ms. This hint expires and never blocks progress.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ FRAME_COST: Final = 256  # bytes counted for a header, so that header-only frame
 
 
 IN_WINDOW: Final = 8  # slices that one sender may have in flight by default
-AHEAD: Final = 4  # slices by which a sender may lead the slowest one by default
 MEMORY_SHARE: Final = 16  # at most this fraction of a process's memory is in flight to it
 
 
 class Bounds(NamedTuple):
     """The flow control limits in bytes.
 
-    ``credit`` and ``skew`` are configured; None selects a number of slices, or as many bytes as the
-    measured link holds. ``memory`` is what the process may use, and limits the latter.
+    ``credit`` and ``skew`` are configured. Without ``credit``, a sender gets a number of slices, or
+    as many bytes as the link holds. ``memory`` is what the process may use, and limits the latter.
     """
 
     credit: int | None = None
@@ -49,11 +48,6 @@ class Bounds(NamedTuple):
             return slices * (slice_bytes + FRAME_COST)
         usual = max(IN_WINDOW * (slice_bytes + FRAME_COST), 2 * pipe)
         return usual if self.credit is None else self.credit
-
-    def slack(self, slice_bytes: int, pipe: int = 0) -> int:
-        """Return the bytes by which a sender may lead the slowest one before it is throttled."""
-        usual = max(AHEAD * (slice_bytes + FRAME_COST), pipe)
-        return usual if self.skew is None else self.skew
 
 
 class Inflow:

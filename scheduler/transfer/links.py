@@ -1,4 +1,4 @@
-"""Links: flow control and feedback between one process and its peers (F1 to F4, C2). No I/O.
+"""Links: flow control and feedback between a process and its peers (F1 to F4, F7, C2). No I/O.
 
 Workers, relays and servers use the same class. ``transmit`` returns the data frames to send, with
 grants and releases attached; ``drain`` then returns the control records, which include the feedback
@@ -14,30 +14,21 @@ from typing import Any, Final, Generic, TypeVar
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.codings.blocks import pack
-from gradsum.proto.data import Frame, Grant, Header
+from gradsum.proto.data import GIVEN, Frame, Grant
 from gradsum.scheduler.transfer.bandwidth import Uplink
-from gradsum.scheduler.transfer.batching import (
-    CONTENDED_FACTOR,
-    NO_BATCH,
-    SERVER_SECONDS,
-    WORKER_SECONDS,
-    Batch,
-    Batcher,
-)
+from gradsum.scheduler.transfer.batching import BATCH_SECONDS, NO_BATCH, Batch, Batcher
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
 from gradsum.scheduler.transfer.queue_presets import Schedule
-from gradsum.scheduler.transfer.transfer_queue import BURSTS_IN_FLIGHT, Lane, TransferQueue
+from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
+from gradsum.scheduler.transfer.window import DEPTH, OVERDUE, compute_window
 
 T = TypeVar("T")
 
-GRANT_DELAY: Final = 0.004
-MAX_GRANT_DELAY: Final = 0.02
-"""A grant waits two slice times, clamped to these seconds, to be piggybacked on a data frame."""
-RELEASE_DELAY: Final = 0.05  # seconds that releases wait for a data frame
+GRANT_DELAY: Final = 0.004  # seconds that a grant waits for a data frame, if none is expected
+RELEASE_DELAY: Final = 0.05  # the same for other grants, and for releases
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
-BURST: Final = 4 << 20  # bytes after which ``transmit`` returns, so that arrivals are processed
-GIL_KEPT: Final = 0.001  # seconds of waiting for the GIL, from which BURST would limit the rate
+ASSUMED_RATE: Final = 125e6  # bytes/s of a link that is not measured yet
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
@@ -49,6 +40,7 @@ class Link(Generic[T]):
         self.connected = connected
         self.local = local
         self.inflow = Inflow()
+        self.window = 0  # the credit window that the peer is given
         self.last_grant = (0, 0, 0)  # on a received frame; a burst of frames repeats it
         self.records: list[Any] = []
         self.releases: list[bytes] = []
@@ -58,7 +50,6 @@ class Link(Generic[T]):
         self.stalled_for = 0.0
         self.pinged = 0.0
         self.latency = math.inf  # the shortest round trip of a message
-        self.probe: tuple[int, float] | None = None  # end offset and time of a frame in flight
 
 
 class Links(Generic[T]):
@@ -68,9 +59,8 @@ class Links(Generic[T]):
         build: Returns the frame for a queued item at send time, or None if it is obsolete.
         bounds: Flow control limits.
         schedule: Transfer queue preset.
-        urgent: Send by priority rather than in FIFO order.
-        skew: Throttle senders that get too far ahead of the slowest one.
-        count_slices: Returns the number of slices of a unit, given its key.
+        is_server: Whether the peers push to this process. Otherwise it pushes to them, and keeps a
+            window of the frames that are marked ``awaits_sum``.
     """
 
     def __init__(
@@ -79,67 +69,75 @@ class Links(Generic[T]):
         bounds: Bounds,
         schedule: Schedule,
         *,
-        urgent: bool,
-        skew: bool,
-        count_slices: Callable[[int], int] = lambda key: 0,
+        is_server: bool,
     ) -> None:
         self.by_peer: dict[int, Link[T]] = {}
+        urgent = schedule.urgent_replies if is_server else schedule.urgent_pushes
         self.queue: TransferQueue[T] = TransferQueue(urgent=urgent)
         self.uplink = Uplink()
         self.bytes_sent = 0
+        self.is_remote = False
+        """Whether any peer is reached over TCP. Shared memory alone needs no window."""
+        self.is_clocked = False
+        """Whether this process keeps a window of unanswered pushes (F7)."""
         self.due = math.inf
         """When ``transmit`` and ``drain`` are due, as of the last ``drain``."""
         self.batch = NO_BATCH
         """For how long the next messages may wait to be handled together, likewise."""
-        self._burst: float = BURST
-        self._batcher = Batcher(SERVER_SECONDS if skew else WORKER_SECONDS)
-        self._count_slices = count_slices
-        self._latest: Header | None = None  # of the last frame that has arrived
-        self._planned: Header | None = None  # the same, when the last batch was planned
-        self._received = 0
+        self.expected = 0
+        """The frames that must follow the last one before anything completes. The core sets it."""
+        self._has_received = False  # since the last ``drain``
+        self._batcher = Batcher()
+        self._priority = 0  # of the last frame that has arrived
         self._build = build
         self._bounds = bounds
         self._schedule = schedule
-        self._skewed = skew
-        self._skew = Skew(0)
+        self._is_server = is_server
+        self._skewed = is_server and bounds.skew is not None
+        self._skew = Skew(bounds.skew or 0)
         self._inflows: dict[int, Inflow] = {}
         self._pending: dict[int, Link[T]] = {}  # links that may have something to drain
+        self._timers: dict[int, float] = {}  # by peer: when its waiting feedback is due
         self._timeouts: dict[int, int] = {}  # by peer: progress timeouts in a row
+        self._probes: dict[int, tuple[int, float]] = {}  # end offset and time of a frame in flight
         self._measured = 0  # acknowledged bytes that the uplink has been told of
-        self._more = False
-        self._slice_bytes = 0
         self.resize(0)
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
-        """Set the flow control windows for a new plan to ``slices`` slices, or as configured if
-        0.
-        """
-        if slice_bytes < self._slice_bytes:
-            self.uplink.forget_trips()
+        """Adapt to a new plan, whose credit window is ``slices`` slices, or as configured if 0."""
         self._slice_bytes, self._slices = slice_bytes, slices
         self._fit_windows()
         self._pending |= self.by_peer
 
     def _fit_windows(self) -> None:
-        bound = self._fitted = self.uplink.bound
-        # Where frames are rarer than turns, two acknowledgments at once are no sign of a batch.
-        gap = self._slice_bytes * len(self.by_peer) / (self.uplink.rate or math.inf)
-        self._adapts = self._schedule.slices is None and gap < CONTENDED_FACTOR * WORKER_SECONDS
-        peers, lanes = len(self.by_peer), self.queue.lanes.values()
-        bursts = BURSTS_IN_FLIGHT * max((lane.burst for lane in lanes), default=0.0)
-        pipe = self._bounds.limit_pipe(max((bound or 0) / max(peers, 1), bursts), peers)
-        self.queue.bound = self._schedule.bound(bound, self._slice_bytes)
-        self._window = self._bounds.window(self._slice_bytes, self._slices, pipe)
-        two_slices = 2 * self._slice_bytes / (self.uplink.rate or math.inf)
-        self._grant_delay = min(max(two_slices, GRANT_DELAY), MAX_GRANT_DELAY)
-        self._skew.slack = self._bounds.slack(self._slice_bytes, pipe)
+        """Size the window of unanswered pushes, and the credit for their sums."""
+        uplink, batcher, links = self.uplink, self._batcher, self.by_peer.values()
+        self.is_remote = not all(link.local for link in links)
+        self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
+        self._fitted_rate, rate = uplink.rate, uplink.rate or ASSUMED_RATE
+        shares = [link.lane.share for link in links if link.lane.share]
+        uplink.cycle = DEPTH * self._slice_bytes * len(shares)
+        delay = uplink.latency + batcher.gil_wait
+        window = compute_window(self._slice_bytes, len(shares), rate, batcher.seconds, delay)
+        self.queue.patience = OVERDUE + window / rate
+        self.queue.bound = self._schedule.bound(
+            window if self.is_clocked else None, self._slice_bytes
+        )
+        part = window / (sum(shares) or 1)
+        for link in links:
+            self._fit_credit(link, part * link.lane.share)
+        self._credit = sum(link.window for link in links if link.lane.share)
 
-    def describe(self, worked: float) -> dict[str, float]:
-        """Return the link statistics for a heartbeat. ``worked`` is this thread's CPU seconds."""
-        uplink, contention = self.uplink, self._batcher.report_contention()
-        limits = {"trip": uplink.latency, "held": uplink.held, "contention": contention}
-        limits = {name: value for name, value in limits.items() if value}
-        return uplink.describe(worked) | limits | self.queue.describe()
+    def _fit_credit(self, link: Link[T], pipe: float = 0.0) -> None:
+        """Set a peer's credit window. A server grants as much as it has been granted for sums."""
+        if self._is_server:
+            pipe = (link.lane.limit - link.lane.seen) / 2
+        pipe = self._bounds.limit_pipe(pipe, len(self.by_peer))
+        link.window = self._bounds.window(self._slice_bytes, self._slices, pipe)
+
+    def describe(self) -> dict[str, float]:
+        """Return the link statistics for a heartbeat."""
+        return self.uplink.describe() | self.queue.describe()
 
     # -- connections ---------------------------------------------------------------------------
 
@@ -152,23 +150,27 @@ class Links(Generic[T]):
         link.inflow.progress = min((each.progress for each in self._inflows.values()), default=0)
         self.by_peer[number] = self._pending[number] = link
         self._inflows[number] = link.inflow
-        self.uplink.interrupt(self.queue.in_flight)
+        self._probes.pop(number, None)
+        self.uplink.interrupt()
+        self._fit_windows()
 
     def remove(self, number: int) -> None:
         """Forget a peer and the items queued for it."""
         if number in self.by_peer:
             del self.by_peer[number], self._inflows[number]
             self._pending.pop(number, None)
+            self._timers.pop(number, None)
+            self._probes.pop(number, None)
             self.queue.close(number)
             self._update_latency()
-            self.uplink.interrupt(self.queue.in_flight)
+            self.uplink.interrupt()
 
     def clear(self) -> None:
         """Drop all queued data and control messages except pings, as a plan change makes them
         obsolete.
         """
         for link in self.by_peer.values():
-            link.lane.heap.clear()
+            link.lane.clear()
             link.records = [each for each in link.records if type(each) is peer.Ping]
             link.releases.clear()
 
@@ -182,6 +184,7 @@ class Links(Generic[T]):
     def _update_latency(self) -> None:
         known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
         self.uplink.latency = max(known, default=0.0)
+        self._fit_windows()
 
     def check_progress(self, number: int, now: float) -> None:
         """Check that data sent to a peer is still being acknowledged. Call it for each ping (C2).
@@ -219,19 +222,24 @@ class Links(Generic[T]):
                 f"frame {frame.header} violates flow control: the peer exceeded its send credit "
                 "or acknowledged bytes that were never sent"
             )
-        inflow.seen += frame.header.length + FRAME_COST
-        if self._latest is not None and self._latest.priority != frame.header.priority:
-            self._batcher.mixed_at = now
-        inflow.last, self._latest = now, frame.header
-        self._received += frame.header.length + FRAME_COST
+        header = frame.header
+        inflow.seen += header.length + FRAME_COST
+        inflow.last, self._priority = now, header.priority
+        self._has_received, self.expected = True, 0
+        if link.lane.unanswered.nbytes:
+            link.lane.unanswered.remove(header[2:4], now)
+        elif header.kind == GIVEN:  # no answer will carry the grant
+            link.grant_due = now
         if frame.grant != link.last_grant:
             link.last_grant = frame.grant
-            self.queue.grant(link.lane, *frame.grant)
+            self._take_grant(link, frame.grant)
 
     def record_turn(self, gil_wait: float, is_awaited: bool) -> None:
         """Record a turn's wait for the GIL, and whether a training thread is blocked on a sum."""
+        before = self._batcher.seconds
         self._batcher.record_turn(gil_wait, is_awaited)
-        self._burst = math.inf if gil_wait > GIL_KEPT else BURST
+        if self._batcher.seconds != before:
+            self._fit_windows()
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
@@ -240,7 +248,15 @@ class Links(Generic[T]):
             raise ProtocolError(
                 f"the peer acknowledged {grant[0]} bytes, but only {lane.sent} were sent"
             )
+        self._take_grant(self.by_peer[number], grant)
+
+    def _take_grant(self, link: Link[T], grant: Grant) -> None:
+        lane = link.lane
+        before = lane.limit - lane.seen
         self.queue.grant(lane, *grant)
+        if self._is_server and lane.limit - lane.seen != before:
+            self._fit_credit(link)
+            self._pending[lane.number] = link
 
     # -- sending -------------------------------------------------------------------------------
 
@@ -268,25 +284,25 @@ class Links(Generic[T]):
         """Return the frames that credit allows to send, in priority order; none if ``paused``."""
         queue, uplink = self.queue, self.uplink
         if queue.arrived != self._measured:
-            uplink.arrived(queue.arrived - self._measured, queue.in_flight, now)
+            uplink.arrived(
+                queue.arrived - self._measured, queue.in_flight, now, has_queue=not queue.idle
+            )
             self._measured = queue.arrived
-            for lane in queue.measure_bursts(adapt=self._adapts):
-                link = self.by_peer[lane.number]
-                if link.probe is not None and lane.seen >= link.probe[0]:
-                    self.record_latency(lane.number, now - link.probe[1])
-                    link.probe = None
-            if uplink.bound != self._fitted:
+            for number, (offset, sent_at) in list(self._probes.items()) if self._probes else ():
+                if queue.lanes[number].seen >= offset:
+                    self.record_latency(number, now - sent_at)
+                    del self._probes[number]
+            if self.is_clocked and uplink.rate != self._fitted_rate:
                 self._fit_windows()
         if self._skewed:
             self._skew.update(self._inflows.values(), now)
         if paused or queue.idle:
-            self._more = False
             return []
         frames: list[Frame] = []
         served: dict[int, Link[T]] = {}
         nbytes = omitted = 0
         scanned = packed = None  # the readers of a sum follow each other, and share one scan
-        for lane, priority, item in queue.departures():
+        for lane, priority, item in queue.departures(now):
             frame = self._build(lane.number, item)
             if frame is None:
                 continue
@@ -297,12 +313,14 @@ class Links(Generic[T]):
                 if packed is not None:
                     frame.packed, zeros = memoryview(packed), length - len(packed)
             queue.charge(lane, priority, length + FRAME_COST, zeros)
+            if frame.awaits_sum and self.is_clocked:
+                lane.unanswered.add(frame.header[2:4], priority, length + FRAME_COST - zeros, now)
             if lane.number not in served:
                 served[lane.number] = link
-                link.inflow.told = link.inflow.grant(self._window, self._skew)
+                link.inflow.told = link.inflow.grant(link.window, self._skew)
                 link.grant_due = math.inf
-                if link.probe is None and GRANT_DELAY < link.latency < math.inf:
-                    link.probe = lane.sent, now  # a busy peer may have delayed the first sample
+                if GRANT_DELAY < link.latency < math.inf:  # a busy peer may have prolonged it
+                    self._probes.setdefault(lane.number, (lane.sent, now))
             frame.grant = link.inflow.told
             if link.releases:
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
@@ -310,14 +328,10 @@ class Links(Generic[T]):
             frames.append(frame)
             nbytes += length
             omitted += zeros
-            if nbytes >= self._burst:
-                break
-        uplink.is_held |= queue.is_held
-        self._more = nbytes >= self._burst
         if frames:
             self._pending |= served
             self.bytes_sent += nbytes - omitted
-            uplink.departed(now, len(frames), sparse=2 * omitted > nbytes)
+            uplink.departed(now, sparse=2 * omitted > nbytes)
         return frames
 
     def drain(self, now: float) -> dict[int, list[Any]]:
@@ -325,33 +339,36 @@ class Links(Generic[T]):
 
         Set ``due`` to the next send time, and ``batch``.
         """
-        last = self._latest
-        if last is not self._planned and last is not None and self._schedule.slices is None:
-            self._planned, self.batch = (
-                last,
-                self._plan_batch(last, now) if last.slice else NO_BATCH,
-            )
+        if self._has_received:
+            may_wait = self.expected > 1 and self._schedule.slices is None
+            self.batch = self._plan_batch(now) if may_wait else NO_BATCH
+            self._has_received = False
         envelopes: dict[int, list[Any]] = {}
-        self.due = now if self._more else math.inf
-        pending, self._pending = self._pending, {}
+        pending, self._pending, timers = self._pending, {}, self._timers
+        if now >= self.due or self._skewed:  # a hold also ends when another sender advances
+            pending |= {number: self.by_peer[number] for number in timers}
         for number, link in pending.items():
+            timers.pop(number, None)
             if not link.connected:
                 continue
             inflow = link.inflow
             told_seen, told_hold, told_limit = inflow.told
             if (
-                told_hold == told_limit == inflow.seen + self._window
+                told_hold == told_limit == inflow.seen + link.window
                 and told_seen == inflow.seen
                 and not (link.records or link.releases)
             ):
                 link.release_due = math.inf
                 continue  # data frames have carried everything
-            seen, hold, limit = grant = inflow.grant(self._window, self._skew)
+            seen, hold, limit = grant = inflow.grant(link.window, self._skew)
             usual = min(hold - seen, self._skew.slack) if self._skewed else hold - seen
             if 2 * max(told_hold - seen, 0) < usual:  # the sender is running out of credit
                 link.grant_due = now
-            elif seen > told_seen and link.grant_due == math.inf:
-                link.grant_due = max(now + self._grant_delay, self.batch.end)
+            elif seen > told_seen:
+                is_expected = self._is_server or link.lane.heap or link.lane.unanswered.nbytes
+                is_lazy = is_expected and self._schedule.slices is None and not self._skewed
+                delay = RELEASE_DELAY if is_lazy else GRANT_DELAY
+                link.grant_due = min(link.grant_due, now + delay)
             if link.records or now >= link.grant_due or (link.releases and now >= link.release_due):
                 envelopes[number] = self._fill_envelope(link, grant)
             if not link.releases:
@@ -362,14 +379,19 @@ class Links(Generic[T]):
             if hold < limit:  # the hold expires without any event (F2)
                 due = min(due, now + ACTIVE)
             if due < math.inf:
-                self._pending[number] = link
-                self.due = min(self.due, due)
+                timers[number] = due
+        self.due = min((self.queue.due, *timers.values()))
         return envelopes
 
-    def _plan_batch(self, last: Header, now: float) -> Batch:
-        credit = min(self._window, self._skew.slack) if self._skewed else self._window
-        slices = self._count_slices(last.key)
-        return self._batcher.plan(last, slices, self._received, credit * len(self.by_peer), now)
+    def _plan_batch(self, now: float) -> Batch:
+        """Return a wait for the expected frames, but for at most half of the sums that can come."""
+        frames = self.expected
+        if not self._is_server:
+            ahead = self._credit if self._batcher.seconds else 0
+            if self.is_clocked:
+                ahead = min(self.queue.unanswered, self._credit)
+            frames = min(frames, ahead // (2 * (self._slice_bytes + FRAME_COST)))
+        return Batch(now + BATCH_SECONDS, self._priority, frames)
 
     @staticmethod
     def _fill_envelope(link: Link[T], grant: Grant) -> list[Any]:

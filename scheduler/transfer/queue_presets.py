@@ -31,7 +31,7 @@ class Schedule(NamedTuple):
     slice_bytes: int | None = None
     slices: int | None = None
 
-    def bound(self, measured: int | None, slice_bytes: int) -> int | None:
+    def bound(self, measured: float | None, slice_bytes: int) -> float | None:
         """Return the limit on bytes in flight over all receivers, or None if there is none."""
         return measured if self.slices is None else self.slices * slice_bytes
 

@@ -7,11 +7,12 @@ in FIFO order (ByteScheduler section 4, generalized to many destinations).
   the bytes sent are below ``hold``. It may exceed ``hold``, so a slice larger than the window can
   be sent.
 - A slice of higher priority than everything in flight only has to respect ``limit``.
-- About ``bound`` bytes are in flight over all lanes, so that an urgent slice does not wait long.
-  They are divided by the bytes that each lane will carry: with equal shares, lanes of servers that
-  carry less would finish long before the others. A lane may always have one frame in flight.
-- If either end handles messages in long turns, as beside a thread that holds the GIL, its
-  acknowledgments come in bursts. The lane may then have several such bursts in flight.
+- About ``bound`` bytes are unanswered over all lanes (F7). Since the lanes share this window, they
+  advance in the order of the slices, and finish together. But a slow lane cannot take all of it,
+  and each may always have one push unanswered.
+- Frames that get no answer count until they have arrived, toward their lane's share of ``bound``.
+- Two kinds of slice pass a full window: one that is more urgent than all unanswered pushes, and
+  then those that the receiver has asked for (F3).
 - Offsets include zeros that are not transmitted, since these take memory at the receiver.
 """
 
@@ -19,17 +20,16 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final, Generic, TypeVar
 
 from gradsum.proto.limits import MAX_IN_FLIGHT
+from gradsum.scheduler.transfer.window import Unanswered
 
 T = TypeVar("T")
 
-BURSTS_IN_FLIGHT: Final = 3
-"""One burst is being sent, one has arrived unnoticed, and one is being acknowledged."""
-BURST_DECAY: Final = 0.875  # per turn that brings an acknowledgment
+LANE_FACTOR: Final = 2  # times its share of the window that one lane may take
 
 
 class Lane(Generic[T]):
@@ -38,16 +38,22 @@ class Lane(Generic[T]):
     def __init__(self, number: int) -> None:
         self.number = number
         self.heap: list[tuple[int, int, T]] = []
+        self.requested: list[tuple[int, int, T]] = []  # a heap of items that are also in ``heap``
         self.share = 1.0  # of all bytes, relative to the other lanes
         self.sent = self.seen = self.hold = self.limit = 0
         self.in_flight = 0  # bytes on the link that are not acknowledged
-        self.burst = 0.0  # the most bytes that were recently acknowledged at once, less one frame
+        self.unanswered = Unanswered()
         self.frames: deque[tuple[int, int, int]] = deque()
         """Of each unacknowledged frame: end offset, priority, bytes on the link."""
 
-    def overtakes(self) -> bool:
-        """Return whether the next queued item has a higher priority than all frames in flight."""
-        first = self.heap[0][0]
+    def clear(self) -> None:
+        """Drop the queued items, and expect no answer to those that were sent."""
+        self.heap.clear()
+        self.requested.clear()
+        self.unanswered = Unanswered()
+
+    def overtakes(self, first: int) -> bool:
+        """Return whether the priority ``first`` is higher than that of all frames in flight."""
         for _, priority, _ in self.frames:
             if priority <= first:
                 return False
@@ -59,14 +65,19 @@ class TransferQueue(Generic[T]):
 
     def __init__(self, *, urgent: bool = True) -> None:
         self.lanes: dict[int, Lane[T]] = {}
-        self.bound: int | None = None
+        self.bound: float | None = None
         self.arrived = 0  # bytes that receivers have acknowledged
         self.in_flight = 0  # bytes that they have not
         self.idle = True  # known to have no queued item
-        self.is_held = False  # an item waits only for a slower sender (F2)
+        self.patience = math.inf  # seconds after which a window that does not advance is ignored
+        self.due = math.inf  # when that releases an item, as of the last departures
         self._urgent = urgent
         self._count = 0
-        self._acknowledged: dict[Lane[T], int] = {}  # in this turn, after each lane's first frame
+
+    @property
+    def unanswered(self) -> int:
+        """The bytes of all pushes whose sums have not arrived."""
+        return sum([lane.unanswered.nbytes for lane in self.lanes.values()])
 
     def open(self, number: int, window: int = 0) -> Lane[T]:
         """Create a destination's queue, or reset its credit for a new connection.
@@ -84,13 +95,19 @@ class TransferQueue(Generic[T]):
         """Remove a destination and its queued items."""
         lane = self.lanes.pop(number)
         self.in_flight -= lane.in_flight
-        self._acknowledged.pop(lane, None)
 
     def push(self, number: int, priority: int, item: T) -> None:
         """Queue an item for destination ``number``. Lower ``priority`` values are sent first."""
         self._count += 1
         self.idle = False
         heappush(self.lanes[number].heap, (priority if self._urgent else 0, self._count, item))
+
+    def expedite(self, number: int, priority: int, item: T) -> None:
+        """Let a queued item pass the window. It departs a second time in its own turn."""
+        self._count += 1
+        self.idle = False
+        entry = priority if self._urgent else 0, self._count, item
+        heappush(self.lanes[number].requested, entry)
 
     def grant(self, lane: Lane[T], seen: int, hold: int, limit: int) -> None:
         """Apply a receiver's acknowledgment and credit.
@@ -102,54 +119,57 @@ class TransferQueue(Generic[T]):
             lane.seen, lane.hold, lane.limit = seen, hold, limit
             frames, arrived = lane.frames, 0
             while frames and frames[0][0] <= seen:
-                arrived += (nbytes := frames.popleft()[2])
-                self._acknowledged[lane] = self._acknowledged.get(lane, -nbytes) + nbytes
+                arrived += frames.popleft()[2]
             lane.in_flight -= arrived
             self.in_flight -= arrived
             self.arrived += arrived
         elif seen == lane.seen:
             lane.hold, lane.limit = max(hold, lane.hold), max(limit, lane.limit)
 
-    def measure_bursts(self, *, adapt: bool = True) -> Iterable[Lane[T]]:
-        """Return the lanes with acknowledgments since the last call, and ``adapt`` their bursts."""
-        acknowledged, self._acknowledged = self._acknowledged, {}
-        for lane, nbytes in acknowledged.items():
-            lane.burst = max(nbytes, BURST_DECAY * lane.burst) if adapt else 0.0
-        return acknowledged
-
-    def departures(self) -> Iterator[tuple[Lane[T], int, T]]:
-        """Pop and yield (lane, priority, item) in priority order while credit allows.
+    def departures(self, now: float = 0.0) -> Iterator[tuple[Lane[T], int, T]]:
+        """Pop and yield (lane, priority, item) in priority order while credit and windows allow.
 
         The caller must call ``charge`` for each item that it sends before taking the next.
         """
-        heads, busy = [], 1e-9
+        room = bound = math.inf if self.bound is None else self.bound
+        heads, busy, patience = [], 1e-9, self.patience
         for lane in self.lanes.values():
             if lane.heap:
                 heads.append((lane.heap[0], lane))
             if lane.heap or lane.frames:
                 busy += lane.share
-        part = math.inf if self.bound is None else self.bound / busy
+            if now < lane.unanswered.since + patience:
+                room -= lane.unanswered.nbytes
         heapify(heads)
-        blocked = self.is_held = False
+        blocked, self.due = False, math.inf
         while heads:
             lane = heappop(heads)[1]
-            if (
-                lane.sent >= lane.limit
-                or (
-                    lane.frames
-                    and lane.in_flight >= max(part * lane.share, BURSTS_IN_FLIGHT * lane.burst)
-                )
-                or len(lane.frames) >= MAX_IN_FLIGHT
-            ):
+            source, unanswered, part = lane.heap, lane.unanswered, bound / busy * lane.share
+            nbytes, deadline = unanswered.nbytes, unanswered.since + patience
+            if lane.sent >= lane.limit or len(lane.frames) >= MAX_IN_FLIGHT:
                 blocked = True
                 continue
-            if lane.sent >= lane.hold and not lane.overtakes():
-                blocked = self.is_held = True
+            if lane.requested:
+                if not unanswered.yields_to(source[0][0]):
+                    source = lane.requested
+            elif not nbytes:
+                if lane.frames and lane.in_flight >= part:
+                    blocked = True
+                    continue
+            elif now < deadline and (room <= 0 or nbytes >= LANE_FACTOR * part):
+                if not unanswered.yields_to(source[0][0]):
+                    blocked, self.due = True, min(self.due, deadline)
+                    continue
+            if lane.sent >= lane.hold and not lane.overtakes(source[0][0]):
+                blocked = True
                 continue
-            priority, _, item = heappop(lane.heap)
-            yield lane, priority, item
+            priority, _, item = heappop(source)
             if lane.heap:
                 heappush(heads, (lane.heap[0], lane))
+            else:
+                lane.requested.clear()
+            yield lane, priority, item
+            room -= unanswered.nbytes - nbytes
         self.idle = not blocked
 
     def charge(self, lane: Lane[T], priority: int, nbytes: int, zeros: int = 0) -> None:

@@ -310,7 +310,7 @@ class Shard:
 
     def _send_heartbeat(self, now: float) -> None:
         engine, above = self._engine, self._servers
-        info = above.describe(now) if above else engine.info(time.thread_time())
+        info = above.describe(now) if above else engine.info()
         info = self._monitoring.report(self._protocol.welcome, engine, info)
         self._protocol.record_activity(self._workers.heard)
         self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info)

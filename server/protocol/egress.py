@@ -29,18 +29,7 @@ class Egress:
         self._state = state
         self._level = level
         self._backlog = backlog
-        self.links: Links[Sum] = Links(
-            self._build_frame,
-            bounds,
-            schedule,
-            urgent=schedule.urgent_replies,
-            skew=True,
-            count_slices=self._count_slices,
-        )
-
-    def _count_slices(self, key: int) -> int:
-        layout = self._state.layout
-        return len(layout.units[key].slices) if layout and key in layout.units else 0
+        self.links: Links[Sum] = Links(self._build_frame, bounds, schedule, is_server=True)
 
     # -- sending -------------------------------------------------------------------------------
 

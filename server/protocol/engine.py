@@ -132,12 +132,9 @@ class Engine:
         """The entries of the tensor table received so far."""
         return self.state.table
 
-    def info(self, worked: float = 0.0) -> dict[str, Any]:
-        """Return counters and link measurements.
-
-        ``worked`` is this thread's CPU time in seconds.
-        """
-        return self.counters | self.links.describe(worked)
+    def info(self) -> dict[str, Any]:
+        """Return counters and link measurements."""
+        return self.counters | self.links.describe()
 
     def admits(self, attach: peer.Attach) -> bool:
         """Return whether a connection request has a valid server, member and token (I2, I4)."""

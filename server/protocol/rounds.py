@@ -11,6 +11,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import partial
+
 from gradsum.errors import ProtocolError
 from gradsum.proto import data, peer
 from gradsum.proto.codings.names import form_of
@@ -18,11 +21,12 @@ from gradsum.proto.data import Frame, Header
 from gradsum.proto.dtypes import CODES, NAMES, dense, numbers_of
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.transfer.credit import FRAME_COST
+from gradsum.scheduler.transfer.reminders import Reminders
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.level import Level
 from gradsum.server.protocol.shard_state import ShardState
-from gradsum.server.protocol.slot import ByteBudget, CompletedRound, OpenRound, Push, Slot, Verdict
+from gradsum.server.protocol.slot import ByteBudget, CompletedRound, Push, Slot, Verdict
 from gradsum.server.protocol.takeover import Takeover
 from gradsum.server.reduce.adder import Adder
 from gradsum.server.reduce.buffers import wider
@@ -52,7 +56,9 @@ class Rounds:
         self._adder = adder
         self._counters = counters
         self.parking = parking
-        self._opened: dict[Slot, OpenRound] = {}  # in order; no rank has been reminded of these
+        self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(  # by Policy.ranks
+            partial(Reminders, Slot.lacks)
+        )
 
     def receive(self, frame: Frame) -> None:
         """Add a pushed slice to its sum, unless the push is a duplicate, stale or early.
@@ -131,41 +137,43 @@ class Rounds:
         self._counters["pushes"] += 1
         self._counters["bytes_in"] += header.length if frame.packed is None else len(frame.packed)
         if roster.paced:  # ABSENT counts as a push
-            link = self._links.by_peer[rank]
-            link.inflow.progress += slot.length + FRAME_COST
-            if slot.open is not None and len(slot.open.contributed) == 1 and not link.local:
-                self._note_opening(slot, slot.open, rank)
+            self._links.by_peer[rank].inflow.progress += slot.length + FRAME_COST
         if policy.kind != SUM:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
         elif slot.done is not None and rank in slot.done.owed:  # the push implies the release
             self._egress.drop(slot, slot.acknowledge(rank, header.version - 1))
         if slot.open is not None:
             slot.open.priority = min(slot.open.priority, header.priority)
+            if is_clocked := self._links.is_remote and policy.kind == SUM:
+                self._send_reminders(slot, rank, header.kind == data.ABSENT)
             if slot.open.later or len(slot.open.contributed) >= len(roster.required):
                 self._progress(slot)
+            if is_clocked and slot.index:
+                self._expect_pushes(self._reminders[policy.ranks].oldest, slot.key)
         else:
             for done in slot.reply_to_push(rank, header.priority, policy.root):
                 self.finish(slot, done)
 
-    def _note_opening(self, slot: Slot, round_: OpenRound, rank: int) -> None:
-        """Remind ranks of the rounds that wait for them, if ``rank`` has skipped one (F3).
+    def _expect_pushes(self, oldest: Slot | None, key: int) -> None:
+        """Let the next turn wait for the rest of the oldest round, within the tensor ``key``."""
+        if oldest is not None and oldest.key == key and (round_ := oldest.open) is not None:
+            arrived = len(round_.contributed) + len(round_.parked) + len(round_.later)
+            self._links.expected = len(oldest.roster.required) - arrived
 
-        During a backward pass each rank sends its newest gradient first. Ranks that are not in step
-        then send different slices, no sum completes, and the links to the workers stay idle.
-        """
-        opened = self._opened
-        if opened and rank not in opened[next(reversed(opened))].contributed:
-            for other, earlier in opened.items():
-                if other.open is earlier:
-                    for missing in other.roster.required - earlier.contributed.keys():
-                        reminder = peer.Open(other.key, other.index, earlier.version, (missing,))
-                        self._links.tell(missing, reminder)
-            opened.clear()
-        opened[slot] = round_
+    def _send_reminders(self, slot: Slot, rank: int, is_absent: bool) -> None:
+        """Tell ranks which rounds wait for them, if the push of ``rank`` has skipped one (F3)."""
+        reminders = self._reminders[slot.unit.policy.ranks]
+        if is_absent and not (reminders.oldest and reminders.oldest.lacks(rank)):
+            return  # ABSENT takes no room in a window, so it runs ahead of the other pushes
+        for each in reminders.record_push(slot, rank):
+            for missing in each.missing(each.roster.readers):
+                self._links.tell(
+                    missing, peer.Open(each.key, each.index, each.base + 1, (missing,))
+                )
 
     def reset(self) -> None:
         """Forget the open rounds, which a planned change of the plan has discarded."""
-        self._opened.clear()
+        self._reminders.clear()
 
     def _progress(self, slot: Slot) -> None:
         """Complete a slice's sum if possible, and request any dropped push that can now be added.
@@ -196,7 +204,7 @@ class Rounds:
     def finish(self, slot: Slot, done: CompletedRound) -> None:
         """Queue a slice's completed sum for its recipients, or release it if it has none."""
         self._counters["sums"] += 1
-        self._opened.pop(slot, None)
+        self._reminders[slot.unit.policy.ranks].remove_round(slot)
         self._egress.enqueue(slot, done)
         if not done.owed:
             slot.done = None

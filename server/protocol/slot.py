@@ -372,12 +372,16 @@ class Slot:
         self.open.later -= due
         return due
 
+    def lacks(self, rank: int) -> bool:
+        """Return whether ``rank`` has not pushed to this slice's next sum yet."""
+        round_ = self.open
+        return round_ is None or not (
+            rank in round_.contributed or rank in round_.parked or rank in round_.later
+        )
+
     def missing(self, required: tuple[int, ...]) -> tuple[int, ...]:
         """Return the ranks in ``required`` that have not pushed to this slice's next sum yet."""
-        if self.open is None:
-            return required
-        here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
-        return tuple(rank for rank in required if rank not in here)
+        return tuple(filter(self.lacks, required))
 
     def complete(self, members: int, readers: tuple[int, ...]) -> CompletedRound:
         """Finalize and return this slice's sum, which is kept until ``readers`` acknowledge it."""

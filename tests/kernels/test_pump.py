@@ -233,6 +233,7 @@ def test_no_message_follows_one_that_could_not_be_sent(link):
         ("tcp", "short head"),
         ("inproc", "other thread"),  # its signal could overtake frames on TCP
         ("tcp", "full batch"),
+        ("tcp", "all frames"),
     ],
     indirect=["link"],
 )
@@ -245,12 +246,14 @@ def test_a_batch_collects_frames_until_something_cannot_wait(link, reason):
             os.eventfd_write(link.wake, 1)
         elif reason == "full batch":
             link.answer(make_head(5), bytes(1 << 20))
+        elif reason == "all frames":
+            link.answer(make_head(5), b"body")
         else:
             link.answer(make_head(4) if reason == "urgent frame" else b"short", b"body")
 
     thread, start = threading.Thread(target=send), time.monotonic()
     thread.start()
-    link.poller._pump.run(TIMEOUT, start + TIMEOUT, 5, 1 << 20)
+    link.poller._pump.run(TIMEOUT, start + TIMEOUT, 5, 1 << 20, 4 if reason == "all frames" else 9)
     thread.join()
     assert time.monotonic() < start + TIMEOUT
     assert len(link.pipe.receive()) == 3 + (reason != "other thread")

@@ -13,7 +13,7 @@ from gradsum.proto.channel import HEAD
 from gradsum.proto.handshake import Permit, Terms, Ticket
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.scheduler.transfer import bandwidth, links
+from gradsum.scheduler.transfer import bandwidth, links, window
 from gradsum.server.protocol import backlog
 from gradsum.worker.network import connection
 from gradsum.worker.protocol import sender
@@ -94,7 +94,8 @@ def test_timers_are_those_of_the_code() -> None:
         "reconnect": [connection.RETRY, connection.RETRY_LATEST],
         "progress": [bandwidth.MIN_TIMEOUT, bandwidth.MAX_TIMEOUT, links.PING_GAP],
         "backlog": [backlog.TIMEOUT],
-        "grant delay": [links.GRANT_DELAY, links.MAX_GRANT_DELAY],
+        "grant delay": [links.GRANT_DELAY, links.RELEASE_DELAY],
+        "overdue": [window.OVERDUE],
         "release delay": [links.RELEASE_DELAY],
         "pull": [sender.PULL_FIRST, sender.PULL_LATEST],
     }

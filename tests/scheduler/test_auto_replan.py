@@ -10,12 +10,6 @@ import pytest
 from gradsum.proto.control import Heartbeat
 from gradsum.proto.plans import Fence, PlanMessage
 from gradsum.scheduler.changes.auto_replan import MIN_GAIN_SECONDS, REBALANCE_COOLDOWN
-from gradsum.scheduler.changes.processor_load import (
-    RETRY_AFTER,
-    SAMPLE_INTERVAL,
-    SAMPLES,
-    ProcessorLoad,
-)
 from gradsum.scheduler.plan.placement import shares, weights
 
 from .driver import CoreDriver, hello, spec
@@ -47,7 +41,8 @@ class Job:
         self.driver.now += 0.5
         peers = [*self.driver.server_peers, *self.driver.worker_peers]
         for peer, host in zip(peers, "abcxyabc", strict=True):
-            info = {"uplink": capacities[host], "capacity": capacities[host], "work": 0.00015}
+            info = {"uplink": capacities[host], "capacity": capacities[host]}
+            info["pushed"] = self.step * 8_000_000
             info["load"] = self.load if host == "x" else 0.2
             step = self.step if peer.startswith(b"w") else 0
             beat = Heartbeat(self.driver.tokens[peer], step, 1, 0, b"", 0.0, info)
@@ -123,50 +118,22 @@ def test_a_capacity_that_is_none_counts_as_not_measured(capacity: Any) -> None:
     assert job.fences() == 0
 
 
-def test_slices_grow_on_slow_links_where_a_machines_processors_are_busy_and_stay_large() -> None:
-    job, slow = Job(auto_slices=True), dict.fromkeys("abcxy", 20 * MB)
-    sizes = []
-    for load in (0.5, 1.0, 1.0, 1.0, 0.1):
-        job.load = load
-        job.last(SAMPLES * SAMPLE_INTERVAL, **slow)
-        sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [64 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
-
-
-def test_rates_that_scatter_on_busy_processors_do_not_shrink_slices():
-    job = Job(auto_slices=True)
-    job.load = 1.0
-    for rate in (30, 90, 35, 30, 60, 32, 30):
-        job.beat(**dict.fromkeys("abcxy", rate * MB))
-    assert job.fences() == 0
-
-
-def test_smaller_slices_are_tried_again_less_and_less_often():
-    load, now, waits = ProcessorLoad(), 0.0, []
-    for _ in range(3):
-        for _ in range(SAMPLES):
-            load.add_sample(1.0, MB, now := now + SAMPLE_INTERVAL)
-        start = now
-        while load.busy and now < start + 10 * RETRY_AFTER:
-            load.add_sample(0.1, MB, now := now + SAMPLE_INTERVAL)
-        waits.append(round((now - start) / RETRY_AFTER))
-    assert waits == [1, 2, 4]
-
-
-def test_slices_stop_growing_once_processors_have_idle_time():
+def test_slices_grow_where_a_machines_processors_are_busy_and_stay_large() -> None:
     job, sizes = Job(auto_slices=True), []
-    for load in (0.5, 1.0, 0.8, 0.8):
+    for load, rate in (0.5, 20), (1.0, 20), (0.8, 30), (0.1, 20):
         job.load = load
-        job.last(SAMPLES * SAMPLE_INTERVAL, **dict.fromkeys("abcxy", 20 * MB))
+        job.last(3.0, **dict.fromkeys("abcxy", rate * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [64 << 10, 128 << 10, 128 << 10, 128 << 10]
+    assert sizes == [128 << 10, 256 << 10, 256 << 10, 256 << 10]
 
 
-@pytest.mark.parametrize(("rate", "limit"), [(102, 1 << 20), (130, 2 << 20)])
-def test_slices_grow_again_only_if_that_has_raised_the_rate(rate, limit):
-    load = ProcessorLoad()
-    load.add_sample(1.0, 100 * MB, 0.0)
-    load.restart(grown=True)
-    for sample in range(1, SAMPLES):
-        load.add_sample(1.0, rate * MB, sample * SAMPLE_INTERVAL)
-    assert load.limit_growth(1 << 20) == limit
+@pytest.mark.parametrize("deterministic", [False, True])
+def test_a_small_step_changes_the_slices_unless_the_job_is_deterministic(deterministic):
+    job = Job(auto_slices=True, deterministic=deterministic)
+    job.step = 1
+    for peer in job.driver.worker_peers:
+        job.driver.send(peer, Heartbeat(job.driver.tokens[peer], 1, 1, 0, b"", 0.0, {"burst": 1e5}))
+    if deterministic:
+        assert (job.fences(), job.driver.core.status()["slice_bytes"]) == (0, 1 << 20)
+    else:
+        assert job.plan().slice_bytes == 16 << 10

@@ -5,11 +5,9 @@ from __future__ import annotations
 import pytest
 
 from gradsum.scheduler.transfer.bandwidth import (
-    DEFAULT_FRAME_SECONDS,
     FALLBACK_RATE,
     MAX_TIMEOUT,
     MIN_TIMEOUT,
-    QUEUE_DELAY,
     TIMEOUT_FACTOR,
     Uplink,
 )
@@ -51,10 +49,9 @@ def test_the_wait_on_a_dead_connection_does_not_count() -> None:
     for _ in range(8):
         now = run(uplink, 50 * MB, now, 0.1)
         uplink.departed(now)  # and does not arrive
-        uplink.interrupt(0)
+        uplink.interrupt()
         now += 1.0
     assert uplink.rate == pytest.approx(50 * MB, rel=0.02)
-    assert uplink.bound == pytest.approx(50 * MB * (QUEUE_DELAY + 0.005), rel=0.05)
 
 
 def test_c2_the_timeout_follows_the_speed_of_the_link() -> None:
@@ -72,18 +69,6 @@ def test_sparse_frames_are_not_measured() -> None:
         uplink.departed(second, sparse=True)
         uplink.arrived(MB, 0, second + 0.5)
     assert uplink.rate == 0.0
-
-
-def test_after_a_reset_others_are_still_under_way_and_no_trip_is_measured() -> None:
-    uplink = Uplink()
-    run(uplink, 50 * MB, 0.0, 1.0)
-    before = uplink.trip
-    for start in (2.0, 3.0):
-        uplink.departed(start)
-        uplink.interrupt(500_000)
-        uplink.departed(start + 0.1)
-        uplink.arrived(250_000, 250_000, start + 0.1001)  # an older one
-    assert uplink.trip == before
 
 
 def test_pauses_between_bursts_do_not_count() -> None:
@@ -127,8 +112,8 @@ def test_the_capacity_is_what_the_link_carries_when_nobody_holds_it_back() -> No
         now = run(uplink, 12 * MB, now, 0.5, frame=50_000)
     assert uplink.rate < 20 * MB
     assert uplink.capacity == pytest.approx(60 * MB, rel=0.1)
-    measured = {"uplink": uplink.rate, "capacity": uplink.capacity, "work": DEFAULT_FRAME_SECONDS}
-    assert uplink.describe(0.0) == measured
+    measured = {"uplink": uplink.rate, "capacity": uplink.capacity, "burst": uplink.burst}
+    assert uplink.describe() == measured
 
 
 def test_one_odd_sample_does_not_make_the_capacity() -> None:
@@ -143,6 +128,7 @@ def test_one_odd_sample_does_not_make_the_capacity() -> None:
 def test_large_frames_that_come_in_together_are_no_capacity() -> None:
     """Four lanes of one frame each, whose last bytes come within a moment."""
     uplink = Uplink()
+    uplink.cycle = 8 * (4 << 20)
     for number in range(200):
         uplink.departed(number * 0.7)
         for lane in range(4):
@@ -150,27 +136,18 @@ def test_large_frames_that_come_in_together_are_no_capacity() -> None:
     assert uplink.rate > 0 and uplink.capacity == 0.0
 
 
-def test_the_in_flight_limit_covers_a_round_trip() -> None:
-    """On a long way as much as fills it, or the rate could never be reached."""
-    near, far = Uplink(), Uplink()
-    for uplink, trip in ((near, 0.001), (far, 0.080)):
-        for number in range(20):
-            now = number * 10.0
-            uplink.departed(now)
-            uplink.arrived(25_000, 1, now + trip)
-            for part in range(1, 40):
-                uplink.arrived(62_500, int(part < 39), now + trip + 0.0025 * part)
-    assert near.bound == pytest.approx(near.rate * (QUEUE_DELAY + 0.001), rel=1e-5)
-    assert far.bound == pytest.approx(far.rate * (QUEUE_DELAY + 0.080), rel=1e-5)
-
-
-def test_round_trips_of_larger_slices_do_not_inflate_the_bound():
+def test_a_small_step_is_measured_as_a_whole():
     uplink = Uplink()
-    for start in range(4):
+    for start, (nbytes, seconds) in enumerate([(60_000, 0.03), (60_000, 0.5), (100, 1e-6)]):
         uplink.departed(start)
-        uplink.arrived(1_000_000, 0, start + 0.5)
-    assert uplink.bound > 1_000_000
-    uplink.forget_trips()
-    uplink.departed(5.0)
-    uplink.arrived(20_000, 0, 5.01)
-    assert uplink.bound == pytest.approx(26_000, abs=1)
+        uplink.arrived(nbytes, 0, start + seconds)
+    assert (uplink.rate, uplink.burst) == (0, pytest.approx(2 * MB))
+
+
+def test_slices_that_are_answered_together_are_one_sample():
+    uplink = Uplink()
+    uplink.cycle = 8 * MB
+    uplink.departed(0.0)
+    for turn in range(40):
+        uplink.arrived(MB, MB, 1 + turn // 4 + 0.03 * (turn % 4), has_queue=True)
+    assert uplink.rate == pytest.approx(4 * MB)

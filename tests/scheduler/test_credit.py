@@ -35,9 +35,9 @@ def test_f1_the_window_of_the_plan_takes_precedence_over_the_setting():
 
 
 def test_only_default_windows_grow_to_fill_a_link():
-    for pipe, slack in ((1 << 20, 1 << 20), (20 << 20, 20 << 20)):
-        assert (Bounds().window(100, 0, pipe), Bounds().slack(100, pipe)) == (2 * slack, slack)
-        assert (Bounds(7, 5).window(100, 0, pipe), Bounds(7, 5).slack(100, pipe)) == (7, 5)
+    for pipe in (1 << 20, 20 << 20):
+        assert Bounds().window(100, 0, pipe) == 2 * pipe
+        assert Bounds(7, 5).window(100, 0, pipe) == 7
 
 
 @pytest.mark.parametrize("senders", [1, 4, 1000])

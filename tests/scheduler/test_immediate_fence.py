@@ -85,11 +85,11 @@ class Job(JournalDriver):
 @pytest.mark.parametrize("steps", [[0, 0], [3, 3], [3, 0]])
 def test_the_slice_size_adapts_while_steps_stand_still(steps: list[int]) -> None:
     job = Job(auto_slices=True)
-    job.steps, job.info = steps, {"uplink": 20e6, "work": 0.00015, "load": 0.2}
+    job.steps, job.info = steps, {"uplink": 20e6, "load": 0.2}
     job.run(5)
     assert job.fence_steps[-1] == IMMEDIATE
     assert job.finish() == job.first._replace(
-        epoch=2, fence=len(job.fence_steps), step=IMMEDIATE, slice_bytes=65536, versions=((0, 7),)
+        epoch=2, fence=len(job.fence_steps), step=IMMEDIATE, slice_bytes=131072, versions=((0, 7),)
     )
 
 

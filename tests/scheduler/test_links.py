@@ -15,7 +15,6 @@ from gradsum.scheduler.transfer import links as module
 from gradsum.scheduler.transfer.bandwidth import MAX_TIMEOUT, MIN_TIMEOUT
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds
 from gradsum.scheduler.transfer.links import (
-    BURST,
     GRANT_DELAY,
     PING_GAP,
     RECORDS_PER_ENVELOPE,
@@ -46,7 +45,7 @@ def connect(links, number=0, credit=WINDOW, local=False):
 
 
 def make_links(peers=1, window=WINDOW, skew=None, local=False):
-    links = Links(build, Bounds(window, skew), DEFAULT_SCHEDULE, urgent=True, skew=skew is not None)
+    links = Links(build, Bounds(window, skew), DEFAULT_SCHEDULE, is_server=skew is not None)
     for number in range(peers):
         connect(links, number, window, local)
     return links
@@ -190,10 +189,9 @@ def test_a_removed_peer_leaves_nothing_behind():
     assert (links.transmit(1.0), links.drain(1.0), links.queue.in_flight) == ([], {}, 0)
 
 
-def test_transmit_returns_after_a_burst_and_is_due_again():
-    links = make_links(window=10 * BURST)
-    assert len(send(links, *[memoryview(bytes(BURST // 2))] * 3)) == 2
-    assert (links.drain(1.0), links.due) == ({}, 1.0)
+def test_nothing_is_sent_during_a_pause():
+    links = make_links()
+    links.queue.push(0, 0, PAYLOAD)
     assert links.transmit(1.0, paused=True) == []
     assert len(links.transmit(1.0)) == 1
     assert (links.drain(1.0), links.due) == ({}, math.inf)
@@ -274,7 +272,7 @@ def test_everything_arrives_however_data_and_control_overtake_each_other(seed):
         streams[1 - end, "control"] += ends[end].drain(now).get(0, ())
 
     for end, links in enumerate(ends):
-        links.uplink.bound = rng.choice((None, 0, 2 * COST))
+        links.queue.bound = rng.choice((None, 0, 2 * COST))
         for payload in sent[end]:
             links.queue.push(0, 0, memoryview(payload))
         flush(end)
@@ -307,22 +305,10 @@ def test_a_round_trip_that_a_busy_peer_has_prolonged_is_corrected_and_forgotten(
     links = make_links(peers=2)
     links.record_latency(0, 0.5)
     links.record_latency(1, 0.001)
-    assert links.describe(0.0)["trip"] == 0.5
+    assert links.describe()["trip"] == 0.5
     send(links, PAYLOAD, now=1.0)
     links.apply_grant(0, (COST, WINDOW, WINDOW))
     links.transmit(1.25)
     assert links.uplink.latency == 0.25
     links.remove(0)
     assert links.uplink.latency == 0.001
-
-
-@pytest.mark.parametrize(("rate", "burst"), [(1e9, 3 * COST), (1e6, 0)])
-def test_bursts_count_only_where_frames_are_more_frequent_than_turns(rate, burst):
-    """On a slow link more bytes in flight would only overflow its queues."""
-    links = make_links()
-    links.uplink.rate = rate
-    links.resize(64 << 10)
-    send(links, *[PAYLOAD] * 4)
-    links.apply_grant(0, (4 * COST, 2 * WINDOW, 2 * WINDOW))
-    links.transmit(1.001)
-    assert links.by_peer[0].lane.burst == burst

@@ -14,11 +14,11 @@ from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Cost
 from gradsum.scheduler.estimator.fluid_model import optimum, service_cost
 from gradsum.scheduler.estimator.job import SliceVersion, build_job
-from gradsum.scheduler.estimator.members import SimulatedServer
+from gradsum.scheduler.estimator.members import SimulatedClient, SimulatedServer
 from gradsum.scheduler.estimator.network import Network, SimulatedMachine
 from gradsum.scheduler.estimator.profiles import Layer, Profile, profile
 from gradsum.scheduler.estimator.run import simulate
-from gradsum.scheduler.estimator.threads import BatchingThread
+from gradsum.scheduler.estimator.threads import SimulatedThread
 from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
@@ -103,55 +103,8 @@ def test_machines_of_groups_carry_it_too() -> None:
         assert ways == pytest.approx((nbytes, nbytes), rel=0.02)
 
 
-class Reader:
-    """A worker that only notes what it is sent."""
-
-    def __init__(self, rank: int) -> None:
-        self.rank = rank
-        self.machine = SimulatedMachine(RATE)
-        self.workers = 1
-        self.port = self
-        self.sums: list[SliceVersion] = []
-
-    def apply_grant(self, *_: object) -> None:
-        """Ignore grants."""
-
-    def arrive(self, _shard: int, piece: SliceVersion, _offset: int) -> None:
-        self.sums.append(piece)
-
-
-def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
-    job = build_job(
-        Profile("x", (Layer("a", (1000,), 0.1, 0.2),)),
-        SCHEDULES["gradsum"],
-        barrier=False,
-        slice_bytes=1 << 16,
-        frame_bytes=1 << 16,
-        pack_bytes=0,
-        weights=(1.0,),
-    )
-    clock, readers = VirtualClock(), [Reader(rank) for rank in range(3)]
-    shard = SimulatedServer(
-        0,
-        clock,
-        Network(clock, 0.0),
-        SimulatedMachine(RATE),
-        job,
-        BatchingThread(clock, Cost()),
-        readers,
-    )  # type: ignore[arg-type]
-    piece = SliceVersion(0, job.units[0].slices[0], 1)
-    for rank, reader in enumerate(readers):
-        assert not any(each.sums for each in readers)
-        shard.arrive(rank, piece, 4256)
-        if reader is not readers[-1]:
-            with pytest.raises(Deadlock):
-                clock.run(lambda: any(each.sums for each in readers))
-    clock.run(lambda: all(each.sums == [piece] for each in readers))
-
-
-def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None:
-    """One is held back, near the other that has sent less: looked at again, but not for ever."""
+def connect_clients(count):
+    """Return a clock, the slices of a tensor, the clients of one server, and the sums of each."""
     job = build_job(
         Profile("x", (Layer("a", (1 << 20,), 0.1, 0.2),)),
         SCHEDULES["gradsum"],
@@ -161,22 +114,51 @@ def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None
         pack_bytes=0,
         weights=(1.0,),
     )
-    clock, readers = VirtualClock(), [Reader(rank) for rank in range(2)]
-    shard = SimulatedServer(
-        0,
-        clock,
-        Network(clock, 0.0),
-        SimulatedMachine(RATE),
-        job,
-        BatchingThread(clock, Cost()),
-        readers,
-    )  # type: ignore[arg-type]
-    for number, piece in enumerate(job.units[0].slices[:12]):
-        for rank in (0, 1) if number < 2 else (0,):
-            shard.arrive(rank, SliceVersion(0, piece, 1), (number + 1) * ((1 << 16) + FRAME_COST))
+    clock, sums = VirtualClock(), [[] for _ in range(count)]
+
+    def place():
+        thread = SimulatedThread(clock, Cost())
+        return clock, Network(clock, 0.0), SimulatedMachine(RATE), job, thread
+
+    clients = [SimulatedClient(rank, *place(), sums[rank].append) for rank in range(count)]
+    SimulatedServer(0, *place(), clients)
+    return clock, [SliceVersion(0, each, 1) for each in job.units[0].slices], clients, sums
+
+
+def test_a_sum_leaves_when_all_copies_are_in_and_goes_to_everybody() -> None:
+    clock, (piece, *_), clients, sums = connect_clients(3)
+    for client in clients:
+        with pytest.raises(Deadlock):
+            clock.run(lambda: any(sums))
+        client.push(piece)
+    clock.run(lambda: sums == [[piece]] * 3)
+
+
+def test_a_shard_whose_senders_are_quiet_lets_the_clock_come_to_an_end() -> None:
+    clock, pieces, clients, sums = connect_clients(2)
+    for number, piece in enumerate(pieces):
+        for client in clients if number < 2 else clients[:1]:
+            client.push(piece)
     with pytest.raises(Deadlock):
         clock.run(lambda: False)
-    assert {len(reader.sums) for reader in readers} == {2}
+    assert sums == [pieces[:2]] * 2
+
+
+def test_f3_opposite_orders_keep_the_link_busy():
+    clock, pieces, clients, sums = connect_clients(2)
+    for client, order in zip(clients, (pieces, pieces[::-1]), strict=True):
+        for piece in order:
+            client.push(piece)
+    clock.run(lambda: len(sums[0]) == len(sums[1]) == len(pieces))
+    assert clock.now < 1.3 * 2 * (4 << 20) / RATE
+
+
+def test_each_further_server_shortens_a_sum_nearly_as_the_formula_says():
+    shape = Profile("sum", (Layer("sum", (4_000_000,), 1e-6, 1e-6),))
+    clusters = (Cluster.equal(4, k, RATE, latency=1e-4, frame=5e-5) for k in range(5))
+    times = [simulate(shape, each, barrier=True, warmup=1, steps=1).seconds for each in clusters]
+    assert times == sorted(times, reverse=True)
+    assert times == pytest.approx([shape.nbytes * service_cost(4, k, RATE) for k in range(5)], 0.1)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ from gradsum.proto import data, peer
 from gradsum.proto.codings.blocks import unpack
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.policy import Policy
-from gradsum.scheduler.transfer.bandwidth import DEFAULT_FRAME_SECONDS
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.links import RECORDS_PER_ENVELOPE
 from gradsum.server.protocol.backlog import TIMEOUT
@@ -78,7 +77,7 @@ def test_counters_say_what_happened() -> None:
     assert (counters["bytes_in"], counters["bytes_out"]) == (32, 32)
     sent = 2 * (16 + FRAME_COST)
     queue = {"credit": 2 * (1 << 20) - sent, "in_flight": sent}
-    measured = {"uplink": 0.0, "capacity": 0.0, "work": DEFAULT_FRAME_SECONDS} | queue
+    measured = {"uplink": 0.0, "capacity": 0.0} | queue
     assert server.engine.info() == counters | measured
 
 

@@ -167,6 +167,8 @@ class Rank:
         pace = self.rng.choice((0.0, 0.0, 0.01, 0.3))
         for key in keys:
             self._hand_over(key, window, window)
+            if self.coordinator.table[key].name == self.job.pivot:
+                yield lambda key=key: self.port.core.operations.base(key) >= window
             if pace:
                 yield self.rng.random() * pace
 
@@ -181,7 +183,8 @@ class Rank:
             source = memoryview(encoded(spec, payload(spec, key, self.rank, version)))
         sink = Box(spec) if spec.policy.reads(self.rank) else None
         self._open[window] = self._open.get(window, 0) + 1
-        op = Op(key, spec.name, version, source, sink, key + self.rng.randint(0, 3), window)
+        priority = 0 if self.job.level else key + self.rng.randint(0, 3)
+        op = Op(key, spec.name, version, source, sink, priority, window)
         self.port.step(working.Submit(op))
 
     def _done(self, op: Op, error: Exception | None) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
+from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.links import GRANT_DELAY
 from gradsum.worker.protocol import events as working
 from tests.sim.build import WINDOW, OneServer, OneWorker, array, spec, values
@@ -179,3 +180,48 @@ def test_e10_a_pause_must_not_hold_an_urgent_sum_behind_others(priority, is_harm
     worker.step(working.Pause())
     worker.submit(1, array(1, 1, 1, 1), key=1, priority=priority)
     assert worker.core.operations.is_pause_harmful(worker.now + 60) == is_harmful
+
+
+def test_f3_ranks_with_different_tensors_are_each_reminded_once_of_the_other_ones():
+    server = OneServer(spec("a"), spec("b"), spec("c"))
+    for rank, key in ((0, 0), (1, 1), (1, 2)):
+        server.push(rank, 1, array(1, 1, 1, 1), key=key)
+    assert [[each.key for each in server.heard(r, peer.Open)] for r in (0, 1)] == [[1, 2], [0]]
+
+
+@pytest.mark.parametrize("bucket", [0, 1, 2])
+def test_f3_a_reminder_reaches_each_bucket_of_ddp(bucket):
+    worker = OneWorker(*(spec(name, 12) for name in "abcd"), slice_bytes=16, credit=0)
+    for index in range(4):
+        worker.submit(1, bytearray(48), key=index, priority=-index)
+    worker.tell(0, peer.Open(bucket, 2, 1, (0,)))
+    worker.tell(0, peer.Credit(0, 10_000, 10_000))
+    sent = [frame.header[2:4] for frame in worker.sent]
+    assert sent[:3] == [(3, 0), (bucket, 2), (3, 1)] and len(sent) == len(set(sent)) == 12
+
+
+def test_a_server_collects_the_pushes_of_a_round_only_within_a_large_tensor():
+    server = OneServer(spec("a", 8), spec("b"), workers=4, slice_bytes=16)
+    frames = []
+    for rank, key, index in (0, 0, 0), (0, 0, 1), (1, 0, 0), (1, 0, 1), (1, 1, 0):
+        server.push(rank, 1, array(1, 1, 1, 1), key=key, slice=index)
+        frames.append(server.engine.links.batch.frames)
+    assert frames == [0, 3, 0, 2, 0]
+
+
+def test_f3_a_rank_that_skips_a_round_to_be_absent_in_another_causes_reminders():
+    server = OneServer(spec("a"), spec("b"))
+    server.push(0, 1, array(1, 1, 1, 1), key=0)
+    server.push(1, 1, None, key=1)
+    assert [[each.key for each in server.heard(r, peer.Open)] for r in (0, 1)] == [[1], [0]]
+
+
+@pytest.mark.parametrize(
+    "policy", [Policy(), Policy(ranks=(0,)), Policy("broadcast", 0), Policy(root=0, op="state")]
+)
+def test_f7_a_full_window_holds_only_the_sums_of_its_own_group(policy):
+    worker = OneWorker(spec("a", 12), spec("b")._replace(policy=policy), slice_bytes=16)
+    worker.core.links.queue.bound = 1
+    worker.submit(1, bytearray(48), key=0)
+    worker.submit(1, bytearray(16), key=1)
+    assert [frame.header.key for frame in worker.sent] == ([0] if policy == Policy() else [0, 1])

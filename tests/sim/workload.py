@@ -23,7 +23,7 @@ class Job:
     workers: int
     servers: int
     window: int  # bytes
-    skew: int  # bytes
+    skew: int | None  # bytes
     park: int  # bytes
     deterministic: bool
     slice_bytes: int
@@ -51,6 +51,8 @@ class Job:
     aimed: bool = False  # members are lost in the middle of a round
     in_turn: bool = False  # after a worker a server is lost, once others can do without both
     strangers: bool = False  # the job has keys, and an eavesdropper interferes with handshakes
+    level: bool = False  # all priorities are equal
+    pivot: str = ""  # a tensor whose sum each rank awaits before it submits the rest
 
     @property
     def windows(self) -> int:

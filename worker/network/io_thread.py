@@ -53,6 +53,9 @@ STALL_CHECK_INTERVAL: Final = 0.5
 PAUSE_THRESHOLD: Final = 1.5
 """Seconds between loop iterations that indicate a pause, since poll returns every second."""
 
+EARLY_STEPS: Final = (8, 4, 2)
+"""Steps that are reported without waiting for a heartbeat, so that slices fit the links soon."""
+
 Condition = Callable[[Core], bool]
 
 log = logging.getLogger("gradsum.worker")
@@ -113,6 +116,7 @@ class IOThread(threading.Thread):
         self._stall_check_due = 0.0
         self._tick_due = 0.0
         self._at_fence = False
+        self._early_steps = list(EARLY_STEPS)
         self._last_turn = time.monotonic()
 
     @property
@@ -239,6 +243,11 @@ class IOThread(threading.Thread):
             self._coordinator.receive(self._client, now)
             self._tick_due = now
         server_io.turn(events, now)
+        if self._early_steps and self._job.step_gate.step >= self._early_steps[-1]:
+            self._early_steps.pop()
+            if server_io.core is not None and server_io.core.links.is_remote:
+                self._coordinator_protocol.send_heartbeat_soon(now)
+                self._tick_due = now
         if now >= self._tick_due or self._at_fence:
             self._tick(now)
             self._tick_due = min(self._coordinator.next_deadline(), self._stall_check_due)

@@ -6,7 +6,6 @@ Workers and relays use it, each from one thread.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Container, Sequence
 from typing import Any, Final
 
@@ -171,7 +170,7 @@ class ServerConnections:
     def describe(self, now: float) -> dict[str, Any]:
         """Return the counters for heartbeats, the transports, and the servers that are silent."""
         silences = {str(place): now - c.heard for place, c in self.by_server.items()}
-        counters = self._core.describe(time.thread_time()) | tcp_limits.describe_limits()
+        counters = self._core.describe() | tcp_limits.describe_limits()
         return counters | {
             "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
             "tcp_connections": sum(c.count for c in self.by_server.values() if not c.local),

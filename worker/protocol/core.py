@@ -126,9 +126,9 @@ class Core:
         self._actions.clear()
         return actions
 
-    def describe(self, worked: float) -> dict[str, float]:
-        """Return transfer statistics for heartbeats. ``worked`` is the thread's CPU seconds."""
-        return self.counters | self.links.describe(worked)
+    def describe(self) -> dict[str, float]:
+        """Return transfer statistics for heartbeats."""
+        return self.counters | self.links.describe()
 
     def transmit(self, now: float) -> list[Frame]:
         """Return the data frames that are ready to be sent to the servers."""
@@ -261,12 +261,12 @@ class Core:
             if place not in alive or alive[place].incarnation != info.incarnation:
                 links.remove(place)
         links.clear()
-        links.resize(plan.message.slice_bytes, plan.message.window)
         equal = not any(info.weight for info in alive.values())
         for place, info in alive.items():
             if place not in links.by_peer:
                 links.restart(place, connected=False)
             links.by_peer[place].lane.share = 1.0 if equal else info.weight
+        links.resize(plan.message.slice_bytes, plan.message.window)
 
     def _extend(self, event: Extend, now: float) -> None:
         operations = self.operations
@@ -291,7 +291,7 @@ class Core:
 
     def _connected(self, event: Connected, now: float) -> None:
         self.links.restart(event.server, connected=True, local=event.local)
-        self.links.by_peer[event.server].lane.heap.clear()
+        self.links.by_peer[event.server].lane.clear()
         self._pings.pop(event.server, None)
         self._recover({event.server})
 

@@ -131,6 +131,7 @@ class Receiver:
         if self._delivery.immediate and not stream.running and flight.advance(Trigger.USE):
             self._sender.acknowledge(flight)
         round_.left -= 1
+        self._sender.links.expected = round_.left
         if not round_.left:
             self.finish(round_, now)
 
@@ -218,7 +219,7 @@ class Receiver:
         stream = self._operations.streams.get(record.key)
         round_ = None if stream is None else stream.round
         if type(record) is peer.Open and self._operations.rank in record.missing:
-            if stream is not None:
+            if (stream := stream or self._operations.stream(record.key)) is not None:
                 self._sender.hasten(stream, record.slice, record.version)
             return
         if (
@@ -230,12 +231,15 @@ class Receiver:
         flight, policy = round_.flights[record.slice], round_.stream.unit.policy
         if flight.slice.server != server or flight.phase >= Phase.RECEIVED:
             return
+        if type(record) is peer.Nack:
+            self._sender.forget_pushes(round_)
         match record:
             case peer.Stored():
                 if not round_.stream.reads and flight.advance(Trigger.STORE):
                     self._complete_broadcast(round_)
             case peer.Resend():
                 self._sender.enqueue(flight, Trigger.RECOVER)
+                self._sender.hasten(round_.stream, record.slice, record.version)
             case peer.Open():
                 self._record_missing(flight, record.missing)
             case peer.Nack(reason="gone"):

@@ -307,6 +307,7 @@ class Stream:
         "base",
         "broadcast",
         "encoding",
+        "group",
         "last",
         "reads",
         "round",
@@ -323,11 +324,12 @@ class Stream:
         self.encoding = code_of(unit.wire)
         self.broadcast = unit.policy.kind != SUM
         self.running = unit.policy.op == STATE
+        self.group = unit.policy.kind, unit.policy.op, unit.policy.ranks  # who waits for whom
         self.base = base
         self.round: UnitRound | None = None
         self.last: UnitRound | None = None
         self.spare: UnitRound | None = None  # a running value that is kept for others (R3)
-        self.awaited: set[int] = set()  # slices of the next round that others have pushed (F3)
+        self.awaited: dict[int, int] = {}  # by slice: the version that a server waits for (F3)
         self._buffer: memoryview | None = None
         self._given = 0
 

@@ -18,7 +18,6 @@ from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Allocate, Flight, ReturnedSum, Stream, UnitRound
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
-AWAITED_PRIORITY: Final = -1  # of slices that others have pushed: ahead of all gradients (F3)
 PULL_FIRST: Final = 0.25  # seconds without progress before asking who is missing (S5)
 PULL_LATEST: Final = 2.0  # upper bound of that interval, which doubles
 
@@ -38,18 +37,10 @@ class Sender:
         self._operations = operations
         self._counters = counters
         self._allocate = allocate
+        self._group: tuple[object, ...] = ()  # of the tensors that use the window
         self.links: Links[Flight | ReturnedSum] = Links(
-            self._build_frame,
-            bounds,
-            schedule,
-            urgent=schedule.urgent_pushes,
-            skew=False,
-            count_slices=self._count_slices,
+            self._build_frame, bounds, schedule, is_server=False
         )
-
-    def _count_slices(self, key: int) -> int:
-        stream = self._operations.streams.get(key)
-        return 0 if stream is None else len(stream.unit.slices)
 
     def open_round(self, stream: Stream, now: float) -> bool:
         """Start sending a buffer if all its tensors are ready (E8).
@@ -68,25 +59,48 @@ class Sender:
                 self.enqueue(flight, Trigger.PUSH)
             else:
                 flight.advance(Trigger.READ)
-        while stream.awaited:
-            self.hasten(stream, stream.awaited.pop(), round_.version)
         return True
 
     def hasten(self, stream: Stream, index: int, version: int) -> None:
-        """Send a slice before other gradients, since a server waits for it (F3)."""
+        """Let a slice pass the window, now or once it is queued: a server waits for it (F3)."""
         round_ = stream.round
-        if version != stream.base + 1 or not 0 <= index < len(stream.unit.slices):
+        if version <= stream.base or not 0 <= index < len(stream.unit.slices):
             return
-        if round_ is None:
-            stream.awaited.add(index)
+        if round_ is None or round_.version != version or round_.flights[index].phase is Phase.HELD:
+            stream.awaited[index] = version
         elif (flight := round_.flights[index]).phase is Phase.QUEUED:
-            if round_.priority > AWAITED_PRIORITY:  # its earlier entry in the queue will be skipped
-                self.links.queue.push(flight.slice.server, AWAITED_PRIORITY, flight)
+            self.links.queue.expedite(flight.slice.server, round_.priority, flight)
 
     def enqueue(self, flight: Flight, trigger: Trigger) -> None:
         """Queue a tensor slice for sending, if the event ``trigger`` is valid in its state."""
         if flight.advance(trigger):
-            self.links.queue.push(flight.slice.server, flight.round.priority, flight)
+            round_, queue = flight.round, self.links.queue
+            stream = round_.stream
+            passes = stream.group != self._group and not self._join_window(flight)
+            if stream.awaited:
+                passes |= stream.awaited.pop(flight.slice.number, None) == round_.version
+            queue.push(flight.slice.server, round_.priority, flight)
+            if passes:
+                queue.expedite(flight.slice.server, round_.priority, flight)
+
+    def _join_window(self, flight: Flight) -> bool:
+        """Give an empty window to a slice's group, and return whether the slice waits for it.
+
+        The sums of another group may lack ranks that this slice does not need, and no server could
+        tell. It therefore waits only behind more urgent slices.
+        """
+        queue = self.links.queue
+        if not self.links.is_clocked or (queue.idle and not queue.unanswered):
+            self._group = flight.round.stream.group
+            return True
+        heap = queue.lanes[flight.slice.server].heap
+        return bool(heap) and heap[0][0] < flight.round.priority
+
+    def forget_pushes(self, round_: UnitRound) -> None:
+        """Remove the pushes of a round from the window, since their sums will never arrive (F7)."""
+        for flight in round_.flights:
+            unanswered = self.links.queue.lanes[flight.slice.server].unanswered
+            unanswered.remove((round_.stream.unit.key, flight.slice.number), unanswered.since)
 
     def return_sum(self, flight: Flight) -> None:
         """Queue a received sum for the replacement of a lost server (E4)."""
@@ -144,5 +158,5 @@ class Sender:
         self._counters["resends"] += item.pushed
         item.pushed = True
         frame = round_.build_push(item.slice, epoch)
-        frame.origin = item
+        frame.origin, frame.awaits_sum = item, not round_.stream.broadcast
         return frame

@@ -147,7 +147,7 @@ class Settings:
         None,
         automatic(size(1)),
         "size of a slice in bytes, at most 64 MiB, rounded to whole elements; auto: what the "
-        "slowest link carries in 2.5 ms, less with many workers, measured while the job runs",
+        "link carries in 10 ms, divided by the workers, measured while the job runs",
     )
     credit_bytes: int | None = _option(
         None,
@@ -158,8 +158,8 @@ class Settings:
     skew_bytes: int | None = _option(
         None,
         automatic(size(1)),
-        "bytes that a worker may push ahead of the slowest active worker; auto: 4 slices, or what "
-        "the link needs",
+        "bytes that a worker may push ahead of the slowest active worker; auto: as many as its "
+        "window of unanswered pushes allows",
     )
     pack_bytes: int = _option(
         MIB, size(0), "size in bytes of a buffer that small tensors share; 0: no packing"

@@ -1,0 +1,140 @@
+"""Runs the real ``Links`` of a simulated process on a simulated thread and network."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from gradsum.proto import data, peer
+from gradsum.proto.data import Frame, new_header
+from gradsum.scheduler.estimator.clock import VirtualClock
+from gradsum.scheduler.estimator.job import SimulatedJob, SliceVersion
+from gradsum.scheduler.estimator.network import Network, SimulatedMachine
+from gradsum.scheduler.estimator.threads import SimulatedThread, Traffic
+from gradsum.scheduler.transfer.credit import FRAME_COST, Bounds
+from gradsum.scheduler.transfer.links import Links
+
+
+class Route(NamedTuple):
+    """A simulated connection to ``other``, which stands for several real ones.
+
+    Each slice is charged ``out`` times to this machine's link, ``into`` times to the other's, and
+    ``frames`` times to the thread, which also sums ``added`` copies of each that it receives.
+    """
+
+    other: Port
+    out: float
+    into: float
+    frames: float = 1
+    added: float = 0
+
+
+class Port:
+    """The connections of a simulated process, which its peers know as ``number``.
+
+    ``received`` is called with the sender and the slice of each frame.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        clock: VirtualClock,
+        network: Network,
+        machine: SimulatedMachine,
+        job: SimulatedJob,
+        thread: SimulatedThread,
+        received: Callable[[int, SliceVersion], None],
+        *,
+        is_server: bool,
+    ) -> None:
+        self.number = number
+        self.machine = machine
+        self.links = Links(self._build_frame, Bounds(), job.schedule, is_server=is_server)
+        self._kind = data.SUM if is_server else data.PUSH
+        self._clock = clock
+        self._network = network
+        self._job = job
+        self._thread = thread
+        self._received = received
+        self._routes: dict[int, Route] = {}
+        self._queued: set[tuple[int, SliceVersion]] = set()
+        self._awaited: dict[tuple[int, int], int] = {}  # by key and slice: the version (F3)
+        self._alarm = math.inf
+
+    def connect(self, route: Route, share: float = 1.0) -> None:
+        """Open a connection, which carries ``share`` of this process's bytes."""
+        number, links = route.other.number, self.links
+        is_local = route.other.machine is self.machine and self.machine.count == 1
+        self._routes[number] = route
+        links.restart(number, connected=True, local=is_local)
+        links.by_peer[number].lane.share = share
+        links.record_latency(number, 0.0 if is_local else self._job.trip)
+        links.resize(self._job.slice_bytes)
+        self._wake_at(self._clock.now)
+
+    def push(self, number: int, piece: SliceVersion) -> None:
+        """Queue a slice for a peer."""
+        priority = self._job.priority(piece.unit)
+        self._queued.add((number, piece))
+        self.links.queue.push(number, priority, piece)
+        if self._awaited.get((piece.unit, piece.slice.number)) == piece.version:
+            self.links.queue.expedite(number, priority, piece)
+        self._wake_at(self._clock.now)
+
+    def _build_frame(self, number: int, piece: SliceVersion) -> Frame | None:
+        if (number, piece) not in self._queued:
+            return None
+        self._queued.remove((number, piece))
+        name = piece.unit, piece.slice.number, piece.version
+        header = new_header((self._kind, 0, *name, 0, 0, 0, piece.slice.length, 0, 0, b""))
+        return Frame(number, header, None, origin=piece, awaits_sum=self._kind == data.PUSH)
+
+    def _wake_at(self, when: float) -> None:
+        if when < self._alarm:
+            self._alarm = when
+            self._clock.at(when, self._flush)
+
+    def _flush(self) -> None:
+        now = self._clock.now
+        if now < self._alarm:  # an earlier wake-up has replaced this one
+            return
+        for frame in self.links.transmit(now):
+            route, nbytes = self._routes[frame.peer], frame.header.length + FRAME_COST
+            other, frame.peer = route.other, self.number
+            self._thread.charge(self._count_traffic(route, frame.origin))
+            loads = nbytes * route.out, nbytes * route.into
+            self._network.send(self.machine, other.machine, *loads, partial(other._arrive, frame))
+        for number, records in self.links.drain(now).items():
+            other = self._routes[number].other
+            self._network.tell(partial(other._receive_records, self.number, records))
+        self._alarm = math.inf
+        self._wake_at(self.links.due)
+
+    def _count_traffic(self, route: Route, piece: SliceVersion) -> Traffic:
+        """Return the real frames of a slice, and their bytes that do not use shared memory."""
+        remote = 1 - 1 / self.machine.count if route.other.machine is self.machine else 1
+        return self._job.frames(piece, route.frames), remote * route.frames * piece.slice.length
+
+    def _arrive(self, frame: Frame) -> None:
+        route = self._routes[frame.peer]
+        traffic, added = self._count_traffic(route, frame.origin), route.added * frame.header.length
+        self._clock.at(self._thread.charge(traffic, added), partial(self._receive_frame, frame))
+
+    def _receive_frame(self, frame: Frame) -> None:
+        self.links.receive(frame, self._clock.now)
+        self._received(frame.peer, frame.origin)
+        self._wake_at(self._clock.now)
+
+    def _receive_records(self, number: int, records: list[Any]) -> None:
+        for record in records:
+            if type(record) is peer.Credit:
+                self.links.apply_grant(number, record)
+                continue
+            key, index, version, _ = record
+            self._awaited[key, index] = version
+            piece = SliceVersion(key, self._job.units[key].slices[index], version)
+            if (number, piece) in self._queued:
+                self.links.queue.expedite(number, self._job.priority(key), piece)
+        self._wake_at(self._clock.now)
