@@ -1,6 +1,6 @@
 """Measure rows of benchmarks/rows.py, write one result file, and print it.
 
-Each figure comes from medians of jobs that took turns. Beside each time stand the CPU seconds of
+Each figure comes from jobs that took turns. Beside each time stand the CPU seconds of
 all processes per GB on the wire. Unless a title says otherwise, sums with a link rate have 4
 workers and 4 servers and 32 MB; the others have 2 workers and 1 server over loopback TCP.
 Rows beside Python or launches, at 1 Gbit/s, and ``far`` have 2 of each. Shaped links need root.

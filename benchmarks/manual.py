@@ -103,7 +103,7 @@ def _list_fields(row: Result, *, with_peers: bool) -> Iterator[dict[str, Any]]:
 
 
 def _format_time(row: Result, label: str) -> str:
-    """Return the median, and half of the interquartile range if there were several rounds."""
+    """Return the time, and half of the interquartile range if there were several rounds."""
     job, seconds = row["contenders"][label][0], row["seconds"][label]
     spread = job["spread"]["seconds"]
     text = f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1e3 * seconds:.3g} ms"

@@ -9,7 +9,14 @@ from typing import Final
 
 from benchmarks.harness.spec import Spec
 from benchmarks.harness.turns import Timing
-from benchmarks.planner import fit_costs, plan_step, predict_gain, predict_round
+from benchmarks.planner import (
+    compute_best_gain,
+    fit_costs,
+    plan_step,
+    predict_gain,
+    predict_round,
+    predict_step,
+)
 from benchmarks.row import Comparison, Figure, Measure
 
 LEAST_GAIN: Final = 1.02  # a share of a smaller predicted speedup would be noise
@@ -66,6 +73,17 @@ def _compare_with_predicted_gain(jobs: Comparison) -> Figure:
     return Figure(share, values={"speedup": speedup, "predicted": predicted})
 
 
+def _compare_step(jobs: Comparison) -> Figure:
+    planned = predict_step(jobs.ours, jobs.costs) / jobs.ours.seconds
+    return Figure(jobs.peer.seconds / jobs.ours.seconds, values={"planned": planned})
+
+
+def _compare_with_best_gain(jobs: Comparison) -> Figure:
+    speedup, best = jobs.peer.seconds / jobs.ours.seconds, compute_best_gain(jobs.peer)
+    share = (speedup - 1) / (best - 1) if best > LEAST_GAIN else math.nan
+    return Figure(share, values={"gain": speedup, "best": best})
+
+
 def _compare_with_bound(jobs: Comparison) -> Figure:
     spec = jobs.ours.spec
     best = spec.nbytes / (spec.mbit * 1e6 / 8) + 2 * spec.delay  # one copy and one round trip
@@ -113,6 +131,8 @@ KEPT_SPEED: Final = Measure(lambda jobs: Figure(jobs.ours.compute_median("kept")
 MILLISECONDS: Final = Measure(lambda jobs: Figure(1e3 * jobs.ours.seconds))
 PREDICTION: Final = Measure(_compare_with_prediction, "1 +-")
 PREDICTED_GAIN: Final = Measure(_compare_with_predicted_gain, ">=")
+PLANNED_SPEEDUP: Final = Measure(_compare_step, ">=")
+BEST_GAIN: Final = Measure(_compare_with_best_gain, ">=")
 BOUND: Final = Measure(_compare_with_bound)
 COSTS: Final = Measure(_fit_costs)
 ACCURACY: Final = Measure(_compare_accuracy, ">=")

@@ -19,6 +19,7 @@ from benchmarks.harness.turns import Timing
 from gradsum.deploy.plan.costs import read_costs
 from gradsum.deploy.plan.run import GOODPUT, LATENCY_US
 from gradsum.scheduler.estimator.cluster import Cluster
+from gradsum.scheduler.estimator.fluid_model import fifo, optimum
 from gradsum.scheduler.estimator.profiles import Layer, Profile, parse
 from gradsum.scheduler.estimator.run import simulate
 
@@ -33,9 +34,28 @@ def predict_round(spec: Spec, costs: Path) -> float:
 
 def predict_gain(plain: Timing, costs: Path) -> float:
     """Return the predicted speedup of ``cross_barrier``, from the layers of a job without it."""
-    shape = parse(json.dumps(plain.summary["layers"]), "the measured layers")
+    shape = _read_layers(plain)
     lab = _model_lab(plain.spec, costs)
     return simulate(shape, lab, barrier=True).seconds / simulate(shape, lab).seconds
+
+
+def predict_step(job: Timing, costs: Path) -> float:
+    """Return the predicted seconds of a DDP step, from the measured layers of its one bucket."""
+    layers = _read_layers(job).layers
+    forward, backward = sum(it.forward for it in layers), sum(it.backward for it in layers)
+    bucket = Layer("bucket", (job.spec.nbytes // 4,), forward, backward)
+    return simulate(Profile("ddp", (bucket,)), _model_lab(job.spec, costs), barrier=True).seconds
+
+
+def compute_best_gain(plain: Timing) -> float:
+    """Return the speedup of ideal priorities over ideal FIFO, for a job's measured layers."""
+    spec = plain.spec
+    job = _read_layers(plain), spec.workers, spec.servers, spec.mbit * 1e6 / 8 * GOODPUT
+    return fifo(*job) / optimum(*job)
+
+
+def _read_layers(job: Timing) -> Profile:
+    return parse(json.dumps(job.summary["layers"]), "the measured layers")
 
 
 def plan_step(spec: Spec, model: str, compute: float, tree: Path) -> tuple[float, float]:
@@ -76,4 +96,11 @@ def _model_lab(spec: Spec, costs: Path) -> Cluster:
     rate = spec.mbit * 1e6 / 8 * GOODPUT
     cores = len(os.sched_getaffinity(0))
     cpu = replace(read_costs(costs, encrypted=spec.keys), cores=cores, shared=True)
-    return Cluster.equal(spec.workers, spec.servers, rate, latency=LATENCY_US / 1e6, processors=cpu)
+    return Cluster.equal(
+        spec.machines,
+        spec.servers,
+        rate,
+        latency=LATENCY_US / 1e6,
+        per_machine=spec.per_machine,
+        processors=cpu,
+    )

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import product
 from statistics import mean, median
 from typing import Any, Final
 
 from benchmarks import claims, measures
-from benchmarks.harness.spec import FrontEnd, Spec
+from benchmarks.harness.spec import FrontEnd, Spec, Tcp
 from benchmarks.measures import SPEEDUP, TIME, reduce_samples
 from benchmarks.row import Claim, Measure, Row
 from gradsum.deploy.plan.run import GOODPUT
@@ -63,6 +64,7 @@ def _gloo(
         measures.CPU_PER_GB: "CPU time per GB / Gloo's",
         measures.WORKER_CPU: "a worker's CPU time / a Gloo rank's",
         SPEEDUP: "speedup",
+        measures.PLANNED_SPEEDUP: "speedup",
         measures.KEPT_SPEED: "speed that the thread keeps",
     }[measure]
     contenders = {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -77,7 +79,9 @@ def _plain(
 
 def _plan(name: str, title: str, ours: Spec) -> Row:
     title += ": predicted / measured time"
-    return Row(name, title, {"gradsum": ours}, measures.PREDICTION, 0.2)
+    return Row(
+        name, title, {"gradsum": ours}, measures.PREDICTION, 0.15 if ours.mbit <= 1000 else 0.2
+    )
 
 
 def _speedup(name: str, title: str, jobs: dict[str, Any], turns: int, **fields: Any) -> Row:
@@ -89,6 +93,9 @@ def _keys_claim(name: str, title: str, ours: Spec, peer: str, turns: int, claim:
     return _speedup(name, title, jobs, turns, claim=claim)
 
 
+_GPT2: Final = replace(
+    in_lab(0, 15_834_624), workload="gpt2.Gpt2Steps", needs=TRANSFORMERS, keys=True
+)
 _VGG: Final = replace(in_lab(200), workload="sleeping_model.SleepingSteps").with_options(
     model="vgg16",
     compute=32 * MB / (200e6 / 8 * GOODPUT),  # as long as the communication
@@ -175,8 +182,8 @@ def _list_busy_thread_rows() -> Iterator[Row]:
     kept = measures.KEPT_SPEED
     yield from _group(
         5,
-        _gloo("python", "beside Python", python, 0.85),
-        _gloo("python-keys", "beside Python, with keys", python.with_keys(), 0.85),
+        _gloo("python", "beside Python", python, 0.88),
+        _gloo("python-keys", "beside Python, with keys", python.with_keys(), 0.88),
         _gloo("python-int8", "beside Python, as int8", replace(python, compression="int8"), None),
     )
     relayed = replace(launches, relays=True)
@@ -189,37 +196,66 @@ def _list_busy_thread_rows() -> Iterator[Row]:
 
 
 def _list_training_rows() -> Iterator[Row]:
-    gpt2 = replace(in_lab(0, 15_834_624), workload="gpt2.Gpt2Steps", needs=TRANSFORMERS, keys=True)
     ways: dict[str, tuple[FrontEnd, str]] = {
         "attach": ("attach", "DDP with attach"),
         "backend": ("backend", "DDP on the backend"),
         "opt": ("optimizer", "DistributedOptimizer"),
         "cross": ("cross_barrier", "cross_barrier"),
     }
-    for mbit, target in {60: 1.42, 200: 1.35, 1000: None, 10_000: None}.items():
+    for mbit, target in {60: 1.42, 200: 1.38, 1000: None, 10_000: None}.items():
         rows, (short, rate) = [], _name_rate(mbit)
         for name, (way, title) in ways.items() if target else [("attach", ways["attach"])]:
-            ours = replace(gpt2, mbit=mbit, front_end=way)
+            ours = replace(_GPT2, mbit=mbit, front_end=way)
             goal = None if way == "backend" else target
             rows.append(_gloo(f"gpt2-{short}-{name}", f"{rate}, {title}", ours, goal))
-        yield from _group(3 if target else 7, *rows)
-    stock = replace(gpt2, front_end="attach")
+        yield from _group(5 if target else 7, *rows)
+    stock = replace(_GPT2, front_end="attach")
     for count in (2, 8):
         ours = replace(stock, mbit=60, workers=count, servers=count)
-        yield replace(_gloo(f"gpt2-of-{count}", f"60 Mbit/s, {count} workers", ours, None), turns=3)
+        yield replace(_gloo(f"gpt2-of-{count}", f"60 Mbit/s, {count} workers", ours, None), turns=4)
     lora = replace(stock, mbit=10_000, needs=(*TRANSFORMERS, "peft"))
     yield _gloo("gpt2-lora", "10 Gbit/s, LoRA", lora.with_options(lora=16, batch=16), None)
-    plain = replace(gpt2, mbit=80).with_options(batch=32)  # computed faster than it is sent
+    plain = replace(_GPT2, mbit=80).with_options(batch=32)  # computed faster than it is sent
     crossing, title = replace(plain, front_end="cross_barrier"), "GPT-2, long forward pass"
     jobs, keyless = {"gradsum": crossing, "plain": plain}, replace(crossing, keys=False)
     gain = f"{title}: cross_barrier's gain / planner's"
     yield from _group(
-        3,
+        5,
         Row("gpt2-gain", gain, jobs, measures.PREDICTED_GAIN, 0.9),
-        _keys_claim("bytescheduler", title, keyless, "DDP over Gloo", 3, claims.BYTESCHEDULER),
+        _keys_claim("bytescheduler", title, keyless, "DDP over Gloo", 5, claims.BYTESCHEDULER),
     )
+    pair = replace(_GPT2, workers=2, servers=2, mbit=200).with_options(batch=48)  # a core for each
+    jobs = {
+        "gradsum, cross_barrier": replace(pair, front_end="cross_barrier"),
+        "gradsum, priorities": pair,
+        "FIFO": pair.with_settings(SCHEDULE="fifo"),
+    }
+    title = "GPT-2, 2 + 2, 200 Mbit/s: gain over FIFO / best possible"
+    yield Row("schedule", title, jobs, measures.BEST_GAIN, 0.8, turns=5)
     ours = replace(_VGG, front_end="cross_barrier")
     yield replace(_gloo("vgg", "scheduler alone: VGG-16 whose layers sleep", ours, 1.65), turns=2)
+
+
+def _list_ddp_rows() -> Iterator[Row]:
+    targets = {  # by training machines, ranks on each and Mbit/s, and then by spare machines
+        (4, 1, 200): {0: 0.98, 2: 1.18, 4: 1.42},
+        (4, 1, 1000): {0: 0.97, 4: 1.2},
+        (8, 1, 60): {8: 1.65},
+        (4, 1, 10_000): {0: 0.85},
+        (3, 2, 200): {0: 1.18},
+    }
+    ddp = replace(_GPT2, front_end="backend").with_settings(TRANSPORT="auto")
+    for control, queue, layout in product(("cubic", "bbr"), (10, 100), targets):
+        machines, ranks, mbit = layout
+        tcp, (short, rate), rows = Tcp(control, queue, small_buffers=False), _name_rate(mbit), []
+        job = replace(ddp, workers=machines * ranks, per_machine=ranks, mbit=mbit, tcp=tcp)
+        for spare, target in targets[layout].items():
+            ours = replace(job, servers=spare, colocated=spare < machines, relays=ranks > 1)
+            name = f"ddp-{machines}+{spare}-{short}-{control[0]}{queue}"
+            title = f"{machines} + {spare}{', relays' * (ranks > 1)}, {rate}"
+            title += f", {control.upper()}, {queue} ms"
+            rows.append(_gloo(name, title, ours, target, measures.PLANNED_SPEEDUP))
+        yield from _group(4 if mbit < 1000 else 8, *rows)
 
 
 def _list_other_rows() -> Iterator[Row]:
@@ -228,7 +264,7 @@ def _list_other_rows() -> Iterator[Row]:
     yield _speedup("herring", title, jobs, 6, target=1.6, claim=claims.HERRING)
     bf16 = replace(in_lab(20, 4 * MB), workload="compressed.CompressedMean", compression="bf16")
     rows = []
-    for name, form, target in ("int8", "int8", 1.5), ("topk", "topk:0.01+ef", 4.0):
+    for name, form, target in ("int8", "int8", 1.5), ("topk", "topk:0.01+ef", 7.0):
         jobs = {"gradsum": replace(bf16, compression=form), "bf16": bf16}
         rows.append(_speedup(f"sum-{name}", f"4 MB as {form}, 20 Mbit/s", jobs, 5, target=target))
     yield from _group(5, *rows)
@@ -550,6 +586,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
+    "Unedited DDP": _list_ddp_rows(),
     "Throughput": (
         *_list_loopback_rows(),
         *_list_link_rows(),

@@ -17,11 +17,12 @@ from typing import Any, Final
 from benchmarks.harness.commands import run
 from benchmarks.harness.delays import Delays
 from benchmarks.harness.errors import Unavailable
+from benchmarks.harness.spec import USUAL_TCP, Tcp
 
 PREFIX: Final = "gsl"  # of all names; names of interfaces have at most 15 characters
 _HZ: Final = 250  # timer ticks of the kernel per second
 _SEGMENT: Final = 64 << 10  # bytes of the largest packet that TCP passes to an interface
-_QUEUE_MS: Final = 50  # milliseconds that a packet can wait in a bucket before it is dropped
+_QUEUE_MS: Final = 50  # milliseconds that a packet can wait in the switch before it is dropped
 _BUFFERS: Final = {  # limits of the kernel's TCP buffers on each node, in bytes
     "net.ipv4.tcp_wmem": "4096 65536 524288",
     "net.ipv4.tcp_rmem": "4096 131072 2097152",
@@ -50,9 +51,12 @@ def burst(mbit: float) -> int:
 class Lab:
     """An emulated network of named nodes, each with a full-duplex link of ``mbit`` Mbit/s."""
 
-    def __init__(self, nodes: Sequence[str], mbit: float, latency: float = 0.0) -> None:
+    def __init__(
+        self, nodes: Sequence[str], mbit: float, latency: float = 0.0, tcp: Tcp = USUAL_TCP
+    ) -> None:
         """Configure the network. ``latency`` is in milliseconds, for each link and direction."""
         require()
+        self._tcp = tcp
         self._delays = Delays(latency) if latency else None
         self.nodes = list(nodes)
         self._tag = f"{PREFIX}{os.getpid()}"
@@ -93,15 +97,18 @@ class Lab:
         run(*inside, "addr", "add", f"10.213.0.{number + 1}/24", "dev", "eth0")
         run(*inside, "link", "set", "eth0", "up")
         run(*inside, "link", "set", "lo", "up")
-        settings = _BUFFERS | {"net.ipv4.tcp_congestion_control": "reno"}
+        # A namespace's own default is limited to the algorithms that the host allows its users.
+        route = ("10.213.0.0/24", "dev", "eth0", "congctl", self._tcp.congestion_control)
+        run(*inside, "route", "replace", *route)
+        settings = dict(_BUFFERS) if self._tcp.small_buffers else {}
         if self._delays is not None:
             settings["net.ipv4.tcp_slow_start_after_idle"] = "0"
-        words = [f"{name}={value}" for name, value in settings.items()]
-        run("ip", "netns", "exec", space, "sysctl", "-qw", *words)
+        if words := [f"{name}={value}" for name, value in settings.items()]:
+            run("ip", "netns", "exec", space, "sysctl", "-qw", *words)
         bucket = ["root", "tbf", "rate", f"{self.mbit}mbit", "burst", str(burst(self.mbit))]
-        bucket += ["latency", f"{_QUEUE_MS}ms"]
-        run("tc", "-n", space, "qdisc", "add", "dev", "eth0", *bucket)
-        run("tc", "qdisc", "add", "dev", outside, *bucket)
+        sending = (*bucket, "latency", f"{self._tcp.send_queue_ms}ms")
+        run("tc", "-n", space, "qdisc", "add", "dev", "eth0", *sending)
+        run("tc", "qdisc", "add", "dev", outside, *bucket, "latency", f"{_QUEUE_MS}ms")
 
     def command(self, node: str, words: Sequence[str]) -> list[str]:
         """Return the command line that runs ``words`` on a node, under the node's host name."""

@@ -12,6 +12,17 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 FrontEnd = Literal["optimizer", "cross_barrier", "attach", "backend"]
 
 
+class Tcp(NamedTuple):
+    """How the hosts of a lab send. A packet that would wait longer in the queue is dropped."""
+
+    congestion_control: str = "cubic"
+    send_queue_ms: int = 50
+    small_buffers: bool = True  # otherwise those of the kernel
+
+
+USUAL_TCP: Final = Tcp()
+
+
 @dataclass(frozen=True, slots=True)
 class Spec:
     """A job to benchmark: the system under test, its workload, its machines and their links.
@@ -43,6 +54,7 @@ class Spec:
 
     mbit: float = 0.0  # rate of the shaped links; 0 is loopback
     latency: float = 0.0  # milliseconds that each of them adds in each direction
+    tcp: Tcp = USUAL_TCP
     delay: float = 0.0  # seconds to a server, through a proxy on loopback that also sets the rate
 
     reserves_core: bool = False  # whether one core is kept free for rank 0's training thread
@@ -103,5 +115,6 @@ class Traits(NamedTuple):
     warmup_rounds: int | None = None
     warmup_turns: int = 2  # if rounds are short
     awaits_slice_size: bool = True
+    takes_mean: bool = False  # of the rounds, since their median would hide slow steps
     tolerance: float = 0.0  # the absolute one of ``read_result``; 0 allows for rounding only
     deadline: float = 180.0  # seconds for a round

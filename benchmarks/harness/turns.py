@@ -28,6 +28,7 @@ class Timing(NamedTuple):
     slice_bytes: int
     samples: Mapping[str, Sequence[float]]
     summary: Mapping[str, Any] = MappingProxyType({})
+    takes_mean: bool = False
 
     def compute_median(self, quantity: str) -> float:
         """Return the median of a quantity over the rounds."""
@@ -35,8 +36,8 @@ class Timing(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """Wall time of a median round."""
-        return self.compute_median("seconds")
+        """Wall time of a median round, or of a mean one."""
+        return (statistics.mean if self.takes_mean else statistics.median)(self.samples["seconds"])
 
     @property
     def cpu_seconds(self) -> float:
@@ -59,7 +60,7 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
     with ExitStack() as stack:
         lab = None
         if first.needs_lab:
-            lab = stack.enter_context(Lab(nodes, first.mbit, first.latency))
+            lab = stack.enter_context(Lab(nodes, first.mbit, first.latency, first.tcp))
         jobs = [Job(spec, lab, stack) for spec in distinct]
         for job in jobs:
             job.wait_until_joined()
@@ -81,6 +82,7 @@ def time_in_turns(specs: Iterable[Spec], turns: int) -> dict[Spec, Timing]:
                 job.read_slice_bytes(),
                 {quantity: [sample[quantity] for sample in own] for quantity in own[0]},
                 job.read_summary(),
+                job.traits.takes_mean,
             )
             for job, own in rounds.items()
         }

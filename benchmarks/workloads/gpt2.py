@@ -13,11 +13,12 @@ import transformers
 from torch import nn
 
 from benchmarks.harness.agreement import count_differences
+from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads.front_ends import distribute_model
 from benchmarks.workloads.stopwatch import Stopwatch
 
-STEPS: Final = 3  # consecutive steps in a round
+STEPS: Final = 5  # consecutive steps in a round
 VOCABULARY: Final = 2048
 CONTEXT: Final = 16  # tokens of a sequence
 
@@ -33,17 +34,22 @@ def _build_model() -> Any:
         bos_token_id=0,
         eos_token_id=0,
         use_cache=False,
+        resid_pdrop=0.0,
+        embd_pdrop=0.0,
+        attn_pdrop=0.0,
     )
-    return transformers.GPT2LMHeadModel(config).eval()  # without dropout
+    return transformers.GPT2LMHeadModel(config)
 
 
 @dataclass
 class Gpt2Steps(Workload):
-    """Times a steady-state step.
+    """Times the mean step, from the sixth on.
 
     Each round starts from the same weights and has the same batches, so all rounds, ranks and front
     ends must arrive at the same weights.
     """
+
+    traits = Traits(warmup_rounds=1, takes_mean=True)
 
     batch: int = 1  # sequences of each rank in a step
     lora: int = 0  # the rank of LoRA's adapters; 0 trains all weights
@@ -54,7 +60,7 @@ class Gpt2Steps(Workload):
             import peft
 
             config = peft.LoraConfig(r=self.lora, fan_in_fan_out=True, init_lora_weights=False)
-            model = peft.get_peft_model(model, config).eval()
+            model = peft.get_peft_model(model, config)
         self._weights: list[nn.Parameter] = [p for p in model.parameters() if p.requires_grad]
         self._initial = [weight.detach().clone() for weight in self._weights]
         self.nbytes = STEPS * sum(weight.nbytes for weight in self._weights)
@@ -75,7 +81,8 @@ class Gpt2Steps(Workload):
         steps = [self._time_step(batch) for batch in self._batches]
         if self._overlaps:
             self._optimizer.flush()
-        return mean(steps[1:])  # the first step waits for no earlier sums
+            del steps[0]  # it has waited for no earlier sums
+        return mean(steps)
 
     def _time_step(self, batch: torch.Tensor) -> float:
         start = time.perf_counter()
