@@ -19,7 +19,7 @@ from gradsum.scheduler.transfer.slice_size import BUSY, compute_slice_size, roun
 MEMORY: Final = 60.0  # seconds for which a measurement counts
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 BUSY_SECONDS: Final = 0.6  # of saturated processors, after which slices double
-BUSY_SENDING: Final = 0.2  # if the job has been sending for this fraction of them
+BUSY_BYTES: Final = 32 << 20  # if each sender has pushed as much: a backward pass is no evidence
 BUSY_GAIN: Final = 1.1  # and if the last doubling has raised the rate by this factor
 
 
@@ -35,7 +35,7 @@ class SliceController:
         self._sizes: deque[tuple[float, float]] = deque()  # time and size, with falling sizes
         self._busy_since = math.inf
         self._grown_at_rate = 0.0
-        self._pushed = 0  # by all senders until then
+        self._pushed = 0  # by each sender until then
 
     def propose_size(
         self,
@@ -69,12 +69,11 @@ class SliceController:
         if max(member.load for member in (*senders, *servers)) < BUSY:
             self._busy_since = math.inf
             return False
-        seconds = now - self._busy_since
-        if 0 <= seconds < BUSY_SECONDS:
-            return False
-        before, self._pushed = self._pushed, sum(sender.pushed for sender in senders)
-        self._busy_since = now
-        return 0 < BUSY_SENDING * seconds < (self._pushed - before) / (len(senders) * self.rate)
+        pushed = sum(sender.pushed for sender in senders) // len(senders)
+        is_over = now - self._busy_since >= BUSY_SECONDS and pushed - self._pushed >= BUSY_BYTES
+        if is_over or self._busy_since == math.inf:
+            self._busy_since, self._pushed = now, pushed
+        return is_over
 
     def _remember_size(self, size: float, now: float) -> float:
         """Record a size, and return the largest recent one."""

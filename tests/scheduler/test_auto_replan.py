@@ -122,7 +122,7 @@ def test_slices_grow_where_a_machines_processors_are_busy_and_stay_large() -> No
     job, sizes = Job(auto_slices=True), []
     for load, rate in (0.5, 20), (1.0, 20), (0.8, 30), (0.1, 20):
         job.load = load
-        job.last(3.0, **dict.fromkeys("abcxy", rate * MB))
+        job.last(5.0, **dict.fromkeys("abcxy", rate * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
     assert sizes == [128 << 10, 256 << 10, 256 << 10, 256 << 10]
 

@@ -58,7 +58,13 @@ def test_on_busy_processors_slices_double_while_that_pays():
         job.beat(min(job.sizes[-1] / KIB / 3, 400), load=1.0)
     assert [size // KIB for size in job.sizes] == [256, 512, 1024, 2048, 4096]
     assert Job().run(3 * MEMORY, 119, load=1.0) == 512, "the link is full"
-    assert Job().run(99, 119, load=1.0, sending=0.05) == 256, "the job computes"
+
+
+def test_processors_that_are_busy_only_with_the_backward_pass_do_not_count():
+    job = Job()
+    for _ in range(20):
+        job.run(2, 7, load=1.0)
+        assert job.run(2, 7, load=0.6, sending=1.0) == 64
 
 
 @pytest.mark.parametrize("seed", range(20))
