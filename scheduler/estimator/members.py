@@ -67,9 +67,9 @@ class SimulatedServer:
     ) -> None:
         port = Port(number, clock, network, machine, job, thread, self._receive, is_server=True)
         self._port = port
-        self._ranks = [client.port.number for client in clients]
-        self._missing: dict[SliceVersion, set[int]] = {}
-        self._reminders = Reminders[SliceVersion](lambda piece, rank: rank in self._missing[piece])
+        self._ranks = {client.port.number for client in clients}
+        self._pushed: dict[SliceVersion, set[int]] = {}
+        self._reminders = Reminders[SliceVersion]()
         for client in clients:
             machines = client.machine.count / machine.count
             copies = client.workers * machines
@@ -77,15 +77,14 @@ class SimulatedServer:
             client.port.connect(Route(port, client.workers, copies), share)
 
     def _receive(self, rank: int, piece: SliceVersion) -> None:
-        if piece not in self._missing:
-            self._missing[piece] = set(self._ranks)
-        self._missing[piece].remove(rank)
-        for waiting in self._reminders.record_push(piece, rank):
+        pushed = self._pushed.setdefault(piece, set())
+        pushed.add(rank)
+        for waiting in self._reminders.record_push(piece, pushed, rank):
             name = waiting.unit, waiting.slice.number, waiting.version
-            for missing in self._missing[waiting]:
+            for missing in self._ranks - self._pushed[waiting]:
                 self._port.links.tell(missing, peer.Open(*name, (missing,)))
-        if not self._missing[piece]:
-            del self._missing[piece]
+        if pushed == self._ranks:
+            del self._pushed[piece]
             self._reminders.remove_round(piece)
             self._complete(piece)
 

@@ -184,7 +184,8 @@ class Links(Generic[T]):
     def _update_latency(self) -> None:
         known = (each.latency for each in self.by_peer.values() if each.latency < math.inf)
         self.uplink.latency = max(known, default=0.0)
-        self._fit_windows()
+        if not self._is_server:
+            self._fit_windows()
 
     def check_progress(self, number: int, now: float) -> None:
         """Check that data sent to a peer is still being acknowledged. Call it for each ping (C2).

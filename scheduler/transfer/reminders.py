@@ -7,7 +7,7 @@ fill their windows with different slices, and no sum completes.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Container, Iterable
 from typing import Generic, TypeVar
 
 R = TypeVar("R")
@@ -16,27 +16,33 @@ R = TypeVar("R")
 class Reminders(Generic[R]):
     """Follows the open rounds of one group of ranks.
 
-    ``lacks(round, rank)`` returns whether a round still waits for that rank's push.
+    Attributes:
+        oldest: The round that will complete next if the ranks push in the same order.
     """
 
-    def __init__(self, lacks: Callable[[R, int], bool]) -> None:
-        self._lacks = lacks
-        self._open: OrderedDict[R, None] = OrderedDict()  # oldest first
+    def __init__(self) -> None:
+        self.oldest: R | None = None
+        self._open: OrderedDict[R, Container[int]] = OrderedDict()  # oldest first
         self._unannounced: dict[R, None] = {}
 
-    @property
-    def oldest(self) -> R | None:
-        """The round that will complete next if the ranks push in the same order."""
-        return next(iter(self._open), None)
+    def record_push(
+        self, round_: R, pushed: Container[int], rank: int, is_absent: bool = False
+    ) -> Iterable[R]:
+        """Return the rounds to announce: each open one once, if ``rank`` has skipped any.
 
-    def record_push(self, round_: R, rank: int) -> Iterable[R]:
-        """Return the rounds to announce: each open one once, if ``rank`` has skipped any."""
+        ``pushed`` has the ranks that have pushed to the round, and the caller keeps it up to date.
+        ABSENT takes no room in a window, so it may run ahead of the other pushes.
+        """
+        rounds = self._open
         due: Iterable[R] = ()
-        if round_ not in self._open:
-            if self._open and self._lacks(next(reversed(self._open)), rank):
+        is_blocking = self.oldest is not None and rank not in rounds[self.oldest]
+        if round_ not in rounds and (is_blocking or not is_absent):
+            if not rounds:
+                self.oldest = round_
+            elif rank not in rounds[next(reversed(rounds))]:
                 due, self._unannounced = self._unannounced, {}
-            self._open[round_] = self._unannounced[round_] = None
-        if self._lacks(next(iter(self._open)), rank):  # the others' windows cannot advance
+            rounds[round_], self._unannounced[round_] = pushed, None
+        if is_blocking:  # the windows of the other ranks cannot advance
             due, self._unannounced = [*due, *self._unannounced], {}
         return due
 
@@ -44,3 +50,4 @@ class Reminders(Generic[R]):
         """Forget a round that is complete."""
         self._open.pop(round_, None)
         self._unannounced.pop(round_, None)
+        self.oldest = next(iter(self._open), None)

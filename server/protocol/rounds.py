@@ -12,7 +12,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import partial
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import data, peer
@@ -56,9 +55,7 @@ class Rounds:
         self._adder = adder
         self._counters = counters
         self.parking = parking
-        self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(  # by Policy.ranks
-            partial(Reminders, Slot.lacks)
-        )
+        self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(Reminders)  # by ranks
 
     def receive(self, frame: Frame) -> None:
         """Add a pushed slice to its sum, unless the push is a duplicate, stale or early.
@@ -142,34 +139,25 @@ class Rounds:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
         elif slot.done is not None and rank in slot.done.owed:  # the push implies the release
             self._egress.drop(slot, slot.acknowledge(rank, header.version - 1))
-        if slot.open is not None:
-            slot.open.priority = min(slot.open.priority, header.priority)
-            if is_clocked := self._links.is_remote and policy.kind == SUM:
-                self._send_reminders(slot, rank, header.kind == data.ABSENT)
-            if slot.open.later or len(slot.open.contributed) >= len(roster.required):
-                self._progress(slot)
-            if is_clocked and slot.index:
-                self._expect_pushes(self._reminders[policy.ranks].oldest, slot.key)
-        else:
+        if (round_ := slot.open) is None:
             for done in slot.reply_to_push(rank, header.priority, policy.root):
                 self.finish(slot, done)
+            return
+        round_.priority = min(round_.priority, header.priority)
+        reminders = self._reminders[policy.ranks]
+        if self._links.is_remote and policy.kind == SUM:
+            for each in reminders.record_push(slot, round_.arrived, rank, push.payload is None):
+                self._remind_missing(each)
+        if round_.later or len(round_.contributed) >= len(roster.required):
+            self._progress(slot)
+        oldest = reminders.oldest  # within a tensor, the next turn can wait for all of its pushes
+        if slot.index and oldest and oldest.key == slot.key and oldest.open:
+            self._links.expected = len(roster.required) - len(oldest.open.arrived)
 
-    def _expect_pushes(self, oldest: Slot | None, key: int) -> None:
-        """Let the next turn wait for the rest of the oldest round, within the tensor ``key``."""
-        if oldest is not None and oldest.key == key and (round_ := oldest.open) is not None:
-            arrived = len(round_.contributed) + len(round_.parked) + len(round_.later)
-            self._links.expected = len(oldest.roster.required) - arrived
-
-    def _send_reminders(self, slot: Slot, rank: int, is_absent: bool) -> None:
-        """Tell ranks which rounds wait for them, if the push of ``rank`` has skipped one (F3)."""
-        reminders = self._reminders[slot.unit.policy.ranks]
-        if is_absent and not (reminders.oldest and reminders.oldest.lacks(rank)):
-            return  # ABSENT takes no room in a window, so it runs ahead of the other pushes
-        for each in reminders.record_push(slot, rank):
-            for missing in each.missing(each.roster.readers):
-                self._links.tell(
-                    missing, peer.Open(each.key, each.index, each.base + 1, (missing,))
-                )
+    def _remind_missing(self, slot: Slot) -> None:
+        """Tell each rank that has not pushed to a round that the others wait for it (F3)."""
+        for rank in slot.missing(slot.roster.readers):
+            self._links.tell(rank, peer.Open(slot.key, slot.index, slot.base + 1, (rank,)))
 
     def reset(self) -> None:
         """Forget the open rounds, which a planned change of the plan has discarded."""

@@ -42,6 +42,7 @@ class OpenRound:
     """A version of a slice that is still collecting contributions.
 
     Attributes:
+        arrived: Peers whose push has arrived, whether or not it has been added.
         contributed: Number of ranks in the push of each peer.
         forwarded: Whether a relay has sent its partial sum and awaits the global one (L1).
         parked: Pushes buffered until they are next in rank order (S6).
@@ -49,6 +50,7 @@ class OpenRound:
     """
 
     __slots__ = (
+        "arrived",
         "contributed",
         "forwarded",
         "later",
@@ -65,6 +67,7 @@ class OpenRound:
         self.version = version
         self.order = order
         self.forwarded = False
+        self.arrived: set[int] = set()
         self.contributed: dict[int, int] = {}
         self.present = 0
         self.mask = 0
@@ -289,6 +292,7 @@ class Slot:
         if self.open is None:
             self.open = OpenRound(self.base + 1, order)
         round_ = self.open
+        round_.arrived.add(rank)
         if push.payload is not None and round_.order and not round_.is_next(rank):
             nbytes = memoryview(push.payload).nbytes
             if not parking.reserve(nbytes):
@@ -372,16 +376,12 @@ class Slot:
         self.open.later -= due
         return due
 
-    def lacks(self, rank: int) -> bool:
-        """Return whether ``rank`` has not pushed to this slice's next sum yet."""
-        round_ = self.open
-        return round_ is None or not (
-            rank in round_.contributed or rank in round_.parked or rank in round_.later
-        )
-
     def missing(self, required: tuple[int, ...]) -> tuple[int, ...]:
         """Return the ranks in ``required`` that have not pushed to this slice's next sum yet."""
-        return tuple(filter(self.lacks, required))
+        if self.open is None:
+            return required
+        here = self.open.contributed.keys() | self.open.parked.keys() | self.open.later
+        return tuple(rank for rank in required if rank not in here)
 
     def complete(self, members: int, readers: tuple[int, ...]) -> CompletedRound:
         """Finalize and return this slice's sum, which is kept until ``readers`` acknowledge it."""
