@@ -47,6 +47,10 @@ def test_seeds(kind, seeds, monkeypatch):
         run_with_window(monkeypatch, KINDS[kind](seed))
 
 
+def test_a_parked_sum_answers_a_push_that_was_retransmitted_after_it(monkeypatch):
+    run_with_window(monkeypatch, KINDS["relays"](492))
+
+
 def test_progress_needs_no_reminder(monkeypatch):
     skip(monkeypatch, TransferQueue, "expedite")
     for seed in range(10):

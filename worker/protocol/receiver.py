@@ -142,6 +142,8 @@ class Receiver:
     def replay(self, key: int, now: float) -> None:
         """Process the sums of a tensor that were buffered because they arrived too early."""
         for _, frame in sorted(self.parked.pop(key, {}).items()):
+            if lane := self._sender.links.queue.lanes.get(frame.peer):  # a push may have followed
+                lane.unanswered.remove(frame.header[2:4], now)
             try:
                 self.receive_sum(frame, now)
             except ProtocolError as error:
