@@ -86,7 +86,7 @@ def simulate(
     clock.run(lambda: all(len(replica.begins) > warmup + steps for replica in replicas))
     spans = [each.begins[warmup + steps] - each.begins[warmup] for each in replicas]
     return Simulated(
-        max(spans) / steps,
+        round(max(spans) / steps, 12),  # without the rounding errors of the clock
         max(r.waited - past for r, past in zip(replicas, waited, strict=True)) / steps,
         tuple(
             ((machine.up.carried - up) / steps, (machine.down.carried - down) / steps)
