@@ -115,9 +115,12 @@ def _format_time(row: Result, label: str) -> str:
 def _describe_run(results: Mapping[str, Any]) -> str:
     machine = results["machine"]
     versions = ", ".join(f"{name} {machine[name]}" for name in PACKAGES if name in machine)
-    commits = dict.fromkeys(run["commit"][:8] for run in (results, *results.get("resumed", ())))
+    runs = results, *results.get("resumed", ())
+    commits = dict.fromkeys(run["commit"][:8] for run in runs)
+    dates = " and ".join(dict.fromkeys(run["date"][:10] for run in runs))
+    pythons = " and ".join(dict.fromkeys(run["machine"]["python"] for run in runs))
     return (
-        f"Measured on {results['date'][:10]} at commit {' and '.join(commits)}, on "
+        f"Measured on {dates} at commit {', '.join(commits)}, on "
         f"{machine['cores']} cores ({machine['processor']}) without a GPU, with Python "
-        f"{machine['python']}, {versions}."
+        f"{pythons}, {versions}."
     )
