@@ -41,7 +41,6 @@ def run_with_window(patch, job):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 500), marks=pytest.mark.long)])
-@pytest.mark.timeout(0)
 def test_seeds(kind, seeds, monkeypatch):
     for seed in seeds:
         run_with_window(monkeypatch, KINDS[kind](seed))
