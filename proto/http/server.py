@@ -110,16 +110,16 @@ class HttpServer:
             slots.release()
 
         while True:
-            now = time.monotonic()
-            left, since = min(left + (now - since) * RATE, BURST), now
             if left < 1:
                 await asyncio.sleep((1 - left) / RATE)
-            left -= 1
             try:
                 connection, _ = await self._loop.sock_accept(self._socket)
             except OSError as error:  # no descriptor is free, or the client is gone already
                 self._limited.log(logging.WARNING, "accept", "%s", error)
                 continue
+            finally:
+                now = time.monotonic()
+                left, since = min(left + (now - since) * RATE, BURST) - 1, now
             if slots.locked() and self._silent:
                 next(iter(self._silent)).cancel()
             try:

@@ -83,6 +83,7 @@ def test_a_flood_is_answered_at_the_limited_rate(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(http_server, "RATE", 100.0)
     monkeypatch.setattr(http_server, "BURST", 2)
     with serving() as server:
+        time.sleep(0.05)  # an idle server saves up no more than its burst
         start = time.monotonic()
         assert all(ask(server).endswith(b"hello\n") for _ in range(12))
         assert time.monotonic() - start >= 0.095
