@@ -6,10 +6,8 @@ least for late ranks. Slices grow at once, and shrink only when no recent measur
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from gradsum.scheduler.changes.next_plan import MAX_SLICES
@@ -18,9 +16,7 @@ from gradsum.scheduler.transfer.slice_size import BUSY, compute_slice_size, roun
 
 MEMORY: Final = 60.0  # seconds for which a measurement counts
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
-BUSY_SECONDS: Final = 0.6  # of saturated processors, after which slices double
-BUSY_BYTES: Final = 32 << 20  # if each sender has pushed as much: a backward pass is no evidence
-BUSY_GAIN: Final = 1.1  # and if the last doubling has raised the rate by this factor
+BUSY_BYTES: Final = 32 << 20  # pushed on busy processors: a backward pass alone is no evidence
 
 
 class SliceController:
@@ -33,9 +29,8 @@ class SliceController:
     def __init__(self) -> None:
         self.rate = 0.0
         self._sizes: deque[tuple[float, float]] = deque()  # time and size, with falling sizes
-        self._busy_since = math.inf
-        self._grown_at_rate = 0.0
-        self._pushed = 0  # by each sender until then
+        self._pushed = 0  # by each sender, until the last time at which no machine was busy
+        self._was_busy = False  # it stays set, since smaller slices would bring the load back
 
     def propose_size(
         self,
@@ -48,32 +43,18 @@ class SliceController:
         """Return a better slice size than ``current``, or None. The tensors have ``nbytes``."""
         sustained = max(sender.uplink for sender in senders)
         self.rate = sustained or max(sender.send_rate for sender in senders)
-        compute = partial(compute_slice_size, self.rate, len(senders), nbytes, servers=len(servers))
-        size = max(compute(), 2 * nbytes / MAX_SLICES)
-        is_saturated = self._detect_saturation(senders, servers, now)
+        pushed = sum(sender.pushed for sender in senders) // len(senders)
+        if max(member.load for member in (*senders, *servers)) < BUSY:
+            self._pushed = pushed
+        self._was_busy |= pushed - self._pushed >= BUSY_BYTES
+        busy = self._was_busy or not sustained  # a short burst also understates its link
+        size = compute_slice_size(self.rate, len(senders), nbytes, servers=len(servers), busy=busy)
+        size = max(size, 2 * nbytes / MAX_SLICES)
         if sustained:  # the rate of short bursts counts only until then
-            if is_saturated or self._grown_at_rate:  # smaller slices would saturate them again
-                pays = is_saturated and self.rate > BUSY_GAIN * self._grown_at_rate
-                size = max(size, min(2 * current if pays else current, compute(busy=True)))
             size = self._remember_size(size, now)
         if current / HYSTERESIS < size < current * HYSTERESIS:
             return None
-        self._grown_at_rate = self.rate if is_saturated and size > current else 0.0
-        self._busy_since = math.inf
         return round_slice_size(size)
-
-    def _detect_saturation(
-        self, senders: Sequence[Member], servers: Sequence[Member], now: float
-    ) -> bool:
-        """Return whether a period has just ended in which a full machine has limited transfers."""
-        if max(member.load for member in (*senders, *servers)) < BUSY:
-            self._busy_since = math.inf
-            return False
-        pushed = sum(sender.pushed for sender in senders) // len(senders)
-        is_over = now - self._busy_since >= BUSY_SECONDS and pushed - self._pushed >= BUSY_BYTES
-        if is_over or self._busy_since == math.inf:
-            self._busy_since, self._pushed = now, pushed
-        return is_over
 
     def _remember_size(self, size: float, now: float) -> float:
         """Record a size, and return the largest recent one."""

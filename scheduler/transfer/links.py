@@ -16,7 +16,13 @@ from gradsum.proto import peer
 from gradsum.proto.codings.blocks import pack
 from gradsum.proto.data import GIVEN, Frame, Grant
 from gradsum.scheduler.transfer.bandwidth import Uplink
-from gradsum.scheduler.transfer.batching import BATCH_SECONDS, NO_BATCH, Batch, Batcher
+from gradsum.scheduler.transfer.batching import (
+    BATCH_FRAMES,
+    BATCH_SECONDS,
+    NO_BATCH,
+    Batch,
+    Batcher,
+)
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
 from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
@@ -28,7 +34,7 @@ GRANT_DELAY: Final = 0.004  # seconds that a grant waits for a data frame, if no
 RELEASE_DELAY: Final = 0.05  # the same for other grants, and for releases
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
-ASSUMED_RATE: Final = 125e6  # bytes/s of a link that is not measured yet
+ASSUMED_RATE: Final = 32e6  # bytes/s of a link that is not measured yet
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
@@ -87,7 +93,7 @@ class Links(Generic[T]):
         self.expected = 0
         """The frames that must follow the last one before anything completes. The core sets it."""
         self._has_received = False  # since the last ``drain``
-        self._batcher = Batcher()
+        self.batcher = Batcher()
         self._priority = 0  # of the last frame that has arrived
         self._build = build
         self._bounds = bounds
@@ -111,14 +117,14 @@ class Links(Generic[T]):
 
     def _fit_windows(self) -> None:
         """Size the window of unanswered pushes, and the credit for their sums."""
-        uplink, batcher, links = self.uplink, self._batcher, self.by_peer.values()
+        uplink, batcher, links = self.uplink, self.batcher, self.by_peer.values()
         self.is_remote = not all(link.local for link in links)
         self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
         self._fitted_rate, rate = uplink.rate, uplink.rate or ASSUMED_RATE
         shares = [link.lane.share for link in links if link.lane.share]
         uplink.cycle = DEPTH * self._slice_bytes * len(shares)
         delay = uplink.latency + batcher.gil_wait
-        window = compute_window(self._slice_bytes, len(shares), rate, batcher.seconds, delay)
+        window = compute_window(self._slice_bytes, len(shares), rate, delay)
         self.queue.patience = OVERDUE + window / rate
         self.queue.bound = self._schedule.bound(
             window if self.is_clocked else None, self._slice_bytes
@@ -234,13 +240,6 @@ class Links(Generic[T]):
         if frame.grant != link.last_grant:
             link.last_grant = frame.grant
             self._take_grant(link, frame.grant)
-
-    def record_turn(self, gil_wait: float, is_awaited: bool) -> None:
-        """Record a turn's wait for the GIL, and whether a training thread is blocked on a sum."""
-        before = self._batcher.seconds
-        self._batcher.record_turn(gil_wait, is_awaited)
-        if self._batcher.seconds != before:
-            self._fit_windows()
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
@@ -388,10 +387,10 @@ class Links(Generic[T]):
         """Return a wait for the expected frames, but for at most half of the sums that can come."""
         frames = self.expected
         if not self._is_server:
-            ahead = self._credit if self._batcher.seconds else 0
+            ahead = self._credit if self.batcher.contended_for else 0
             if self.is_clocked:
                 ahead = min(self.queue.unanswered, self._credit)
-            frames = min(frames, ahead // (2 * (self._slice_bytes + FRAME_COST)))
+            frames = min(frames, BATCH_FRAMES, ahead // (2 * (self._slice_bytes + FRAME_COST)))
         return Batch(now + BATCH_SECONDS, self._priority, frames)
 
     @staticmethod

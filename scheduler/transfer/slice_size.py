@@ -13,8 +13,8 @@ COPIES_SECONDS: Final = 0.010  # that all senders' copies of a slice may take on
 COPIES_BYTES: Final = 300_000  # that they may have on a slower link
 SLICE_SECONDS: Final = 0.0002  # of CPU time for a slice; it should take no less on a link
 
-BUSY: Final = 0.97  # load from which processors, and not links, limit a machine
-BUSY_FACTOR: Final = 4  # by which a slice may then take longer
+BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
+BUSY_FACTOR: Final = 2  # by which a slice may then take longer
 
 SMALLEST: Final = 16 << 10
 LARGEST: Final = 4 << 20

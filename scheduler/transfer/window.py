@@ -10,29 +10,25 @@ import math
 from collections import OrderedDict
 from typing import Final
 
-DEPTH: Final = 2  # slices for each server: one on its way there, and one on its way back
-JITTER: Final = 0.002  # seconds by which busy processors may delay a sum
-GAIN: Final = 2
-"""A window covers this many times the delay of a sum. With exactly one, a rate that was measured
-under the window would confirm the window, and never rise."""
+from gradsum.scheduler.transfer.batching import BATCH_SECONDS
+
+DEPTH: Final = 2
+"""Batches in a window: one on its way to the servers, and one on its way back. With only one, a
+rate that was measured under the window would confirm the window, and never rise."""
 OVERDUE: Final = 0.25  # seconds, beyond the time that the link needs for a window
 
 
-def compute_window(
-    slice_bytes: int, servers: int, rate: float, batch: float, delay: float
-) -> float:
+def compute_window(slice_bytes: int, servers: int, rate: float, delay: float) -> float:
     """Return the bytes that a sender keeps unanswered, over all servers.
 
     Args:
         slice_bytes: The slice size.
         servers: The number of servers that have slices.
         rate: The link's rate in bytes/s.
-        batch: Seconds of sums that a turn should handle together, which is half of the window.
         delay: Seconds that the distance and waits for the GIL add to each sum. Waiting for other
             ranks is not included, so a late rank does not enlarge the window.
     """
-    pipeline = DEPTH * max(slice_bytes * servers, rate * max(batch, JITTER))
-    return pipeline + GAIN * rate * (delay + JITTER)
+    return DEPTH * (max(slice_bytes * servers, rate * BATCH_SECONDS) + rate * delay)
 
 
 class Unanswered:

@@ -25,7 +25,7 @@ def test_one_worker_on_each_machine_needs_no_relay() -> None:
     flat = Cluster.equal(4, 2, RATE, latency=1e-4, frame=1.5e-4, per_machine=1, relays=False)
     seconds = simulate(shaped(4, 2), cluster).seconds
     assert seconds == simulate(shaped(4, 2), flat).seconds
-    assert seconds == pytest.approx(0.4779003879942745, rel=1e-12)  # changes with flow control
+    assert seconds == pytest.approx(0.479333481328, rel=1e-12)  # changes with flow control
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def test_slices_follow_a_link_that_has_slowed_down_but_not_a_dip():
 
 def test_short_bursts_count_at_once_but_only_until_a_rate_is_sustained():
     job = Job()
-    assert job.beat(1000, is_sustained=False) == 2048
+    assert job.beat(1000, is_sustained=False) == 4096
     assert job.beat(20) == 64
 
 
@@ -52,11 +52,11 @@ def test_senders_that_wait_for_a_late_one_do_not_make_the_link_look_slow():
     assert Job().run(99, 119, 10, 10, 10) == 256
 
 
-def test_on_busy_processors_slices_double_while_that_pays():
+def test_on_busy_processors_slices_are_twice_as_large():
     job = Job()
     for _ in range(400):
         job.beat(min(job.sizes[-1] / KIB / 3, 400), load=1.0)
-    assert [size // KIB for size in job.sizes] == [256, 512, 1024, 2048, 4096]
+    assert [size // KIB for size in job.sizes] == [256, 512, 1024, 2048]
     assert Job().run(3 * MEMORY, 119, load=1.0) == 512, "the link is full"
 
 

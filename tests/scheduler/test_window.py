@@ -6,7 +6,7 @@ import pytest
 
 from gradsum.proto import peer
 from gradsum.proto.data import GIVEN, PUSH, Frame, Header
-from gradsum.scheduler.transfer.batching import BATCH_SECONDS, CONTENDED_TURNS
+from gradsum.scheduler.transfer.batching import BATCH_FRAMES, BATCH_SECONDS, CONTENDED_TURNS
 from gradsum.scheduler.transfer.credit import FRAME_COST, MEMORY_SHARE, Bounds
 from gradsum.scheduler.transfer.links import RELEASE_DELAY, Links
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, SCHEDULES
@@ -122,21 +122,29 @@ def test_a_batch_waits_for_half_of_the_sums_that_can_come(expected, credit, fram
     assert worker.links.batch.end <= worker.now + BATCH_SECONDS
 
 
-def test_the_window_grows_only_while_a_training_thread_is_busy():
+def test_sums_in_shared_memory_wait_only_while_a_training_thread_is_busy():
+    worker, frames = Worker(local=True, credit=CREDIT), []
+    worker.submit(0, 100)
+    for gil_wait, is_awaited in (1e-4, True), (1e-4, False), (0.0, False):
+        for _ in range(CONTENDED_TURNS):
+            worker.links.batcher.record_turn(gil_wait, is_awaited)
+        worker.answer(0, len(frames), expected=99)
+        frames.append(worker.links.batch.frames)
+    assert frames == [0, BATCH_FRAMES, 0]
+
+
+def test_the_window_covers_two_batches_and_the_wait_for_the_gil():
     links = Worker(rate=125e6).links
-    links.record_turn(1e-4, is_awaited=True)
-    assert links.queue.bound // SLICE == 9
-    links.record_turn(1e-4, is_awaited=False)
-    assert links.queue.bound // SLICE == 17
-    for _ in range(CONTENDED_TURNS):
-        links.record_turn(0.0, is_awaited=False)
-    assert links.queue.bound // SLICE == 9
+    assert links.queue.bound == pytest.approx(4e6)
+    links.batcher.gil_wait = 0.004
+    links.resize(SLICE)
+    assert links.queue.bound == pytest.approx(5e6)
 
 
 def test_a_rate_that_the_window_has_caused_does_not_confirm_the_window():
     trip, link, rate = 0.1, 1e9, 1e6
     for _ in range(8):
-        rate = min(compute_window(SLICE, 1, rate, 0.0, trip) / trip, link)
+        rate = min(compute_window(SLICE, 1, rate, trip) / trip, link)
     assert rate == link
 
 
@@ -156,6 +164,6 @@ def test_a_server_grants_what_it_is_granted_as_far_as_its_memory_allows():
 
 def test_a_preset_counts_arrivals_and_waits_for_no_batch():
     worker = Worker(schedule=SCHEDULES["p3"])
-    worker.links.record_turn(0.005, is_awaited=False)
+    worker.links.batcher.record_turn(0.005, is_awaited=False)
     assert len(worker.submit(0, 100)) == len(worker.answer(0, 0, expected=99)) == 4
     assert worker.links.batch.frames == 0

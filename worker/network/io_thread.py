@@ -230,7 +230,7 @@ class IOThread(threading.Thread):
         self._last_turn = now
         if server_io.core is not None and events and self._wake not in events:
             is_awaited = any(self._job.waited.blocked.values())
-            server_io.core.links.record_turn(self._poller.gil_wait, is_awaited)
+            server_io.core.links.batcher.record_turn(self._poller.gil_wait, is_awaited)
         server_io.report_outcomes()
         while self._inbox:
             work = self._inbox.popleft()
