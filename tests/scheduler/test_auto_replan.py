@@ -120,11 +120,11 @@ def test_a_capacity_that_is_none_counts_as_not_measured(capacity: Any) -> None:
 
 def test_slices_grow_where_a_machines_processors_are_busy_and_stay_large() -> None:
     job, sizes = Job(auto_slices=True), []
-    for load, rate in (0.5, 20), (1.0, 35), (0.8, 40), (0.1, 20):
+    for load, rate in (0.5, 20), (0.5, 60), (1.0, 60), (0.8, 70), (0.1, 20):
         job.load = load
         job.last(5.0, **dict.fromkeys("abcxy", rate * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [128 << 10, 256 << 10, 256 << 10, 256 << 10]
+    assert sizes == [128 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
 
 
 @pytest.mark.parametrize("deterministic", [False, True])
