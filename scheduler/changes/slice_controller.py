@@ -6,6 +6,7 @@ least for late ranks. Slices grow at once, and shrink only when no recent measur
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from typing import Final
@@ -16,7 +17,7 @@ from gradsum.scheduler.transfer.slice_size import BUSY, compute_slice_size, roun
 
 MEMORY: Final = 60.0  # seconds for which a measurement counts
 HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
-BUSY_BYTES: Final = 32 << 20  # pushed on busy processors: a backward pass alone is no evidence
+BUSY_BYTES: Final = 32 << 20  # that each sender must push under load, or it is not theirs
 
 
 class SliceController:
@@ -29,7 +30,7 @@ class SliceController:
     def __init__(self) -> None:
         self.rate = 0.0
         self._sizes: deque[tuple[float, float]] = deque()  # time and size, with falling sizes
-        self._pushed = 0  # by each sender, until the last time at which no machine was busy
+        self._pushed = math.inf  # by each sender, when a machine became busy
         self._was_busy = False  # it stays set, since smaller slices would bring the load back
 
     def propose_size(
@@ -44,8 +45,8 @@ class SliceController:
         sustained = max(sender.uplink for sender in senders)
         self.rate = sustained or max(sender.send_rate for sender in senders)
         pushed = sum(sender.pushed for sender in senders) // len(senders)
-        if max(member.load for member in (*senders, *servers)) < BUSY:
-            self._pushed = pushed
+        is_loaded = max(member.load for member in (*senders, *servers)) >= BUSY
+        self._pushed = min(self._pushed, pushed) if is_loaded else math.inf
         self._was_busy |= pushed - self._pushed >= BUSY_BYTES
         busy = self._was_busy or not sustained  # a short burst also understates its link
         size = compute_slice_size(self.rate, len(senders), nbytes, servers=len(servers), busy=busy)

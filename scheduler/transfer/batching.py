@@ -1,8 +1,8 @@
 """Batches: frames that a process collects before it handles them. No I/O.
 
 A turn of the event loop costs more than a frame does. Within a tensor, a server therefore waits for
-all pushes of its oldest round, and a worker for the sums of half of its window. Each turn also
-takes the GIL from the training thread, so beside a busy one, sums in shared memory wait too.
+all pushes of its oldest round, and a worker for the sums of up to half of its window. Each turn
+also takes the GIL from the training thread, so beside a busy one, sums in shared memory wait too.
 """
 
 from __future__ import annotations

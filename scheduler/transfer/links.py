@@ -120,7 +120,8 @@ class Links(Generic[T]):
         uplink, batcher, links = self.uplink, self.batcher, self.by_peer.values()
         self.is_remote = not all(link.local for link in links)
         self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
-        self._fitted_rate, rate = uplink.rate, uplink.rate or ASSUMED_RATE
+        self._fitted_rate = uplink.rate or uplink.burst
+        rate = uplink.rate or max(uplink.burst, ASSUMED_RATE)
         shares = [link.lane.share for link in links if link.lane.share]
         uplink.cycle = DEPTH * self._slice_bytes * len(shares)
         delay = uplink.latency + batcher.gil_wait
@@ -292,7 +293,7 @@ class Links(Generic[T]):
                 if queue.lanes[number].seen >= offset:
                     self.record_latency(number, now - sent_at)
                     del self._probes[number]
-            if self.is_clocked and uplink.rate != self._fitted_rate:
+            if self.is_clocked and (uplink.rate or uplink.burst) != self._fitted_rate:
                 self._fit_windows()
         if self._skewed:
             self._skew.update(self._inflows.values(), now)

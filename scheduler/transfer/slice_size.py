@@ -32,7 +32,7 @@ def compute_slice_size(
         senders: The number of workers and relays that push to the servers.
         nbytes: The bytes that each of them pushes in a step.
         servers: The number of servers, each of which has slices in the window.
-        busy: Whether the processors limit that rate.
+        busy: Whether the processors limit that rate, as they do in a short burst.
     """
     factor, copies = BUSY_FACTOR if busy else 1, max(senders, servers)
     seconds = factor * max(COPIES_SECONDS / copies, SLICE_SECONDS)

@@ -60,6 +60,14 @@ def test_on_busy_processors_slices_are_twice_as_large():
     assert Job().run(3 * MEMORY, 119, load=1.0) == 512, "the link is full"
 
 
+def test_bytes_that_were_pushed_before_a_machine_became_busy_do_not_count():
+    job = Job()
+    job.pushed = 1e12  # as after a restart of the coordinator
+    assert job.beat(119, load=1.0) == 256
+    job.pushed = 0  # and of the relays
+    assert job.run(2, 119, load=1.0) == 512
+
+
 def test_processors_that_are_busy_only_with_the_backward_pass_do_not_count():
     job = Job()
     for _ in range(20):

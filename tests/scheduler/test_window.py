@@ -141,6 +141,16 @@ def test_the_window_covers_two_batches_and_the_wait_for_the_gil():
     assert links.queue.bound == pytest.approx(5e6)
 
 
+def test_a_step_that_is_too_short_for_a_rate_soon_fits_the_window():
+    worker = Worker(rate=0.0)
+    sent = worker.submit(0, 40)
+    assert len(sent) == 8
+    for name in sent:
+        worker.now += 0.0004
+        sent += worker.answer(*name)
+    assert (worker.links.uplink.rate, len(worker.submit(1, 40))) == (0, 40)
+
+
 def test_a_rate_that_the_window_has_caused_does_not_confirm_the_window():
     trip, link, rate = 0.1, 1e9, 1e6
     for _ in range(8):
