@@ -103,9 +103,10 @@ class Port:
         for frame in self.links.transmit(now):
             route, nbytes = self._routes[frame.peer], frame.header.length + FRAME_COST
             other, frame.peer = route.other, self.number
-            self._thread.charge(self._count_traffic(route, frame.origin))
+            sent = self._thread.charge(self._count_traffic(route, frame.origin))
             loads = nbytes * route.out, nbytes * route.into
-            self._network.send(self.machine, other.machine, *loads, partial(other._arrive, frame))
+            arrive = partial(other._arrive, frame, sent)
+            self._network.send(self.machine, other.machine, *loads, arrive)
         for number, records in self.links.drain(now).items():
             other = self._routes[number].other
             self._network.tell(partial(other._receive_records, self.number, records))
@@ -117,10 +118,12 @@ class Port:
         remote = 1 - 1 / self.machine.count if route.other.machine is self.machine else 1
         return self._job.frames(piece, route.frames), remote * route.frames * piece.slice.length
 
-    def _arrive(self, frame: Frame) -> None:
+    def _arrive(self, frame: Frame, sent: float) -> None:
+        """Receive a frame, but not before its sender has done the work for it at ``sent``."""
         route = self._routes[frame.peer]
         traffic, added = self._count_traffic(route, frame.origin), route.added * frame.header.length
-        self._clock.at(self._thread.charge(traffic, added), partial(self._receive_frame, frame))
+        received = max(self._thread.charge(traffic, added), sent)
+        self._clock.at(received, partial(self._receive_frame, frame))
 
     def _receive_frame(self, frame: Frame) -> None:
         self.links.receive(frame, self._clock.now)
