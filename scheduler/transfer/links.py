@@ -120,8 +120,8 @@ class Links(Generic[T]):
         uplink, batcher, links = self.uplink, self.batcher, self.by_peer.values()
         self.is_remote = not all(link.local for link in links)
         self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
-        self._fitted_rate = uplink.rate or uplink.burst
-        rate = uplink.rate or max(uplink.burst, ASSUMED_RATE)
+        self._fitted_rate = self._choose_rate()
+        rate = uplink.rate or max(self._fitted_rate, ASSUMED_RATE)
         shares = [link.lane.share for link in links if link.lane.share]
         uplink.cycle = DEPTH * self._slice_bytes * len(shares)
         delay = uplink.latency + batcher.gil_wait
@@ -134,6 +134,14 @@ class Links(Generic[T]):
         for link in links:
             self._fit_credit(link, part * link.lane.share)
         self._credit = sum(link.window for link in links if link.lane.share)
+
+    def _choose_rate(self) -> float:
+        """Return the measured rate for the window, or 0.
+
+        That of bursts admits a whole step, which priorities can then not reorder. It is therefore
+        used only beside a busy training thread, where each turn waits for the GIL.
+        """
+        return self.uplink.rate or (self.uplink.burst if self.batcher.contended_for else 0.0)
 
     def _fit_credit(self, link: Link[T], pipe: float = 0.0) -> None:
         """Set a peer's credit window. A server grants as much as it has been granted for sums."""
@@ -293,7 +301,7 @@ class Links(Generic[T]):
                 if queue.lanes[number].seen >= offset:
                     self.record_latency(number, now - sent_at)
                     del self._probes[number]
-            if self.is_clocked and (uplink.rate or uplink.burst) != self._fitted_rate:
+            if self.is_clocked and (uplink.rate or self._choose_rate()) != self._fitted_rate:
                 self._fit_windows()
         if self._skewed:
             self._skew.update(self._inflows.values(), now)

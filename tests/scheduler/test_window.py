@@ -141,14 +141,16 @@ def test_the_window_covers_two_batches_and_the_wait_for_the_gil():
     assert links.queue.bound == pytest.approx(5e6)
 
 
-def test_a_step_that_is_too_short_for_a_rate_soon_fits_the_window():
+@pytest.mark.parametrize(("gil_wait", "slices"), [(0.0, 8), (0.005, 40)])
+def test_a_short_step_fits_the_window_only_beside_a_busy_thread(gil_wait, slices):
     worker = Worker(rate=0.0)
+    worker.links.batcher.record_turn(gil_wait, is_awaited=False)
     sent = worker.submit(0, 40)
     assert len(sent) == 8
     for name in sent:
         worker.now += 0.0004
         sent += worker.answer(*name)
-    assert (worker.links.uplink.rate, len(worker.submit(1, 40))) == (0, 40)
+    assert (worker.links.uplink.rate, len(worker.submit(1, 40))) == (0, slices)
 
 
 def test_a_rate_that_the_window_has_caused_does_not_confirm_the_window():
