@@ -63,6 +63,7 @@ WORKER = (
     "nan_guard",
     "differentiable",
     "drift",
+    "behavior",
     "share_gradients",
     "table_servers",
     *FLOW,

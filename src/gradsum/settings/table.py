@@ -23,6 +23,7 @@ from gradsum.settings.values import (
     automatic,
     choice,
     count,
+    release,
     seconds,
     size,
 )
@@ -264,6 +265,12 @@ class Settings:
     """Identifies the launch of the job that this process belongs to."""
     unnamed: bool = field(default=False, repr=False, compare=False)
     """Whether ``job`` is a fallback rather than the user's choice."""
+    behavior: str | None = _option(
+        None,
+        release("0.2", "0.3"),
+        "release whose results a script gets where releases differ; if unset, those of 0.3, "
+        "with a warning",
+    )
 
     @property
     def ranks_per_node(self) -> int:
