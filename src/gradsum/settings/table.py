@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, fields
+from functools import wraps
 from typing import Any, NamedTuple
 
 from gradsum.errors import ConfigError
 from gradsum.settings import ignored_variables
 from gradsum.settings.configfile import CONFIG_VARIABLE as CONFIG_VARIABLE
+from gradsum.settings.field_orders import list_orders
 from gradsum.settings.runs import DEFAULT_JOB, Run
 from gradsum.settings.values import (
     ADDRESSES,
@@ -332,16 +334,42 @@ class Settings:
             )
 
 
-_POSITIONAL_FIELDS = """
-    coordinator job rank world_size local_rank local_size restart_count launcher bind advertise
-    keys insecure transport local checksum schedule compression share_gradients slice_bytes
-    credit_bytes skew_bytes pack_bytes tune tune_file park_bytes deterministic nan_guard heartbeat
-    suspect lease connect_timeout start_timeout stall_warning stall_timeout request_timeout
-    shutdown_timeout max_tensors max_job_bytes log_level log_format trace flight http http_token
-    origins unknown file company
-""".split()
-"""The field order in older pickles, which store values without names. Do not add to it."""
-_ADDED_AFTER_0_1_0 = ("local", "compression", "http", "http_token", "file", "company")
+def _accepts(option: Option, value: Any) -> bool:
+    """Return whether a value has the type of a setting and is valid for it."""
+    if value is None:
+        return option.default is None
+    try:
+        option.kind.read(value)
+    except (ValueError, TypeError, OverflowError):
+        return False
+    return isinstance(value, bool) == (option.kind is FLAG)
+
+
+def _name_values(values: Sequence[Any], keywords: Collection[str]) -> dict[str, Any]:
+    """Name positional values, by the field order of the newest release that fits them best."""
+    table = {option.name: option for option in options()}
+
+    def count_misfits(named: dict[str, Any]) -> int:
+        return sum(
+            k in keywords or (k in table and not _accepts(table[k], named[k])) for k in named
+        )
+
+    orders = list_orders([entry.name for entry in fields(Settings)])
+    return min(
+        (dict(zip(names, values, strict=False)) for names in orders if len(names) >= len(values)),
+        key=count_misfits,
+    )
+
+
+_init_fields = Settings.__init__
+
+
+@wraps(_init_fields)
+def _init(settings: Settings, *values: Any, **named: Any) -> None:
+    if 0 < len(values) <= len(fields(Settings)):
+        _init_fields(settings, **_name_values(values, named), **named)
+    else:
+        _init_fields(settings, *values, **named)
 
 
 def _get_state(settings: Settings) -> dict[str, Any]:
@@ -351,9 +379,8 @@ def _get_state(settings: Settings) -> dict[str, Any]:
 def _set_state(settings: Settings, state: dict[str, Any] | list[Any]) -> None:
     """Restore pickled settings. Fields added since they were saved get their defaults."""
     if isinstance(state, list):
-        names = _POSITIONAL_FIELDS
-        if len(state) < len(names):
-            names = [name for name in names if name not in _ADDED_AFTER_0_1_0]
+        orders = list_orders([entry.name for entry in fields(Settings)])
+        names = next(each for each in orders if len(each) <= len(state))
         state = dict(zip(names, state, strict=True))
     for name, default in _get_state(Settings()).items():
         object.__setattr__(settings, name, state.get(name, default))
@@ -361,8 +388,8 @@ def _set_state(settings: Settings, state: dict[str, Any] | list[Any]) -> None:
 
 # Pickle by field name: a dataclass with slots pickles by position, so a new field would shift the
 # values. Early versions of Python 3.11 overwrite these methods if the class body defines them.
-for _name, _method in ("__getstate__", _get_state), ("__setstate__", _set_state):
-    setattr(Settings, _name, _method)
+for _name, _method in ("init", _init), ("getstate", _get_state), ("setstate", _set_state):
+    setattr(Settings, f"__{_name}__", _method)
 
 
 def options() -> Iterator[Option]:
