@@ -6,6 +6,8 @@ The functions are documented in ``_native.pyi``.
 
 from __future__ import annotations
 
+import platform
+import sysconfig
 from typing import Final
 
 FLOAT32: Final = 0
@@ -23,3 +25,12 @@ except ImportError as error:
     unavailable = str(error)
 
 native = None if unavailable else _extension
+
+
+def find_remedy() -> str:
+    """Return what to do if the C extension is unavailable."""
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return "use a Python that is not free-threaded"
+    if "AVX2" in unavailable or platform.machine() not in ("x86_64", "aarch64"):
+        return "use aarch64, or x86-64 with AVX2; give a virtual machine its host's CPU model"
+    return "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"

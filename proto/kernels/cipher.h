@@ -36,7 +36,7 @@ static PyObject *bind_aegis(PyObject *Py_UNUSED(module), PyObject *args) {
     unsigned long long encrypt, decrypt;
     if (!PyArg_ParseTuple(args, "KK:bind_aegis", &encrypt, &decrypt)) return NULL;
     aegis.encrypt = (void *)(uintptr_t)encrypt, aegis.decrypt = (void *)(uintptr_t)decrypt;
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 /* A cipher, its key, and the number of a message, which is its nonce. */

@@ -32,9 +32,9 @@ static PyObject *bind_functions(PyObject *args, const char *const *names, void *
     if (!PyArg_ParseTuple(args, "z", &path)) return NULL;
     void *library = dlopen(path, RTLD_LAZY), *found[16];
     for (size_t i = 0; i < size / sizeof(void *); i++)
-        if (!library || !(found[i] = dlsym(library, names[i]))) Py_RETURN_FALSE;
+        if (!library || !(found[i] = dlsym(library, names[i]))) return Py_NewRef(Py_False);
     memcpy(table, found, size);
-    Py_RETURN_TRUE;
+    return Py_NewRef(Py_True);
 }
 
 static PyObject *bind_zmq(PyObject *Py_UNUSED(module), PyObject *args) {

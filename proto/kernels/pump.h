@@ -345,7 +345,7 @@ static PyObject *pump_flush(Pump *pump, PyObject *Py_UNUSED(args)) {
 
 static PyObject *pump_finish_writes(Pump *pump, PyObject *Py_UNUSED(args)) {
     if (!require_usable(pump)) return NULL;
-    if (pump->pending_bytes > FINISH_BYTES) Py_RETURN_FALSE;
+    if (pump->pending_bytes > FINISH_BYTES) return Py_NewRef(Py_False);
     return !pump->pending_bytes || flush_jobs(pump, false) ? Py_NewRef(Py_True) : NULL;
 }
 
@@ -398,7 +398,7 @@ static PyObject *write_payload(PyObject *args, bool divides) {
     run_write(&job.write, &job.buffers[0], &job.buffers[1]);
     acquire_gil(state);
     release_job(&job);
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static bool read_key(Pump *pump, int cipher, const char *key, Py_ssize_t nbytes, Secret *secret) {
@@ -475,7 +475,7 @@ static PyObject *pump_expect(Pump *pump, PyObject *args) {
     Source *source = find_source(pump, index);
     if (!source || !read_key(pump, cipher, key, key_bytes, &source->secret)) return NULL;
     source->secret.number = number, source->budget = budget, source->message_cost = cost;
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static bool add_descriptor(Pump *pump, int fd, uint64_t entry) {
@@ -548,7 +548,7 @@ static PyObject *pump_touch(Pump *pump, PyObject *args) {
     Source *source = parse_source(pump, args);
     if (!source) return NULL;
     source->is_dirty = source->socket;
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static PyObject *pump_has_failed(Pump *pump, PyObject *args) {
@@ -562,7 +562,7 @@ static PyObject *pump_close(Pump *pump, PyObject *Py_UNUSED(args)) {
     pump->epoll = -1, pump->seal_failed = false;
     release_jobs(pump);
     for (int i = 0; i < pump->source_count; i++) clear_source(&pump->sources[i]);
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None);
 }
 
 static void pump_dealloc(PyObject *self) {
