@@ -7,7 +7,6 @@ Mappings are dropped when a peer exits, since they keep its memory allocated.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import stat
@@ -21,6 +20,7 @@ from gradsum.proto.memory_reference import (
     decode_reference,
     encode_prefix,
 )
+from gradsum.proto.shm import memfd
 
 MAX_SEGMENTS: Final = 4096  # segments of one peer; a peer that names more is refused
 
@@ -91,7 +91,7 @@ def _map(place: MemoryRef) -> memoryview:
     try:
         known = os.fstat(fd)
         _require_segment(known, place)
-        if not fcntl.fcntl(fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+        if memfd.can_shrink(fd):
             raise _refusal(place, "is not sealed against shrinking")
         return memoryview(mmap.mmap(fd, known.st_size, prot=mmap.PROT_READ))
     except (OSError, ValueError) as error:  # only a memfd has seals; an empty one cannot be mapped

@@ -11,8 +11,6 @@ A segment is an anonymous memfd, so no name is left after a crash.
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import logging
 import mmap
 import os
@@ -25,10 +23,9 @@ import numpy as np
 
 from gradsum.proto import kernels
 from gradsum.proto.memory_reference import OFFSET_BYTES, MemoryRef, decode_reference, encode_prefix
+from gradsum.proto.shm import memfd
 
 PAGE: Final = 4096  # bytes; blocks begin at a page
-_FUTURE_WRITE: Final = 0x10  # F_SEAL_FUTURE_WRITE, Linux 5.1; Python's fcntl does not name it
-_NOEXEC: Final = 0x8  # MFD_NOEXEC_SEAL, Linux 6.3; some systems refuse segments without it
 
 log = logging.getLogger("gradsum.memory")
 
@@ -70,11 +67,11 @@ class _Segment:
         """Create and map a sealed memfd. Raise OSError or ValueError if out of memory."""
         self.size = size
         self.top = 0
-        self.fd = _memfd()
+        self.fd = memfd.create()
         try:
             os.ftruncate(self.fd, size)
             self.map = mmap.mmap(self.fd, size)
-            _seal(self.fd)
+            memfd.seal(self.fd)
             known = os.fstat(self.fd)
         except (OSError, ValueError):
             os.close(self.fd)
@@ -91,26 +88,6 @@ class _Lease(weakref.ref[Bytes]):
 
     __slots__ = ("position",)
     position: tuple[_Segment, int]
-
-
-def _memfd() -> int:
-    if not hasattr(os, "MFD_CLOEXEC"):
-        raise OSError(errno.ENOSYS, "this build of Python lacks os.memfd_create")
-    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
-    try:
-        return os.memfd_create("gradsum", flags | _NOEXEC)
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-    return os.memfd_create("gradsum", flags)  # an older kernel does not know _NOEXEC
-
-
-def _seal(fd: int) -> None:
-    seals = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-    try:
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals | _FUTURE_WRITE)
-    except OSError:  # an older kernel; peers map the segment read-only anyway
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
 
 
 class Arena:
@@ -176,7 +153,12 @@ class Arena:
                 room = [_Segment(max(size, self._segment_bytes))]
             except (OSError, ValueError) as error:
                 if not self._refused:
-                    log.warning("no more shared memory: %s; falling back to TCP", error)
+                    log.warning(
+                        "no more shared memory: %s; falling back to TCP, which is slower; allow "
+                        "memfd_create, raise the limits on memory and open files, or set "
+                        "transport=tcp",
+                        error,
+                    )
                 self._refused = True
                 return None
             self._segments += room

@@ -22,7 +22,7 @@ from gradsum.errors import ProtocolError
 from gradsum.proto import kernels
 from gradsum.proto.memory_reference import decode_reference, encode_reference
 from gradsum.proto.shm.mapping import Mappings
-from gradsum.proto.shm.segment import Arena, home
+from gradsum.proto.shm.segment import Arena, home, log
 from gradsum.system import machine_limits
 
 SHARE: Final = 2  # a process shares at most 1/SHARE of its memory limit
@@ -38,6 +38,15 @@ class SharedMemory:
         self._mappings: defaultdict[Hashable, Mappings] = defaultdict(Mappings)
         self.active = False
         """Whether a peer reads this memory, so that sums should be written there."""
+        self._has_warned = False
+        if wanted and not self.home:
+            self._warn_of_tcp("this host cannot be identified", "mount /proc")
+
+    def _warn_of_tcp(self, cause: str, remedy: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            text = "using TCP in place of shared memory, which is slower: %s; %s, or set %s"
+            log.warning(text, cause, remedy, "transport=tcp")
 
     def offer(self) -> tuple[str, bytes]:
         """Return the host ID and test reference with which a peer checks that it can read this
@@ -54,11 +63,18 @@ class SharedMemory:
         Earlier mappings are dropped, since the peer may have restarted.
         """
         self.forget(peer)
-        if not home or home != self.home:
+        if not home or not self.home:
+            return None
+        if home != self.home:
+            if home.rpartition(":")[0] == self.home.rpartition(":")[0]:
+                cause = f"rank {peer} on this host is in another PID namespace"
+                self._warn_of_tcp(cause, "let the containers share one")
             return None
         try:
             self.read(peer, probe, 1)
-        except ProtocolError:
+        except ProtocolError as error:
+            cause = f"for rank {peer}, {error.message}"
+            self._warn_of_tcp(cause, "run workers and servers as the same user")
             return None
         return decode_reference(probe).pid
 
