@@ -5,8 +5,10 @@ Both have 128-bit keys and tags. The nonce is a message's number in little-endia
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Callable
 from functools import cache
+from importlib import import_module
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -14,6 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from gradsum.errors import ConfigError
+from gradsum.proto import kernels
 
 AEGIS: Final = "aegis"  # AEGIS-128X2
 AES_GCM: Final = "aes-gcm"  # AES-128-GCM
@@ -35,9 +38,25 @@ SealerFactory = Callable[[str], Sealer]
 """Returns a Sealer for one direction of a connection, given the name of a cipher."""
 
 
+def _lacks_avx() -> bool:
+    """Return whether this is an x86-64 processor on which importing ``aeg`` would crash.
+
+    The package is compiled with AVX throughout, including its detection of the processor.
+    """
+    if platform.machine() != "x86_64" or kernels.native is not None:  # the kernels need AVX2
+        return False
+    core = "numpy.core" if np.__version__.startswith("1.") else "numpy._core"
+    try:
+        return not import_module(f"{core}._multiarray_umath").__cpu_features__["AVX"]
+    except (ImportError, AttributeError, KeyError):
+        return True
+
+
 @cache
 def load_aegis() -> Any:
-    """Return the module of AEGIS-128X2, or None if ``aeg`` is not installed."""
+    """Return the module of AEGIS-128X2, or None if ``aeg`` is not installed or cannot run."""
+    if _lacks_avx():
+        return None
     try:
         from aeg import aegis128x2
     except ImportError:
@@ -49,6 +68,8 @@ def list_ciphers(setting: str) -> tuple[str, ...]:
     """Return the ciphers that a value of the setting ``cipher`` allows, the fastest first."""
     if setting == AES_GCM or (setting == "auto" and load_aegis() is None):
         return (AES_GCM,)
+    if _lacks_avx():
+        raise ConfigError(f"cipher={AEGIS} needs a processor with AVX", hint="set cipher=auto")
     if load_aegis() is None:
         raise ConfigError(
             f"cipher={AEGIS} needs the package aeg", hint="pip install aeg, or set cipher=auto"

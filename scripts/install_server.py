@@ -16,6 +16,7 @@ TIMEOUT = 1800  # seconds for each step
 DAEMONS = (
     "gradsum.scheduler.coordinator.daemon, gradsum.server.daemon, gradsum.server.tables.daemon"
 )
+WARN_IF_SLOW = "from gradsum.proto.transport import slow_paths; slow_paths.warn_of_slow_sums()"
 
 
 def read_project(field: str) -> Any:
@@ -54,6 +55,7 @@ def install(folder: Path, source: Path) -> None:
     run("install the requirements", hint, *pip, *pinned, *list_requirements())
     run("install gradsum", hint, *pip, "--no-deps", "--force-reinstall", source)
     run("load the daemons", "report this as a bug", python, "-I", "-c", f"import {DAEMONS}")
+    run("check the C kernels", "report this as a bug", python, "-I", "-c", WARN_IF_SLOW)
     run("run gradsum", "report this as a bug", folder / "bin" / "gradsum", "version")
 
 

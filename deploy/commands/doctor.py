@@ -34,11 +34,11 @@ from gradsum.proto.address import (
     parse_address,
     parse_addresses,
 )
-from gradsum.proto.ciphers import AEGIS, AES_GCM, load_aegis
+from gradsum.proto.ciphers import list_ciphers
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
-from gradsum.proto.transport.pump import bind_aegis, bind_libraries
+from gradsum.proto.transport.slow_paths import find_slow_path, uses_native_aegis
 from gradsum.proto.transport.sockets import resolve
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.monitoring.tcp_ceilings import Ceiling
@@ -139,26 +139,21 @@ def _kernels(context: CheckContext) -> Iterator[Finding]:
         yield Finding("kernels", OK, f"C with {kernels.native.INSTRUCTIONS}")
         return
     text = f"numpy, which sums 16-bit floats several times slower: {kernels.unavailable}"
-    hint = "install a C compiler and Python's headers, then reinstall gradsum with --no-cache-dir"
-    yield Finding("kernels", WARN, text, hint if "not built" in text else "")
+    yield Finding("kernels", WARN, text, kernels.find_remedy())
 
 
 def _transfers(context: CheckContext) -> Iterator[Finding]:
-    slow = "slow while the training thread runs Python"
-    if context.settings.cipher == AEGIS and load_aegis() is None:
-        yield Finding("transfers", FAIL, "cipher=aegis needs the package aeg", "pip install aeg")
-    elif kernels.native is None:
-        yield Finding("transfers", WARN, f"{slow}: {kernels.unavailable}", "see the check kernels")
-    elif not bind_libraries(kernels.native)[0]:
-        text = f"{slow}: pyzmq's libzmq is not accessible"
-        yield Finding("transfers", WARN, text, "install a wheel of pyzmq from PyPI")
-    elif context.settings.cipher != AES_GCM and load_aegis() and bind_aegis(kernels.native):
-        yield Finding("transfers", OK, "sent, received and encrypted by AEGIS without the GIL")
-    elif not bind_libraries(kernels.native)[1]:
-        text = "encrypted with the GIL, which slows training: OpenSSL's libcrypto was not found"
-        yield Finding("transfers", WARN, text, "install the system's OpenSSL library (libssl3)")
+    cipher = context.settings.cipher
+    try:
+        list_ciphers(cipher)
+    except ConfigError as error:
+        yield Finding("transfers", FAIL, error.message, error.hint or "")
+        return
+    if found := find_slow_path(cipher):
+        yield Finding("transfers", WARN, *found)
     else:
-        yield Finding("transfers", OK, "sent, received and encrypted by AES-GCM without the GIL")
+        name = "AEGIS" if uses_native_aegis(cipher) else "AES-GCM"
+        yield Finding("transfers", OK, f"sent, received and encrypted by {name} without the GIL")
 
 
 def _cores(context: CheckContext) -> Iterator[Finding]:

@@ -210,4 +210,6 @@ def _wait_for_restart(channel: socket.socket) -> socket.socket:
     while signal.sigtimedwait(_USER_SIGNALS, 0):  # they were meant for the previous worker
         pass
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    return socket.socket(fileno=descriptors[2])
+    channel = socket.socket(fileno=descriptors[2])
+    channel.setblocking(True)  # a preloaded module may have set a default timeout
+    return channel

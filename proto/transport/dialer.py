@@ -80,6 +80,7 @@ class Dialer:
     def _connect(self, socket: Socket, address: Address, *, frames: bool = False) -> Pipe:
         socket.setsockopt(zmq.RECONNECT_IVL, NEVER)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
+        socket.setsockopt(zmq.HANDSHAKE_IVL, 0)  # the caller has the deadline
         try:
             pipe = Pipe(socket, self.poller, address, frames=frames)
         except BaseException:

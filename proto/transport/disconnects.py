@@ -12,8 +12,6 @@ its connection (SRCFD), and the socket's monitor reports which descriptor was cl
 
 from __future__ import annotations
 
-import os
-import socket
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -21,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
+from gradsum.proto.transport.descriptors import borrow_socket
 from gradsum.proto.transport.sockets import Socket
 
 if TYPE_CHECKING:
@@ -80,8 +79,8 @@ class Handshakes:
 def _host_of(descriptor: int) -> str:
     """Return the remote IP address of a connection, or "" if it has closed."""
     try:
-        with socket.socket(fileno=os.dup(descriptor)) as copy:
-            return str(copy.getpeername()[0]).removeprefix("::ffff:")
+        with borrow_socket(descriptor) as connection:
+            return str(connection.getpeername()[0]).removeprefix("::ffff:")
     except (OSError, IndexError):
         return ""
 

@@ -10,8 +10,10 @@ import ipaddress
 import os
 import socket as bsd
 import weakref
+from contextlib import suppress
 
 from gradsum.proto.address import Address
+from gradsum.proto.transport.descriptors import borrow_socket
 from gradsum.proto.transport.sockets import resolve
 
 
@@ -35,17 +37,8 @@ def _number(host: str) -> str:
 
 def _close(peers: set[tuple[str, int]]) -> None:
     for name in os.listdir("/proc/self/fd"):
-        try:
-            found = bsd.socket(fileno=int(name))
-        except OSError:  # not a socket
-            continue
-        try:
-            inet = found.family in (bsd.AF_INET, bsd.AF_INET6)
-            host, port, *_ = found.getpeername() if inet else ("", 0)
-            listed = inet and (_number(host), port) in peers
-        except OSError:  # not connected
-            listed = False
-        if listed:
-            found.close()
-        else:
-            found.detach()
+        with suppress(OSError), borrow_socket(int(name)) as found:  # no socket, or not connected
+            if found.family in (bsd.AF_INET, bsd.AF_INET6):
+                host, port, *_ = found.getpeername()
+                if (_number(host), port) in peers:
+                    found.close()

@@ -15,7 +15,7 @@ from gradsum.proto.transport.disconnects import Disconnects
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import BATCH, Poller
-from gradsum.proto.transport.port_guard import PortGuard
+from gradsum.proto.transport.port_guard import TIMEOUT, PortGuard
 from gradsum.proto.transport.sockets import (
     CONTROL_LIMIT,
     DATA_LIMIT,
@@ -68,7 +68,7 @@ class Listeners:
         self._advertised = parse_advertised(settings.advertise, settings.port_range)
         self._authenticator: Authenticator | None = None
         self._disconnects: dict[Any, Disconnects] = {}  # by socket
-        self.guard = PortGuard()
+        self.guard = PortGuard(timeout=max(TIMEOUT, settings.connect_timeout))
         self.data_context = new_context(settings.io_threads)  # a context has one authenticator
         self.gate = TicketGate(self.data_context)
         if context is not None and keys is not None:
@@ -112,6 +112,7 @@ class Listeners:
             heartbeat=settings.suspect,
             authenticator=self._authenticator,
             tickets=limit == DATA_LIMIT,
+            handshake_timeout=self.guard.timeout,
         )
         self.guard.addresses.add((address.host, address.port))
         authenticator = self._authenticator if limit == CONTROL_LIMIT else None

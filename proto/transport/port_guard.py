@@ -19,9 +19,10 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from gradsum.log import RateLimited
+from gradsum.proto.transport.descriptors import borrow_socket
 
 HANDSHAKE_BYTES: Final = 16 << 10  # that an untrusted connection may send
-TIMEOUT: Final = 10.0  # seconds for which it may stay open
+TIMEOUT: Final = 10.0  # seconds for which it may stay open, by default
 INTERVAL: Final = 0.01  # seconds between checks
 INTERVAL_EACH: Final = 0.0001  # extra seconds per connection, which bounds the CPU time
 
@@ -36,11 +37,11 @@ class PortGuard:
     """Limits the bytes and lifetime of unauthenticated connections. Not thread-safe.
 
     ``addresses`` holds the guarded listeners, ``limit`` is the bytes that such a connection may
-    send, and ``due`` is when to call ``check``.
+    send, ``timeout`` its lifetime in seconds, and ``due`` is when to call ``check``.
     """
 
-    def __init__(self, limit: int = HANDSHAKE_BYTES) -> None:
-        self._limit = limit
+    def __init__(self, limit: int = HANDSHAKE_BYTES, timeout: float = TIMEOUT) -> None:
+        self._limit, self.timeout = limit, timeout
         self.addresses: set[tuple[str, int]] = set()
         self.due = math.inf
         self._watched: dict[int, tuple[Ends, float, float]] = {}  # with deadline and bytes
@@ -53,7 +54,7 @@ class PortGuard:
         """Limit the bytes and the lifetime of a connection that has been accepted."""
         ends = self._identify(descriptor)
         if ends is not None and not any(ends in each for each in self._trusted.values()):
-            self._watched[descriptor] = ends, now + TIMEOUT, self._limit
+            self._watched[descriptor] = ends, now + self.timeout, self._limit
             self.due = min(self.due, now + INTERVAL)
 
     def trust(self, owner: Hashable, descriptor: int) -> None:
@@ -106,11 +107,8 @@ class PortGuard:
     def _duplicate(self, descriptor: int) -> Iterator[socket.socket]:
         os.dup2(descriptor, self._spare, inheritable=False)
         try:
-            connection = socket.socket(fileno=self._spare)
-            try:
+            with borrow_socket(self._spare) as connection:
                 yield connection
-            finally:
-                connection.detach()
         finally:
             os.dup2(self._null, self._spare, inheritable=False)
 

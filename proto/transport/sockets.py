@@ -3,7 +3,7 @@
 - Only loopback addresses are bound, unless there are keys or ``insecure`` was chosen. With keys
   control connections use CURVE, and both sides know each other's key. Data connections are
   admitted by tickets (acceptor.py).
-- Every socket has MAXMSGSIZE. A handshake has 5 s.
+- Every socket has MAXMSGSIZE. A handshake has 5 s where a failed one is repeated.
 - A ROUTER reports messages that it cannot deliver (MANDATORY) and generates routing ids.
 - Linger is 0 unless the caller closes with another value (F6).
 - High-water marks count complete messages and are only a backstop: byte credit bounds the queues
@@ -68,6 +68,9 @@ NOW: Final = int(zmq.NOBLOCK)
 MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 """Send flags as plain integers, since combining zmq's enums takes as long as a send."""
 
+_HANDSHAKE_TIMEOUT: Final = 5.0
+_MAX_KEEPALIVE: Final = 32_767  # seconds; Linux refuses more, and libzmq then drops the connection
+
 FIRST_MS: Final = 1_000  # ms for the first of several addresses to accept the connection
 
 
@@ -81,11 +84,16 @@ def new_context(io_threads: int | None = 1) -> Context:
     return context
 
 
-def _set_limits(socket: Any, max_message: int) -> None:
+def to_milliseconds(seconds: float) -> int:
+    """Convert a time to milliseconds, limited to the 24 days that fit a C int."""
+    return int(min(seconds * 1000, 2**31 - 1))
+
+
+def _set_limits(socket: Any, max_message: int, handshake: float = _HANDSHAKE_TIMEOUT) -> None:
     socket.copy_threshold = _COPY_THRESHOLD + 1
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.MAXMSGSIZE, max_message)
-    socket.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
+    socket.setsockopt(zmq.HANDSHAKE_IVL, to_milliseconds(handshake))
     most = _CONTROL_HWM if max_message == CONTROL_LIMIT else _HWM
     socket.setsockopt(zmq.SNDHWM, most)
     socket.setsockopt(zmq.RCVHWM, most)
@@ -100,8 +108,8 @@ def _set_send_buffer(socket: Any, host: str) -> None:
 def _enable_heartbeat(socket: Any, heartbeat: float) -> None:
     """Enable ZeroMQ heartbeats, which drop a dead peer after 20 intervals."""
     if heartbeat > 0:
-        socket.setsockopt(zmq.HEARTBEAT_IVL, int(heartbeat * 1000))
-        socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(heartbeat * 20_000))
+        socket.setsockopt(zmq.HEARTBEAT_IVL, to_milliseconds(heartbeat))
+        socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, to_milliseconds(heartbeat * 20))
 
 
 def _enable_keepalive(socket: Any, heartbeat: float) -> None:
@@ -110,10 +118,11 @@ def _enable_keepalive(socket: Any, heartbeat: float) -> None:
     Its probes also renew the NAT mappings of idle connections, which carry nothing else.
     """
     if heartbeat > 0:
+        interval = max(1, round(min(heartbeat, _MAX_KEEPALIVE)))
         socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
-        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, max(1, round(heartbeat)))
-        socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, max(1, round(heartbeat)))
-        socket.setsockopt(zmq.TCP_MAXRT, int(heartbeat * 20_000))
+        socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, interval)
+        socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, interval)
+        socket.setsockopt(zmq.TCP_MAXRT, to_milliseconds(heartbeat * 20))
 
 
 def read_descriptor(frame: zmq.Frame) -> int:
@@ -150,6 +159,7 @@ def bind_router(
     heartbeat: float = 0.5,
     authenticator: Authenticator | None = None,
     tickets: bool = False,
+    handshake_timeout: float = _HANDSHAKE_TIMEOUT,
 ) -> tuple[Socket, Address]:
     """Bind a ROUTER socket and return it with its address. Port 0 selects a free port.
 
@@ -169,7 +179,7 @@ def bind_router(
     try:
         socket.setsockopt(zmq.IPV6, int(":" in literal))
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        _set_limits(socket, max_message)
+        _set_limits(socket, max_message, handshake_timeout)
         _set_send_buffer(socket, literal)
         _enable_keepalive(socket, heartbeat)
         if tickets:

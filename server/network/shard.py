@@ -33,6 +33,7 @@ from gradsum.proto.transport.liveness import new_name
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.pump import create_poller
+from gradsum.proto.transport.slow_paths import warn_of_slow_sums
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
@@ -168,6 +169,7 @@ class Shard:
             time.monotonic(),
             settings.suspect,
         )
+        warn_of_slow_sums()
         self._poller = create_poller(self._wake)
         listeners.register(self._poller)
         self._coordinator = CoordinatorClient(

@@ -291,7 +291,7 @@ def test_a_ticket_without_its_proof_binds_nothing_and_is_closed(start):
     raw.sendall(part(make_proof(ticket.ticket, ticket.down)))
     job.wait(lambda: job.counters["rejected"])
     assert not job.shard._workers._by_rank[1].data_routes
-    job.shard._listeners.guard.check(time.monotonic() + port_guard.TIMEOUT)
+    job.shard._listeners.guard.check(time.monotonic() + job.shard._listeners.guard.timeout)
     job.wait(lambda: is_closed(raw))
     job.check_sum()
 

@@ -28,6 +28,7 @@ from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pump import create_poller
+from gradsum.proto.transport.slow_paths import warn_of_slow_transfers
 from gradsum.proto.transport.sockets import new_context
 from gradsum.scheduler.transfer.batching import NO_BATCH
 from gradsum.settings.table import Settings
@@ -91,6 +92,7 @@ class IOThread(threading.Thread):
         self._sleeping = False
         self._stopping = False
         self._context = new_context(settings.io_threads)
+        warn_of_slow_transfers(settings)
         self._poller = create_poller(self._wake, defers=True)
         self._names = NameLookup(lambda: self.post(self._follow))
         self._dialer = Dialer(self._context, self._poller, self._keys, self._names)

@@ -16,6 +16,8 @@ COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir -c /wheels/constraints.txt pyzmq numpy uvloop msgpack psutil cryptography \
       "aeg; platform_machine == 'x86_64'" \
  && pip install --no-cache-dir --no-deps /wheels/*.whl
+# pip reports success even if the C kernels did not compile.
+RUN python -c "import importlib.util as u; assert u.find_spec('gradsum.proto.kernels._native')"
 
 # torch needs setuptools, and PyTorch's index may lack the version in constraints.txt.
 FROM base AS worker
@@ -27,6 +29,8 @@ ENTRYPOINT ["gradsum"]
 
 # In a derived image, switch to USER root to install packages, such as g++ for torch.compile.
 FROM base AS worker-cuda
+# GKE mounts the driver here.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib
 RUN pip install --no-cache-dir -c /wheels/constraints.txt torch
 USER 1000:1000
 ENTRYPOINT ["gradsum"]
