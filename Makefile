@@ -11,13 +11,14 @@ KERNELS := setup.py $(wildcard proto/kernels/*.[ch])
 OLDEST  = $(shell sed -nE 's/^ *"(torch|numpy)>=(.*)",/\1==\2/p' pyproject.toml)
 E2E    := tests/e2e tests/combinations tests/deploy
 FAULTS := tests/sim tests/chaos $(patsubst %,tests/e2e/test_%.py,bad_input capture junk lost_members restarts)
-QUICK  := -q -n 3 --dist loadfile --no-loadscope-reorder -m "not long and not alone and not deploy"
+QUICK  := -q -n 3 --dist loadfile --no-loadscope-reorder -m "not long and not alone and not deploy and not platforms"
+COMPILE := tests/platforms/test_compile.py
 FRONTS := tests/worker tests/promises tests/e2e/test_scenarios.py
 
 # Hundreds of short processes: with bytecode none of them compiles its modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help install demo test test-e2e test-faults test-frameworks test-nodes test-device test-long test-finetune test-torch test-deploy test-asan chaos oracle gpu bench bench-short paper lint bytecode wheel clean
+.PHONY: help install demo test test-e2e test-faults test-frameworks test-nodes test-device test-long test-finetune test-torch test-deploy test-compile test-platforms test-asan chaos oracle gpu bench bench-short paper lint bytecode wheel clean
 .DEFAULT_GOAL := help
 
 help:
@@ -28,6 +29,8 @@ help:
 	@echo "make test-frameworks  real Lightning, Accelerate, Trainer, peft and TRL on tiny models"
 	@echo "make test-nodes  elastic nodes with real launchers: kills, joins and NAT"
 	@echo "make test-device  every front end on a simulated GPU and NPU; needs a C++ compiler"
+	@echo "make test-compile  the C extension compiles for aarch64; as root, installs the cross compiler"
+	@echo "make test-platforms  emulated processors and other Pythons: installs them, needs root and micromamba"
 	@echo "make test-long  the tests that take minutes"
 	@echo "make test-finetune  pretrained distilgpt2, Granite MoE and SmolLM2: downloads 3.3 GB"
 	@echo "make test-torch the front ends with the oldest and the newest torch: 12 GB of disk"
@@ -52,7 +55,7 @@ demo: $(VENV)/.installed
 test: $(VENV)/.installed-test
 	@$(MAKE) --no-print-directory -j 3 lint bytecode wheel
 	$(BIN)/python -m pytest -q -m "alone and not long" $(ALONE)
-	$(BIN)/python -m pytest $(QUICK) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks tests/nodes tests/device)
+	$(BIN)/python -m pytest $(QUICK) $(addprefix --ignore=,$(E2E) $(FAULTS) tests/frameworks tests/nodes tests/device $(COMPILE))
 
 test-e2e: $(VENV)/.installed-test
 	$(BIN)/python -m pytest $(QUICK) $(E2E) $(addprefix --ignore=,$(FAULTS))
@@ -83,6 +86,15 @@ test-torch: .venv-torch-oldest .venv-torch-newest .venv-torch-libraries
 test-deploy: $(VENV)/.installed-test
 	tests/deploy_real/install.sh $(BIN)/python
 	$(BIN)/python -m pytest -q -m deploy tests/deploy_real
+
+# Without root and Debian the installation fails, and the test that needs it is skipped.
+test-compile: $(VENV)/.installed-test
+	-tests/platforms/install.sh compiler
+	$(BIN)/python -m pytest -q -rs $(COMPILE)
+
+test-platforms: $(VENV)/.installed-test
+	tests/platforms/install.sh
+	$(BIN)/python -m pytest -q -m "" tests/platforms
 
 test-asan: $(VENV)/.installed-test
 	$(BIN)/python tests/kernels/sanitize.py
@@ -120,7 +132,7 @@ wheel: $(VENV)/.installed-test
 	$(BIN)/python .ci/try_wheel.py
 
 clean:
-	rm -rf $(VENV) .venv-torch-* .venv-deploy build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
+	rm -rf $(VENV) .venv-torch-* .venv-deploy .venv-platforms build dist gradsum.egg-info src/gradsum.egg-info proto/kernels/*.so
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

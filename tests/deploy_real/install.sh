@@ -8,14 +8,7 @@ python=$(realpath --no-symlinks "${1:?usage: install.sh PYTHON}")
 debian=(slurm-wlm systemd strace iproute2 prometheus chromium chromium-driver)
 pypi=("ray[train]" kubernetes-validate kubeflow-trainer-api)
 
-mapfile -t missing < <(for name in "${debian[@]}"; do
-    dpkg-query --show --showformat='${db:Status-Status}' "$name" 2>/dev/null | grep -qx installed || echo "$name"
-done)
-if [ ${#missing[@]} -gt 0 ]; then
-    export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1  # 1: the packages' services are not started
-    apt-get update -qq -o DPkg::Lock::Timeout=300
-    apt-get install -y -qq -o DPkg::Lock::Timeout=300 --no-install-recommends "${missing[@]}" >/dev/null
-fi
+tests/support/install_debian.sh "${debian[@]}"
 
 [ -x .venv-deploy/bin/python ] || "$python" -m venv .venv-deploy
 .venv-deploy/bin/python -m pip install -qq --disable-pip-version-check "${pypi[@]}"
