@@ -31,6 +31,14 @@ dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, pg
 groups = [dist.group.WORLD, dist.new_group(), dist.new_group(backend="gloo")]
 assert [dist.get_backend(group) for group in groups] == ["nccl", "nccl", "gloo"]
 assert dist.get_backend_config() == "cuda:nccl" and given == ["mine", None]
+import torch, warnings
+warnings.simplefilter("ignore")
+c10d = dist.distributed_c10d
+groups.append(dist.new_group(backend="cpu:gloo,cuda:nccl"))
+assert [c10d._get_pg_default_device(g).type for g in groups] == ["cuda", "cuda", "cpu", "cpu"]
+assert torch.device("cpu") in groups[0]._device_types  # for dcp.async_save
+dist.all_reduce(torch.ones(1), dist.ReduceOp.MAX)
+assert c10d._new_group_with_tag(backend="gloo", pg_tag="pt2_compile_pg").name() == "gloo"
 """
 
 
@@ -48,6 +56,7 @@ def test_every_way_to_ask_for_a_group_sums_on_the_servers(tmp_path):
     code, out, err = launch(tmp_path, *options, "--", "sh", "run.sh")
     assert code == 0 and NOTE not in err, out + err
     assert err.count("its world size is 1, and that of the job is 2") == 2
+    assert err.count("torch finds no GPU") == (not torch.cuda.is_available())
     sums, widths = count_sums(tmp_path), [*range(101, 108), *range(204, 207)]
     assert [sums[4 * width] for width in widths] == [3] * len(widths)
 

@@ -46,6 +46,8 @@ class GroupRequest:
         self.rank: int = given["group_rank"]
         self.size: int = given["group_size"]
         self.is_default = not given["global_ranks_in_group"]
+        self.is_for_compiler = given.get("pg_tag") == "pt2_compile_pg"
+        """Whether Dynamo creates the group for itself. It requires a single device type."""
 
     def create(self, backend: str, options: Any) -> Any:
         """Make the call with another backend and options. Return the group and its store."""

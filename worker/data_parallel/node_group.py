@@ -19,7 +19,9 @@ from gradsum.scheduler.members.nodes import describe_unlike_node
 from gradsum.settings import node_files
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
-from gradsum.worker.compat.c10d import FileStore, HashStore, Store
+from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
+from gradsum.worker.exchange.default_device import set_default_device
+from gradsum.worker.exchange.fallbacks import warn_missing_nccl
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Session
 from gradsum.worker.tensors.accelerators import find_accelerator_type
@@ -53,8 +55,13 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
         store = FileStore(str((folder or _make_folder(session.settings)) / name), size)
         store.set_timeout(timedelta(seconds=session.settings.start_timeout))
     options.setdefault("timeout", timedelta(seconds=session.settings.stall_timeout))
-    backend = _add_gloo(backend)
-    dist.init_process_group(backend, store=store, rank=node.local_rank, world_size=size, **options)
+    chosen = _add_gloo(backend)
+    dist.init_process_group(chosen, store=store, rank=node.local_rank, world_size=size, **options)
+    device = chosen.partition(",")[2].partition(":")[0]
+    if device and chosen != backend and (backend or not BEFORE_TORCH_2_6):
+        set_default_device(dist.group.WORLD, device)
+    if not (backend or device or node.local_rank) and find_accelerator_type() == "cuda":
+        warn_missing_nccl()
     client.features.keep(node)
 
 

@@ -1,5 +1,8 @@
 """torch's DistributedDataParallel with ``attach`` on a node that has both ranks."""
 
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch
@@ -29,3 +32,15 @@ def ddp_on_node(run, **options):
 @device_scenario(service="keys group")
 def group_on_node(run):
     return train_on_node(run)
+
+
+@device_scenario()
+def meta_model_on_node(run):
+    has_nccl = run.device.type == "cuda" and run.habit.has_nccl
+    gradsum.torch.init_node_group("nccl" if has_nccl else "gloo")
+    model = torch.nn.Linear(2, 2, bias=False, device="meta")
+    options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+    set_model_state_dict(model, {"weight": torch.ones(2, 2, device="cpu")}, options=options)
+    assert model.weight.is_cuda == has_nccl
+    dist.all_reduce(torch.ones(1, device="cpu"))
+    return [model.weight.detach().to(run.device)]

@@ -22,6 +22,7 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup
 from gradsum.worker.data_parallel.backend.work import SumWork
+from gradsum.worker.exchange import fallbacks
 from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.session.global_session import default
 from tests.support.process_groups import KEPT, process_group
@@ -176,6 +177,21 @@ def test_all_ranks_use_nccl_if_each_has_a_gpu(monkeypatch, gpus, usable):
     store = HashStore()
     with ThreadPoolExecutor(2) as ranks:
         assert set(ranks.map(lambda rank: devices.can_use_nccl(store, rank, 2), (0, 1))) == {usable}
+
+
+@pytest.mark.parametrize(
+    ("has_gpu", "is_requested", "reasons"),
+    [(False, False, []), (False, True, ["finds no GPU"]), (True, False, ["has no NCCL"])],
+)
+def test_gloo_in_place_of_nccl_is_said_once(monkeypatch, has_gpu, is_requested, reasons):
+    monkeypatch.setattr(devices, "describe_gpus", lambda: "0 a")
+    monkeypatch.setattr(fallbacks, "log", Mock())
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+    fallbacks.warn_without_nccl.cache_clear()
+    for _ in range(2):
+        assert not devices.can_use_nccl(HashStore(), 0, 1, is_requested)
+    for call, reason in zip(fallbacks.log.warning.call_args_list, reasons, strict=True):
+        assert reason in call.args[1]
 
 
 def test_nccl_is_aborted_when_the_group_of_a_failed_job_is_destroyed(nccl, world, monkeypatch):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import logging
 import os
 import socket
 from collections import Counter
@@ -14,8 +13,7 @@ import torch.distributed as dist
 
 from gradsum.errors import UsageError
 from gradsum.worker.compat.c10d import PrefixStore, Store, create_nccl_options, list_gpu_uuids
-
-log = logging.getLogger(__name__)
+from gradsum.worker.exchange.fallbacks import warn_missing_nccl, warn_without_nccl
 
 NAME: Final = "gradsum"
 BACKENDS: Final = {"cpu": (NAME, "gloo"), "cuda": (NAME, "nccl", "gloo")}
@@ -69,17 +67,27 @@ def describe_gpus() -> str:
     return f"{count} {hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()}"
 
 
-def can_use_nccl(store: Store, rank: int, size: int) -> bool:
-    """Return whether there is a GPU for each rank, which NCCL requires. All ranks call it."""
+def can_use_nccl(store: Store, rank: int, size: int, is_requested: bool = False) -> bool:
+    """Return whether there is a GPU for each rank, which NCCL requires. All ranks call it.
+
+    If not, rank 0 warns, unless it finds no GPU and the script has not requested NCCL.
+    """
     store.set(f"gpus/{rank}", describe_gpus())
     if rank == 0:
         ranks = Counter(store.get(f"gpus/{peer}").decode() for peer in range(size))
         gpus = {text: int(text.split()[0]) for text in ranks}
         enough = all(ranks[text] <= gpus[text] for text in ranks)
         if not enough and any(gpus.values()):
-            log.warning(
-                "some ranks have no GPU of their own, so Gloo serves CUDA tensors in place of "
-                "NCCL, which is slow; start one worker for each GPU"
+            warn_without_nccl(
+                "some ranks have no GPU of their own", "start one worker for each GPU"
+            )
+        elif not enough and torch.cuda.is_available():
+            warn_missing_nccl()
+        elif not enough and is_requested:
+            warn_without_nccl(
+                "torch finds no GPU",
+                "install a CUDA build of torch, and check nvidia-smi, CUDA_VISIBLE_DEVICES and "
+                'that LD_LIBRARY_PATH has the driver; to train on CPUs, ask for "gloo"',
             )
         store.set("gpus/enough", str(int(enough)))
     return store.get("gpus/enough") == b"1"

@@ -19,9 +19,10 @@ from typing import Any, Final
 import torch.distributed as dist
 
 from gradsum.settings.table import Settings
-from gradsum.worker.compat.c10d import GroupRequest, rename_backend
+from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
 from gradsum.worker.data_parallel.backend.devices import NAME
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, Join, Replacement
+from gradsum.worker.exchange.default_device import set_default_device
 from gradsum.worker.features.conflicts import ELASTIC, OVERRIDE, refuse, require_compatible
 
 log = logging.getLogger(__name__)
@@ -70,6 +71,9 @@ class BackendOverride:
         if isinstance(group, GradsumGroup):  # else this rank is not a member
             name = request.backend
             rename_backend(group, name if group.has_nccl else name.replace("nccl", "gloo"))
+            has_cpu = "cpu" in name or (name == "undefined" and BEFORE_TORCH_2_6)
+            if group.has_nccl and not has_cpu:
+                set_default_device(group, "cuda")
         return group, store
 
     def _should_replace(self, request: GroupRequest) -> bool:
@@ -78,7 +82,8 @@ class BackendOverride:
             # A second default group reaches processes outside of the job, such as vLLM's.
             world: Any = dist.group.WORLD
             is_overridden = isinstance(world, GradsumGroup) and world.is_replacement
-            return is_overridden and not request.is_default and backends <= _REPLACED
+            is_foreign = request.is_default or request.is_for_compiler
+            return is_overridden and not is_foreign and backends <= _REPLACED
         if NAME in backends or (request.size == 1 and multiprocessing.parent_process()):
             return False
         workers = self._load_settings().world_size or request.size
