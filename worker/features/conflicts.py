@@ -179,6 +179,9 @@ class Uses(Protocol):
     def find_use(self, feature: Feature, tensors: Sequence[torch.Tensor] | None) -> Use | None:
         """Return how ``feature`` is used on any of ``tensors``, or with None anywhere."""
 
+    def announce(self, feature: Feature) -> None:
+        """Record that ``feature`` is being set up."""
+
 
 def find_conflict(
     feature: Feature, job: Uses | None, tensors: Iterable[torch.Tensor] = ()
@@ -207,11 +210,15 @@ def require_compatible(
 ) -> None:
     """Raise ``error`` if ``feature`` conflicts with one that ``job`` or ``tensors`` use.
 
+    Otherwise, announce it to ``job``.
+
     Args:
         caller: Replaces the feature's title in the message.
     """
     if found := find_conflict(feature, job, tensors):
         refuse(feature, found[0].other, found[1], caller=caller, error=error)
+    if job is not None:
+        job.announce(feature)
 
 
 def refuse(

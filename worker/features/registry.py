@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
@@ -11,8 +12,11 @@ import torch
 
 from gradsum.worker.features.components import Component
 from gradsum.worker.features.conflicts import ELASTIC, ELASTIC_RANKS, Feature, Use
+from gradsum.worker.features.ignored_settings import describe_ignored
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import Session
+
+_LOG = logging.getLogger("gradsum.worker")
 
 T = TypeVar("T")
 
@@ -24,6 +28,8 @@ class Registry:
         self._session = session
         self.enabled: set[Feature] = set()
         """The features that stay in use until the job ends, whatever is registered."""
+        self.announced: set[Feature] = set()
+        """The features that have ever been set up in this job."""
         self._references: dict[int, weakref.ref[Any]] = {}
         self._numbers = itertools.count()
         self._kept: dict[int, object] = {}
@@ -70,6 +76,14 @@ class Registry:
             if isinstance(member, Component):
                 self.add(member)
         return cast(T, member)
+
+    def announce(self, feature: Feature) -> None:
+        """Record that a feature is being set up. Rank 0 says once which settings it ignores."""
+        if feature not in self.announced:
+            self.announced.add(feature)
+            if self._session.rank == 0 and not self._session.alone:
+                for warning in describe_ignored(self._session.settings, feature):
+                    _LOG.warning("%s", warning)
 
     def find_use(self, feature: Feature, tensors: Sequence[torch.Tensor] | None) -> Use | None:
         """Return how ``feature`` is used on any of ``tensors``, or with None anywhere."""

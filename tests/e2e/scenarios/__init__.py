@@ -33,6 +33,7 @@ KINDS: Final = (
     "residuals",
     "reslicing",
     "running",
+    "settings",
     "sharded",
     "sparse",
     "sparse_features",
@@ -47,6 +48,7 @@ EARLY: Final = not hasattr(ProcessGroup, "shutdown")
 """Whether this torch is older than 2.7."""
 
 NOT_EARLY: Final = (
+    "settings",
     "sharded",
     "hooks_that_a_compiled_model_does_not_call_are_an_error",
     "sparse_gradients_refuse_split_and_sharded_models",

@@ -62,7 +62,9 @@ from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.exchange.gloo import connect, connect_in_background
 from gradsum.worker.exchange.unprotected import warn_unprotected
-from gradsum.worker.features.conflicts import PROCESS_GROUPS, require_compatible
+from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
+from gradsum.worker.features.registry import Registry
+from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.tensors.accelerators import find_accelerator_type
 
 _ROUTES: Final = {
@@ -153,6 +155,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._sums = sums
         self._pending = PendingSums()
         self.drift: GroupChecks | None = None
+        self.features: Registry | None = None
         self._excluded_devices = {"meta", *excluded_devices}
         self._coalescing = False
         self._batch_remaining = 0
@@ -198,6 +201,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             self.drift.count_all_reduce()
             if is_in_backward() and (shards := find_fsdp_group()):
                 self.drift.count_shard_reduction(shards)
+        self._inspect_gradients(listed)
         # Several tensors in one call are also added to each other.
         work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
         work = work or _call(self._choose_group(listed, op).allreduce, "allreduce", args, kwargs)
@@ -212,8 +216,16 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
+        self._inspect_gradients(tensors)
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
         return work or _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
+
+    def _inspect_gradients(self, tensors: list[torch.Tensor]) -> None:
+        """Record a sum within a backward pass, and show its inputs to ``nan_guard``."""
+        if self.features is not None and is_in_backward():
+            self.features.announce(ALL_REDUCES)
+            if guard := self.features.find(NanGuard):
+                guard.inspect_contribution(tensors)
 
     def _start_sums(self, tensors: list[torch.Tensor], op: Any, timeout: timedelta | None) -> Any:
         """Start an all-reduce on the servers and return its Work, or None if it is unsupported."""
@@ -261,6 +273,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return self._forward(name, *args, **kwargs)
 
     def _forward_flat(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        if "reduce" in name:
+            self._inspect_gradients(list(args[1:2]))
         if len(args) >= 2 and self._uses_gloo(args):
             args = (*flatten_pair(args[0], args[1]), *args[2:])
         return self._forward(name, *args, **kwargs)
@@ -349,7 +363,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     if replaced is not None:
         pg_options, leave = replaced.pg_options, replaced.leave
         use_nccl = ("nccl" in replaced.backend or replaced.backend == "undefined") and (
-            getattr(world, "has_nccl", False) or devices.can_use_nccl(store, rank, size)
+            getattr(world, "has_nccl", False)
+            or devices.can_use_nccl(store, rank, size, "nccl" in replaced.backend)
         )
     elif chosen["cuda"] != NAME:
         use_nccl = chosen["cuda"] == "nccl"
@@ -361,7 +376,7 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
-    group.is_replacement = replaced is not None
+    group.is_replacement, group.features = replaced is not None, client.features
     if sums is not None:
         label = f"group {hash(ranks)}"
         group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")

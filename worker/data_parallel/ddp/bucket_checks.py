@@ -8,18 +8,22 @@ import torch
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
-from gradsum.errors import UsageError
+from gradsum.errors import NonFinite, UsageError
 from gradsum.worker.compat.ddp import divides_by_world_size
+from gradsum.worker.steps.nan_guard import describe_nonfinite
+
+
+class NonFiniteBucket(NonFinite, UsageError):
+    """The guard's error in a DDP hook. Programs for earlier releases catch it as UsageError."""
 
 
 def require_finite(bucket: GradBucket, names: Mapping[int, str], rank: int) -> None:
-    """Raise UsageError if a gradient is not finite. ``names`` is keyed by parameter id."""
+    """Raise NonFinite if a gradient is not finite. ``names`` is keyed by parameter id."""
     given = bucket.buffer()
     gradients = [given.coalesce().values()] if given.is_sparse else bucket.gradients()
     for parameter, gradient in zip(bucket.parameters(), gradients, strict=True):
         if not torch.isfinite(gradient).all():
-            name = names.get(id(parameter), "?")
-            raise UsageError(f"rank {rank}: the gradient of {name!r} is not finite", tensor=name)
+            raise describe_nonfinite(names.get(id(parameter), "?"), rank, NonFiniteBucket)
 
 
 def require_static_divisor(model: DistributedDataParallel | None) -> None:

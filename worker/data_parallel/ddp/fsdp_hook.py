@@ -40,6 +40,7 @@ from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.features.conflicts import FSDP, require_compatible
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.wire_bytes import spec_of
 
@@ -56,6 +57,8 @@ def attach(client: Client, model: torch.nn.Module) -> None:
             hint="install a newer torch; DistributedDataParallel works with this version",
         )
     require_compatible(FSDP, client.features)
+    if client.session.settings.compression != "none":
+        warn_uncompressed(client)
     if (node := client.features.find(Node)) is not None:
         _attach_on_node(client, node, model)
         return
@@ -136,8 +139,6 @@ def _attach_on_node(client: Client, node: Node, model: torch.nn.Module) -> None:
     node_models.align_weights(client, node, group, [*kinds, buffers], sharded=True)
     if node.places == node.size:
         return
-    if client.session.settings.compression != "none":
-        warn_uncompressed(client)
     hooks = ShardSums(client, AccumulatedShards(client, node, group, shards))
     for name, module in modules.items():
         hooks.attach(module, _ModuleSums(client, node, f"{group}/{name or 'root'}"))
@@ -216,6 +217,8 @@ class ShardSums:
             if self._accumulated is not None:
                 self._accumulated.share()
             self._drift.count_shard_reduction(module)
+            if guard := self._client.features.find(NanGuard):
+                guard.inspect_contribution([gradient])
             if gradient.numel():
                 self._sum(module, sums.begin(gradient, average=True, staging=staging))
 

@@ -24,6 +24,7 @@ from gradsum.worker.data_parallel.local_sgd.schedule import SyncSchedule
 from gradsum.worker.data_parallel.local_sgd.synchronizer import Synchronizer, reshard
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.conflicts import LOCAL_STEPS, SPLIT, refuse, require_compatible
+from gradsum.worker.features.ignored_settings import UNBOUNDED_SLACK
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.steps.weights import to_local
@@ -223,6 +224,8 @@ def wrap_stale(
         schedules = [SyncSchedule.stale(window, slack)]
         synchronizer = RoundSynchronizer(group, optimizer, model, schedules, compressor, eager=True)
     else:
+        if compression is None:
+            client.features.announce(UNBOUNDED_SLACK)
         synchronizer = RunningSynchronizer(group, optimizer, model, window)
     synchronizer.open(tensors)
     add_mixin(optimizer, Stale)
