@@ -36,7 +36,8 @@ def group_on_node(run):
 
 @device_scenario()
 def meta_model_on_node(run):
-    has_nccl = run.device.type == "cuda" and run.habit.has_nccl
+    # As with plain NCCL, torch loads onto the current device, which the script must have set.
+    has_nccl = run.device.type == "cuda" and run.habit.has_nccl and run.habit.sets_device
     gradsum.torch.init_node_group("nccl" if has_nccl else "gloo")
     model = torch.nn.Linear(2, 2, bias=False, device="meta")
     options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
