@@ -16,6 +16,7 @@ class On(Enum):
 
     IMPORT = "`import torch`"
     OVERRIDE = "`import torch` with `--override-backend`"
+    NCCL = "a group with NCCL under `--override-backend`, or from `init_node_group()`"
     INIT = "`init()`, or `import gradsum.torch`"
     RESUME = "`state_dict()` of an optimizer or `State`, if the program has imported the package"
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
@@ -56,6 +57,13 @@ CREATE_GROUP = Patch(
     "replaces NCCL and Gloo, also if `init_process_group` was imported by name",
 )
 RENDEZVOUS = Patch(f"{_C10D}:rendezvous", On.OVERRIDE, "refuses a late worker of an elastic job")
+
+GROUP_DEFAULT_DEVICE = Patch(
+    f"{_C10D}:_get_pg_default_device {_FSDP}._optim_utils:_get_pg_default_device",
+    On.NCCL,
+    "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
+    since="2.4",
+)
 
 # -- optimizers and their checkpoints --------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from gradsum.worker.embeddings.optimizers import IdleCheck, RuleCheck, find_grou
 from gradsum.worker.embeddings.table import Gradient, Table
 from gradsum.worker.model_parallel.split.marking import mark_hosted
 from gradsum.worker.network.table_connections import TableNetwork
+from gradsum.worker.steps.nan_guard import describe_nonfinite
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker, parameters_of
 from gradsum.worker.tensors import anchors
@@ -267,6 +268,9 @@ class TableGradient(StepListener):
         else:
             scale = self._compute_scale() * (-1 if group.get("maximize") else 1)
             gradient, loss_scale = self._fetch_gradient(step.loss_scale)
+            if self.client.session.settings.nan_guard and gradient is not None:
+                if not torch.from_numpy(gradient.values).isfinite().all():
+                    raise describe_nonfinite(self.name, self.client.session.rank)
             updates = self._table.step(gradient, scale / loss_scale, self._find_lr(group))
             updates += self.anchor.requires_grad
             self.identity.mark_step()

@@ -23,6 +23,7 @@ from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.exchange.backends import Backends
 from gradsum.worker.exchange.direct import REDUCTIONS, DirectBackend
+from gradsum.worker.exchange.fallbacks import warn_host_copies
 from gradsum.worker.exchange.frames import as_bytes, from_bytes, split_rows, to_frame
 from gradsum.worker.exchange.peers import SAME_CALLS, Peers
 from gradsum.worker.tensors import accelerators
@@ -256,6 +257,8 @@ class Group:
         given: Any = target if source is None else source
         out: Any = source if target is None else target
         if not (gpus or out.is_cpu):
+            if out.is_cuda and self.index == 0:
+                warn_host_copies()
             is_in_place, out = given is out, allocate_on_host(out)
             given = out if is_in_place else allocate_on_host(given)
             if source is not None:

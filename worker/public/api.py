@@ -31,6 +31,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import clip_grad
 from gradsum.worker.steps.drift import is_enabled
 from gradsum.worker.steps.models import observe_models
+from gradsum.worker.steps.setting_checks import start_setting_checks
 from gradsum.worker.steps.state_entry import observe_state_dicts
 from gradsum.worker.tensors.compression import Compression, Compressor
 
@@ -70,6 +71,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
     observe_state_dicts()
     default.open(settings)
     record_join()
+    start_setting_checks(default.get())
     if is_enabled(default.get()):
         observe_models()
 

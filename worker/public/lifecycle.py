@@ -19,6 +19,7 @@ from gradsum.worker.features.conflicts import SUSPEND, require_compatible
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default
+from gradsum.worker.steps.setting_checks import start_setting_checks
 
 Result = TypeVar("Result")
 
@@ -61,6 +62,7 @@ def _rejoin() -> None:
     """Rejoin the running job under any free rank. Requesting the old rank could start a new job."""
     if default.settings is not None:
         default.open(dataclasses.replace(default.settings, rank=None, world_size=None))
+        start_setting_checks(default.get())
 
 
 def suspend() -> None:
@@ -93,6 +95,7 @@ def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     # A larger job includes workers that this one's launcher has not started.
     run = Run() if world > (settings.world_size or 0) else settings.run
     default.open(dataclasses.replace(settings, world_size=world, rank=rank, run=run))
+    start_setting_checks(default.get())
     default.suspended = None
     for optimizer in before.optimizers():
         cast(Distributed, optimizer).move(default.get())

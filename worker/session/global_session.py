@@ -20,6 +20,7 @@ from gradsum import log
 from gradsum.errors import MismatchError, Refused, UsageError
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
+from gradsum.worker.features.ignored_settings import describe_misplaced
 from gradsum.worker.interfaces import Session
 from gradsum.worker.network.job_state import DriftError
 from gradsum.worker.session.join_errors import (
@@ -132,6 +133,9 @@ class GlobalSession:
             session = Networked.open(settings)
         except Refused as error:
             raise with_launcher_hint(error, settings) from None
+        if session.rank == 0 and (core := session.io_thread.core) and core.plan is not None:
+            for warning in describe_misplaced(settings, core.plan.message):
+                logging.getLogger("gradsum.worker").warning("%s", warning)
         self._record_signal.install(session.request_flight_record)
         if session.elastic:
             leave_on_sigterm(session)

@@ -48,6 +48,7 @@ from gradsum.worker.data_parallel.optimizer.sparse_pushes import SparsePushes
 from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
+from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
 from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
@@ -111,6 +112,9 @@ class Gradients(Component):
             self._pushes = BucketPushes(self._session, *shared, sums)
         else:
             self._pushes = Pushes(self._session, *shared)
+        is_staged = device.type != "cpu" or isinstance(self._pushes, BucketPushes)
+        if is_staged or compressor.name != "none":
+            client.features.announce(COPIED_GRADIENTS)
         self.feature = None if sparse_model is None else SPARSE
         client.features.add(self)
         self._order = order
@@ -498,6 +502,8 @@ class Gradients(Component):
             self._tracked[index].require_finite(self._session.rank)
 
     def _end(self) -> list[GradientRound]:
+        if self._session.settings.share_gradients and self.windows and not self._session.sharing:
+            self._client.features.announce(COPIED_GRADIENTS)  # known only after a first sum
         push = self._find_unsent()
         first = self._window.first_window()
         end = self._window.close(push)

@@ -36,6 +36,7 @@ from gradsum.worker.data_parallel.local_sgd.replicas import widen
 from gradsum.worker.data_parallel.local_sgd.schedule import StalenessHistogram
 from gradsum.worker.exchange import open_exchange
 from gradsum.worker.features.components import Component
+from gradsum.worker.features.conflicts import WAVES
 from gradsum.worker.model_parallel.pipeline.microbatches import Microbatch
 from gradsum.worker.model_parallel.pipeline.normalization import (
     LossReport,
@@ -116,6 +117,7 @@ class WavePolicy(Component):
         client.session.notes["missing_steps"] = self.staleness.counts
         client.session.notes["missing_sum"] = self.staleness.sum
         self._drift = DriftCheck(client, self._name, model)
+        client.features.announce(WAVES)
         self._flushes = self._waves = 0
         self._state = WaveState(client.session, model, optimizer)
 
