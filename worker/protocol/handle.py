@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -83,6 +82,7 @@ class WaitTimer:
 
 
 NULL_TIMER: Final = WaitTimer()
+_FIRST_CALLBACK: Final = threading.RLock()  # most handles never need a queue of callbacks
 
 
 class Handle:
@@ -153,15 +153,25 @@ class Handle:
 
         The I/O thread then enforces the timeout, since no thread may be waiting.
         """
-        self._callbacks = deque([call])
+        with _FIRST_CALLBACK:
+            if self._callbacks is None:
+                self._callbacks = deque()
+        self._callbacks.append(call)
         if self._done:
             self._run_callbacks()
 
     def _run_callbacks(self) -> None:
         """Run each callback exactly once, even if two threads call this concurrently."""
         while self._callbacks:
-            with contextlib.suppress(IndexError):
-                self._callbacks.popleft()()
+            try:
+                call = self._callbacks.popleft()
+            except IndexError:  # the other thread has taken the last one
+                return
+            try:
+                call()
+            except BaseException:
+                self._run_callbacks()  # the others may have futures to complete
+                raise
 
     def overdue(self, now: float) -> GradsumError | None:
         """Return a StallTimeout if this handle has a callback and has timed out, otherwise None."""
