@@ -66,6 +66,37 @@ def _patch(name: str, method: str) -> None:
     setattr(module, name, wrapper)
 
 
+def _describe_missing(name: str, feature: str) -> str:
+    return (
+        f"{feature} needs {_C10D}.{name}, which torch {sys.modules['torch'].__version__} does not "
+        "have; upgrade gradsum, or install a release of torch that it supports"
+    )
+
+
+def _override_backends(dist: Any) -> None:
+    """Apply the patches of ``--override-backend``, or make ``init_process_group`` refuse it."""
+    module: Any = import_module(_C10D)
+    helper, original = "_new_process_group_helper", dist.init_process_group
+
+    @functools.wraps(original)
+    def refuse(*args: Any, **kwargs: Any) -> Any:
+        if not _is_overriding():
+            return original(*args, **kwargs)
+        message = _describe_missing(helper, "--override-backend")
+        raise import_module("gradsum.errors").UsageError(message)
+
+    if hasattr(module, helper):
+        _patch(helper, "create_group")
+    else:
+        dist.init_process_group = module.init_process_group = refuse
+        import_module("torch.distributed.device_mesh").__dict__["init_process_group"] = refuse
+    if hasattr(module, "rendezvous"):
+        _patch("rendezvous", "rendezvous")
+    else:
+        message = _describe_missing("rendezvous", "the check for late workers")
+        import_module("logging").getLogger("gradsum").warning(message)
+
+
 def _leave_marker(name: str) -> None:
     if folder := os.environ.get(NODE_VARIABLE):
         with suppress(OSError), open(os.path.join(folder, name), "wb"):
@@ -121,8 +152,7 @@ def register() -> None:
         if NODE_VARIABLE in os.environ:
             atexit.register(_record_start)
         if _is_overriding():
-            _patch("_new_process_group_helper", "create_group")
-            _patch("rendezvous", "rendezvous")
+            _override_backends(dist)
     except Exception as error:
         # Not warnings.warn(), which raises under -W error.
         import_module("logging").getLogger("gradsum").warning(

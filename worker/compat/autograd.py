@@ -6,10 +6,19 @@ from collections.abc import Callable
 
 import torch
 
-get_backward_id: Callable[[], int] = torch._C._current_graph_task_id  # -1 outside of a pass  # noqa: TID251
-get_running_node: Callable[[], object] = torch._C._current_autograd_node  # noqa: TID251
-call_after_backward = torch.autograd.Variable._execution_engine.queue_callback
-is_forward_ad_enabled = torch._C._is_fwd_grad_enabled  # False inside an autograd.Function  # noqa: TID251
+from gradsum.worker.compat.missing import (
+    report_missing_names,
+    resolve_private,
+)
+
+# -1 outside of a pass
+get_backward_id = resolve_private(lambda: torch._C._current_graph_task_id)  # noqa: TID251
+get_running_node: Callable[[], object] = resolve_private(lambda: torch._C._current_autograd_node)  # noqa: TID251
+call_after_backward = resolve_private(
+    lambda: torch.autograd.Variable._execution_engine.queue_callback
+)
+# False inside an autograd.Function
+is_forward_ad_enabled = resolve_private(lambda: torch._C._is_fwd_grad_enabled)  # noqa: TID251
 
 
 def is_in_backward() -> bool:
@@ -17,6 +26,7 @@ def is_in_backward() -> bool:
     return get_backward_id() != -1
 
 
+@report_missing_names("torch")
 def will_accumulate(parameter: torch.Tensor) -> bool:
     """Return whether the running backward pass adds to ``.grad``; autograd.grad() does not."""
     with torch.enable_grad():  # before 2.5 torch finds no edge without
@@ -27,6 +37,7 @@ def will_accumulate(parameter: torch.Tensor) -> bool:
         return False
 
 
+@report_missing_names("torch")
 def share_gradient_hooks(source: torch.Tensor, target: torch.Tensor) -> None:
     """Give ``target`` the hooks that ``register_hook`` has added to ``source``."""
     target._backward_hooks = source._backward_hooks
@@ -37,6 +48,7 @@ def has_accumulation_hooks(parameter: torch.Tensor) -> bool:
     return bool(getattr(parameter, "_post_accumulate_grad_hooks", None))
 
 
+@report_missing_names("torch")
 def is_transformed() -> bool:
     """Return whether a dispatch mode, ``torch.jit.trace`` or ``torch.func`` is active."""
     is_traced = torch._C._len_torch_dispatch_stack() or torch._C._get_tracing_state()  # noqa: TID251

@@ -4,7 +4,10 @@ from typing import Final
 
 from torch.distributed.checkpoint import filesystem
 
-StorageInfo = filesystem._StorageInfo
+from gradsum.worker.compat.missing import resolve_private
+
+StorageInfo = resolve_private(lambda: filesystem._StorageInfo)
+STORAGE_INFO_NAME: Final = (filesystem.__name__, "_StorageInfo")
 PICKLED_NAMES: Final = (
     ("torch.serialization", "_get_layout"),
     (StorageInfo.__module__, StorageInfo.__name__),

@@ -7,6 +7,9 @@ from typing import Any
 
 import torch
 
+from gradsum.worker.compat.missing import (
+    report_missing_names,
+)
 from gradsum.worker.compat.modules import plain_name
 
 
@@ -32,6 +35,7 @@ def is_ignored_by_ddp(parameter: torch.Tensor) -> bool:
     return hasattr(parameter, "_ddp_ignored")
 
 
+@report_missing_names("torch")
 def list_replicated(
     ddp: Any,
 ) -> tuple[list[tuple[str, torch.Tensor]], list[tuple[str, torch.Tensor]]]:
@@ -46,6 +50,7 @@ def list_replicated(
     return parameters, [(plain_name(name), b) for name, b in buffers if name not in ignored]
 
 
+@report_missing_names("torch")
 def is_inside_join(ddp: Any) -> bool:
     """Return whether ``ddp.join()`` is enabled."""
     return bool(ddp._join_config.enable)
@@ -56,6 +61,7 @@ def divides_by_world_size(ddp: Any) -> bool:
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
 
 
+@report_missing_names("torch", "DDP with AutoFreeze")
 def list_reducer_options(ddp: Any, hooks: list[tuple[Any, Any]]) -> list[str]:
     """Return the options of ``ddp`` that ``rebuild_reducer`` does not support."""
     group = torch.distributed.ProcessGroup
@@ -73,6 +79,7 @@ def list_reducer_options(ddp: Any, hooks: list[tuple[Any, Any]]) -> list[str]:
     return [option for option, is_used in options.items() if is_used]
 
 
+@report_missing_names("torch")
 def rebuild_reducer(ddp: Any, hooks: Iterable[tuple[Any, Any]]) -> None:
     """Replace the reducer as DDP's ``__setstate__`` does, which needs no communication."""
     ddp._remove_autograd_hooks()

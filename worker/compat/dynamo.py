@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import torch
-from torch._compile import _disable_dynamo
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -28,13 +27,20 @@ def untraced_frame(function: F) -> F:
 
 
 def _exclude(function: F, *, recursive: bool) -> F:
+    try:
+        return _mark_code(function, recursive)
+    except AttributeError:  # the public way is only slower
+        return cast(F, torch.compiler.disable(function, recursive=recursive))
+
+
+def _mark_code(function: F, recursive: bool) -> F:
     frames: Any = torch._C._dynamo.eval_frame  # noqa: TID251
     if hasattr(frames, "set_code_exec_strategy"):
         skip, default = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
         strategy = frames._FrameExecStrategy(skip, skip if recursive else default)
         frames.set_code_exec_strategy(function.__code__, strategy)
     else:
-        plain, disabled = function, _disable_dynamo(function, recursive)
+        plain, disabled = function, torch._disable_dynamo(function, recursive)
 
         @functools.wraps(plain)
         def call(*args: Any, **kwargs: Any) -> Any:

@@ -7,6 +7,9 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Module
 
+from gradsum.worker.compat.missing import (
+    report_missing_names,
+)
 from gradsum.worker.compat.modules import get_child_dict, plain_name
 
 
@@ -36,6 +39,7 @@ def is_sharded_by_deepspeed(parameter: Tensor) -> bool:
     return hasattr(parameter, "ds_id") or hasattr(parameter, "_hp_mapping")
 
 
+@report_missing_names("torch", "attach() of FSDP2")
 def list_shards(owner: Any) -> list[tuple[str, Any]]:
     """Return the named parameters that a module or a parameter group of FSDP2 manages directly.
 
@@ -60,6 +64,7 @@ def get_local_shard(tensor: Tensor) -> Tensor:
     return getattr(tensor, "_local_tensor", tensor)
 
 
+@report_missing_names("torch")
 def shard_like(local: Tensor, like: Any) -> Any:
     """Return ``local`` as a DTensor if ``like`` is one, without moving it to the mesh's device."""
     if not hasattr(like, "device_mesh"):

@@ -7,11 +7,15 @@ import inspect
 import pkgutil
 import sys
 from collections.abc import Callable
-from operator import attrgetter
 from types import FunctionType
 from typing import Any, Final
 
 from gradsum.worker.compat.import_hooks import call_on_import  # noqa: TID251
+from gradsum.worker.compat.missing import (
+    make_getter,
+    report_missing_names,
+    warn_of_missing_name,
+)
 from gradsum.worker.compat.patches import BALANCE_LOSS
 
 IS_INITIALIZED: Final = "_is_hf_initialized"  # of modules and tensors
@@ -22,9 +26,9 @@ OUTPUT_COLLECTOR: Final = "_active_collector"  # a global of the hooks that reco
 IS_TRANSPOSED: Final = "_did_swap_in_out_features"  # of peft's ParamWrapper
 KEPT_STEP: Final = "_optimizer_original_step_method"  # of accelerate's optimizer
 
-get_gate_function = attrgetter("_apply_gate")  # of experts
-get_model_writer = attrgetter("_save")  # of a Trainer
-get_run_directory = attrgetter("_get_output_dir")
+get_gate_function = make_getter("_apply_gate", library="transformers")  # of experts
+get_model_writer = make_getter("_save", library="transformers")  # of a Trainer
+get_run_directory = make_getter("_get_output_dir", library="transformers")
 
 _KERNELS: Final = "transformers.integrations.moe"
 _LOSS_ARGUMENTS: Final = ["gate_logits", "num_experts", "top_k", "attention_mask"]
@@ -44,6 +48,27 @@ def download_file(repository: str, name: str) -> str | None:
     return path
 
 
+@report_missing_names("transformers", "load_pretrained")
+def import_weight_conversion() -> tuple[Any, Any]:
+    """Return the module that converts stored weights, and the function that lists its rules."""
+    from transformers import core_model_loading as loading
+    from transformers.conversion_mapping import get_model_conversion_mapping
+
+    for name in ("WeightRenaming", "WeightConverter", "dot_natural_key", "rename_source_key"):
+        getattr(loading, name)
+    return loading, get_model_conversion_mapping
+
+
+def check_balance_loss(model: Any) -> None:
+    """Warn if a model of transformers has a balance loss, but not the function to patch."""
+    names = [k.__module__ for k in type(model).__mro__]
+    is_stock = any(name.startswith("transformers.models.") for name in names)
+    is_found = any(hasattr(sys.modules.get(name), BALANCE_LOSS.name) for name in names)
+    if is_stock and not is_found and getattr(model, "router_aux_loss_coef", 0):
+        feature = f"the balance loss of {type(model).__name__} over the global batch"
+        warn_of_missing_name("transformers", BALANCE_LOSS.name, feature)
+
+
 def get_dtype_plan(model: Any, dtype: Any) -> dict[str, Any]:
     """Return the dtypes of the tensors that are not loaded in ``dtype``, by name pattern."""
     return model._get_dtype_plan(dtype) if hasattr(model, "_get_dtype_plan") else {}
@@ -54,7 +79,8 @@ def is_default_kernel(experts: Any, forward: Any) -> bool:
     kernels = getattr(forward, "__globals__", {})
     if kernels.get("__name__") != _KERNELS or "_grouped_linear" not in kernels:
         return False
-    kernel = kernels.get("ALL_EXPERTS_FUNCTIONS", {}).get(experts.config._experts_implementation)
+    chosen = getattr(experts.config, "_experts_implementation", None)
+    kernel = kernels.get("ALL_EXPERTS_FUNCTIONS", {}).get(chosen)
     return kernel is not None and kernel is kernels.get("grouped_mm_experts_forward")
 
 

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from torch.nn import Module
 from torch.nn.modules import batchnorm
 from torch.nn.modules import module as registry
 
-_Getter: TypeAlias = Callable[[Module], dict[Any, Any]]
+from gradsum.worker.compat.missing import (
+    make_getter,
+    report_missing_names,
+    resolve_private,
+)
 
-BatchNorm = batchnorm._BatchNorm
-NormBase = batchnorm._NormBase
+_Getter: TypeAlias = Callable[[Module], dict[Any, Any]]
+_EXAMPLE: Final = Module()
+
+BatchNorm = resolve_private(lambda: batchnorm._BatchNorm)
+NormBase = resolve_private(lambda: batchnorm._NormBase)
 
 PARAMETER_DICT: Final = "_parameters"
 BUFFER_DICT: Final = "_buffers"
@@ -24,20 +30,24 @@ EXTRA_STATE: Final = "_extra_state"
 COMPILED_CHILD: Final = "_orig_mod"
 
 # Unlike named_children() and the like, these can be changed, and include None and tied entries.
-get_parameter_dict: _Getter = attrgetter(PARAMETER_DICT)
-get_buffer_dict: _Getter = attrgetter(BUFFER_DICT)
-get_child_dict: _Getter = attrgetter(CHILD_DICT)
-get_forward_hooks: _Getter = attrgetter("_forward_hooks")
-get_forward_pre_hooks: _Getter = attrgetter("_forward_pre_hooks")
-get_save_hooks: _Getter = attrgetter("_state_dict_hooks")
-get_save_pre_hooks: _Getter = attrgetter("_state_dict_pre_hooks")
-get_unsaved_buffers: Callable[[Module], set[str]] = attrgetter("_non_persistent_buffers_set")
-get_plain_call: Callable[[Module], Any] = attrgetter("_call_impl")
-get_compiled_call: Callable[[Module], Any] = attrgetter("_compiled_call_impl")
+get_parameter_dict: _Getter = make_getter(PARAMETER_DICT, _EXAMPLE)
+get_buffer_dict: _Getter = make_getter(BUFFER_DICT, _EXAMPLE)
+get_child_dict: _Getter = make_getter(CHILD_DICT, _EXAMPLE)
+get_forward_hooks: _Getter = make_getter("_forward_hooks", _EXAMPLE)
+get_forward_pre_hooks: _Getter = make_getter("_forward_pre_hooks", _EXAMPLE)
+get_save_hooks: _Getter = make_getter("_state_dict_hooks", _EXAMPLE)
+get_save_pre_hooks: _Getter = make_getter("_state_dict_pre_hooks", _EXAMPLE)
+get_unsaved_buffers: Callable[[Module], set[str]] = make_getter(
+    "_non_persistent_buffers_set", _EXAMPLE
+)
+get_plain_call: Callable[[Module], Any] = make_getter("_call_impl", _EXAMPLE)
+get_compiled_call: Callable[[Module], Any] = make_getter("_compiled_call_impl", _EXAMPLE)
 
 # The public methods are missing in torch 2.4.
-register_save_hook: Callable[..., Any] = Module._register_state_dict_hook
-register_load_pre_hook: Callable[..., Any] = Module._register_load_state_dict_pre_hook
+register_save_hook: Callable[..., Any] = resolve_private(lambda: Module._register_state_dict_hook)
+register_load_pre_hook: Callable[..., Any] = resolve_private(
+    lambda: Module._register_load_state_dict_pre_hook
+)
 
 
 def plain_name(name: str) -> str:
@@ -56,6 +66,7 @@ def is_compiled(module: Module) -> bool:
     return is_wrapper or getattr(module, "_compiled_call_impl", None) is not None
 
 
+@report_missing_names("torch")
 def list_global_forward_hooks() -> list[Any]:
     """Return the hooks that run before or after the forward pass of every module."""
     return [*registry._global_forward_pre_hooks.values(), *registry._global_forward_hooks.values()]
@@ -63,14 +74,18 @@ def list_global_forward_hooks() -> list[Any]:
 
 def calls_only_forward(module: Module) -> bool:
     """Return whether a call of ``module`` runs no hooks and no compiled code."""
-    return not (
-        (module._forward_pre_hooks or module._forward_hooks or module._compiled_call_impl)
-        or (module._backward_pre_hooks or module._backward_hooks)
-        or (registry._global_forward_pre_hooks or registry._global_forward_hooks)
-        or (registry._global_backward_pre_hooks or registry._global_backward_hooks)
-    )
+    try:
+        return not (
+            (module._forward_pre_hooks or module._forward_hooks or module._compiled_call_impl)
+            or (module._backward_pre_hooks or module._backward_hooks)
+            or (registry._global_forward_pre_hooks or registry._global_forward_hooks)
+            or (registry._global_backward_pre_hooks or registry._global_backward_hooks)
+        )
+    except AttributeError:  # a normal call is always right
+        return False
 
 
+@report_missing_names("torch")
 def record_module_versions(state_dict: Any, model: Module) -> None:
     """Give an ``OrderedDict`` the metadata that ``model.state_dict()`` would have."""
     state_dict._metadata = {

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
+from importlib import import_module
 from typing import Any, Final, TypeAlias
 
 from torch import Tensor
-from torch.amp.grad_scaler import GradScaler, OptState
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+
+from gradsum.worker.compat.missing import (
+    make_getter,
+    report_missing_names,
+    resolve_private,
+)
 
 _Hooks: TypeAlias = Callable[[Optimizer], dict[int, Any]]
 
@@ -18,11 +24,11 @@ LAST_RATES: Final = "_last_lr"  # of a scheduler and its state dict
 INNER_SCHEDULERS: Final = "_schedulers"
 GROWTH_TRACKER: Final = "_growth_tracker"  # in GradScaler's state dict
 
-get_optimizer_save_pre_hooks: _Hooks = attrgetter("_optimizer_state_dict_pre_hooks")
-get_optimizer_save_hooks: _Hooks = attrgetter("_optimizer_state_dict_post_hooks")
-get_optimizer_load_pre_hooks: _Hooks = attrgetter("_optimizer_load_state_dict_pre_hooks")
-get_optimizer_load_hooks: _Hooks = attrgetter("_optimizer_load_state_dict_post_hooks")
-get_scale_tensor: Callable[[GradScaler], Any] = attrgetter("_scale")  # None before scale()
+get_optimizer_save_pre_hooks: _Hooks = make_getter("_optimizer_state_dict_pre_hooks")
+get_optimizer_save_hooks: _Hooks = make_getter("_optimizer_state_dict_post_hooks")
+get_optimizer_load_pre_hooks: _Hooks = make_getter("_optimizer_load_state_dict_pre_hooks")
+get_optimizer_load_hooks: _Hooks = make_getter("_optimizer_load_state_dict_post_hooks")
+get_scale_tensor: Callable[[GradScaler], Any] = make_getter("_scale")  # None before scale()
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:
@@ -38,17 +44,18 @@ def is_zero_optimizer(optimizer: object) -> bool:
 
 def create_optimizer_state(optimizer: Optimizer) -> None:
     """Create the optimizer's state by a step with zero gradients and learning rates."""
-    from torch.distributed.checkpoint.state_dict import _init_optim_state
+    module = "torch.distributed.checkpoint.state_dict"
+    resolve_private(lambda: import_module(module)._init_optim_state)(optimizer)
 
-    _init_optim_state(optimizer)
 
-
+@report_missing_names("torch", "GradScaler with gradsum")
 def has_unscaled(scaler: GradScaler, optimizer_id: int) -> bool:
     """Return whether ``scaler`` has unscaled the gradients of an optimizer's coming step."""
     state = scaler._per_optimizer_states.get(optimizer_id)
-    return state is not None and state["stage"] is OptState.UNSCALED
+    return state is not None and state["stage"].name == "UNSCALED"
 
 
+@report_missing_names("torch", "GradScaler with gradsum")
 def list_overflow_flags(scaler: GradScaler, optimizer: Optimizer) -> list[Tensor]:
     """Return, for each device, whether ``scaler`` has found an overflow in this step."""
     return list(scaler._found_inf_per_device(optimizer).values())

@@ -3,16 +3,44 @@
 from __future__ import annotations
 
 import functools
+import sys
 import threading
 from collections.abc import Callable
 from enum import Enum
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from gradsum.worker.compat.dynamo import untraced_frame
-from gradsum.worker.compat.import_hooks import call_on_import  # noqa: TID251
+from gradsum.worker.compat.dynamo import untraced, untraced_frame
+from gradsum.worker.compat.import_hooks import call_after_import, call_if_absent, call_on_import  # noqa: TID251
+from gradsum.worker.compat.library_versions import is_older
+from gradsum.worker.compat.missing import describe_missing_name, warn_of_missing_name
 
 _lock = threading.Lock()
+_watched: set[Patch] = set()
+needs: dict[Patch, Need] = {}
+triggered: set[Enum] = set()
+"""The triggers that have installed a patch."""
+
+
+class Need(NamedTuple):
+    """What is lost if a release lacks the target of a patch. By default, that logs one warning.
+
+    Attributes:
+        feature: What needs the patch, as messages name it.
+        refused: Public methods that then raise UsageError, written like ``Patch.targets``, except
+            that ``a|b`` stands for both. If a class has none of them, the warning is logged.
+        applies: Whether a call of such a method needs the patch.
+        is_essential: Whether installing the patch raises UsageError instead.
+    """
+
+    feature: str
+    refused: str = ""
+    applies: Callable[[functools.partial[Any]], bool] = lambda _: True
+    is_essential: bool = False
+
+    def add_patches(self, *patches: Patch) -> None:
+        """Record that the feature needs these patches."""
+        needs.update(dict.fromkeys(patches, self))
 
 
 class Patch(NamedTuple):
@@ -23,8 +51,8 @@ class Patch(NamedTuple):
             the first of two names that exists.
         trigger: What installs the patch. Patches with different triggers may share a target.
         reason: What the patch is for, in the words of the manual.
-        since: The first release that is known to have the target, which is then optional.
-        before: The first release that no longer has it, which makes it optional too.
+        since: The first release that is known to have the target. Earlier ones do not need it.
+        before: The first release that no longer has or needs it.
     """
 
     targets: str
@@ -40,42 +68,118 @@ class Patch(NamedTuple):
         names = path.rpartition(".")[2]
         return _find_attribute(import_module(module), path)[1] if "|" in names else names
 
+    @property
+    def need(self) -> Need:
+        """What is lost without the target."""
+        return needs.get(self) or Need(f"a patch for {self.trigger.value} ({self.reason})")
+
+    def require_name(self) -> str:
+        """Return ``name``, or raise UsageError if a target is missing from the imported modules."""
+        for target in self.targets.split():
+            module, _, path = target.partition(":")
+            if not (name := _find_attribute(sys.modules.get(module), path)[1]):
+                raise describe_missing_name(*_split_target(target), self.need.feature)
+        return name
+
     def install(self, around: Callable[..., Any]) -> None:
         """Make calls of the targets run ``around(original, *args, **kwargs)``. Idempotent.
 
-        A module that has not been imported is patched when it is.
+        A module that has not been imported is patched when it is. A missing target is handled as
+        ``need`` says, and never fails that import.
         """
+        if self.need.is_essential:
+            self.require_name()
+        triggered.add(self.trigger)
+        self._watch_modules()
         for target in self.targets.split():
             module, _, path = target.partition(":")
-            call_on_import(module, (self, path), functools.partial(self._resolve, path, around))
+            call_on_import(module, (self, path), functools.partial(self._resolve, target, around))
 
     def install_on(self, owner: Any, around: Callable[..., Any], name: str = "") -> None:
         """Like ``install``, but patch the method of one subclass or instance."""
-        name = name or self.name
-        marker = f"_gradsum_{self.trigger.name.lower()}_wraps_{name}"
-        with _lock:
-            if marker in vars(owner):
-                return
-            original = getattr(owner, name)
-
-            @untraced_frame
-            @functools.wraps(original, updated=())
-            def wrapper(*args: Any, **kwargs: Any) -> Any:
-                return around(original, *args, **kwargs)
-
-            setattr(owner, name, wrapper)
-            setattr(owner, marker, True)
+        _wrap(owner, name or self.name, self.trigger.name.lower(), around)
 
     def when_imported(self, install: Callable[[], None]) -> None:
         """Call ``install`` once the target's module is imported, if the call itself is costly."""
+        self._watch_modules()
         call_on_import(self.targets.partition(":")[0], install, lambda _: install())
 
-    def _resolve(self, path: str, around: Callable[..., Any], module: Any) -> None:
-        owner, name = _find_attribute(module, path)
+    def _watch_modules(self) -> None:
+        if self not in _watched:
+            _watched.add(self)
+            for target in self.targets.split():
+                call_if_absent(target.partition(":")[0], functools.partial(self._give_up, target))
+
+    def _resolve(self, target: str, around: Callable[..., Any], module: Any) -> None:
+        owner, name = _find_attribute(module, target.partition(":")[2])
         if name:
             self.install_on(owner, around, name)
-        elif not (self.since or self.before):
-            raise AttributeError(f"gradsum cannot patch {self.targets}: this release lacks it")
+        else:
+            self._give_up(target)
+
+    def _give_up(self, target: str) -> None:
+        """Handle a missing target once its library is imported, and so has a version."""
+        library = _split_target(target)[0]
+        call_after_import(library, (self, target), lambda _: self._report_missing(target))
+
+    def _report_missing(self, target: str) -> None:
+        library, name = _split_target(target)
+        if is_older(library, self.since) or (self.before and not is_older(library, self.before)):
+            return
+        if not self.need.refused:
+            warn_of_missing_name(library, name, self.need.feature)
+        for methods in self.need.refused.split():
+            if _split_target(methods)[0] in (library, "torch"):
+                refuse = functools.partial(_refuse_calls, self.need, target, methods)
+                call_after_import(methods.partition(":")[0], (self, methods), refuse)
+
+
+def _refuse_calls(need: Need, target: str, methods: str, _: object) -> None:
+    """Make ``methods`` raise UsageError for the calls that need the missing ``target``."""
+
+    @untraced
+    def check(call: functools.partial[Any]) -> None:
+        if need.applies(call):
+            raise describe_missing_name(*_split_target(target), need.feature)
+
+    def around(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        check(functools.partial(original, *args, **kwargs))
+        return original(*args, **kwargs)
+
+    module, _, path = methods.partition(":")
+    try:
+        owner, found = _find_attribute(sys.modules[module], path)
+    except (ImportError, RuntimeError):  # a lazy module cannot provide the class
+        found = ""
+    if not found:
+        warn_of_missing_name(*_split_target(target), need.feature)
+        return
+    for name in path.rpartition(".")[2].split("|"):
+        if hasattr(owner, name):
+            _wrap(owner, name, need.feature, around)
+
+
+def _wrap(owner: Any, name: str, purpose: str, around: Callable[..., Any]) -> None:
+    """Replace a function by a call of ``around``, once for each purpose."""
+    marker = f"_gradsum_{purpose}_wraps_{name}"
+    with _lock:
+        if marker in vars(owner):
+            return
+        original = getattr(owner, name)
+
+        @untraced_frame
+        @functools.wraps(original, updated=())
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return around(original, *args, **kwargs)
+
+        setattr(owner, name, wrapper)
+        setattr(owner, marker, True)
+
+
+def _split_target(target: str) -> tuple[str, str]:
+    """Return the library of a target, and its dotted name."""
+    name = target.replace(":", ".").partition("|")[0]
+    return name.partition(".")[0], name
 
 
 def _find_attribute(owner: Any, path: str) -> tuple[Any, str]:
@@ -83,4 +187,6 @@ def _find_attribute(owner: Any, path: str) -> tuple[Any, str]:
     *parents, names = path.split(".")
     for parent in parents:
         owner = getattr(owner, parent, None)
+    if owner is None:  # which has an __init__ too
+        return None, ""
     return owner, next((name for name in names.split("|") if hasattr(owner, name)), "")

@@ -15,7 +15,8 @@ import torch.autograd.profiler
 P = ParamSpec("P")
 R = TypeVar("R")
 
-is_profiling = functools.partial(getattr, torch.autograd.profiler, "_is_profiler_enabled")
+is_profiling = functools.partial(getattr, torch.autograd.profiler, "_is_profiler_enabled", True)
+"""Without the flag, calls are always labeled, which is only slower."""
 
 
 def profiled(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
@@ -24,7 +25,7 @@ def profiled(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            if not torch.autograd.profiler._is_profiler_enabled:
+            if not getattr(torch.autograd.profiler, "_is_profiler_enabled", True):
                 return function(*args, **kwargs)
             with torch.autograd.profiler.record_function(name):
                 return function(*args, **kwargs)

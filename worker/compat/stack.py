@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Iterator
 from itertools import islice
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
+
+from gradsum.worker.compat.missing import (
+    describe_missing_name,
+    warn_of_missing_name,
+)
 
 
 class Variable(NamedTuple):
@@ -21,6 +27,7 @@ C10D: Final = "torch.distributed.distributed_c10d"
 OPERATORS: Final = "torch._ops"
 POWERSGD: Final = "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook"
 CLIPPING: Final = "torch.nn.utils.clip_grad"
+DCP: Final = "torch.distributed.checkpoint"
 _FSDP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 
 GROUP_BACKEND: Final = Variable(C10D, "_new_process_group_helper", "backend")
@@ -30,10 +37,17 @@ FSDP_GROUP: Final = Variable(_FSDP, "FSDPParamGroup.post_backward", "self")
 STEPPING_OPTIMIZER: Final = Variable(
     "torch.optim.optimizer", "Optimizer.profile_hook_step.<locals>.wrapper", "self"
 )
-PROBED_OPTIMIZER: Final = Variable(
-    "torch.distributed.checkpoint.state_dict", "_init_optim_state", "optim"
-)
 LOADED_TENSOR: Final = Variable("torch.nn.modules.module", "Module._load_from_state_dict", "param")
+
+_FEATURES: Final = {
+    GROUP_BACKEND: 'the backend "gradsum"',
+    GROUP_DEVICE: 'device_id= with the backend "gradsum"',
+    P2P_BATCH: 'send or recv with the backend "gradsum"',
+    FSDP_GROUP: "the drift check of FSDP2",
+    STEPPING_OPTIMIZER: "an optimizer whose step() calls super().step() or has raised",
+    LOADED_TENSOR: "load_state_dict of a split model",
+}
+_DISPENSABLE: Final = (GROUP_DEVICE, FSDP_GROUP)
 
 _DEPTH: Final = 12
 """Frames to search; decorators add a few between torch's function and the backend."""
@@ -55,12 +69,59 @@ def _walk() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+@functools.cache
+def _is_defined(variable: Variable) -> bool:
+    """Search the module's code for a variable, since the function itself may be wrapped."""
+    module = sys.modules.get(variable.module)
+    read = getattr(getattr(module, "__loader__", None), "get_code", None)
+    if read is None or (code := read(variable.module)) is None:
+        return module is not None
+    codes = [code]
+    for code in codes:
+        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+    return any(c.co_qualname == variable.function and _has_local(c, variable) for c in codes)
+
+
+def _has_local(code: CodeType, variable: Variable) -> bool:
+    return variable.name in code.co_varnames or variable.name in code.co_cellvars
+
+
+def _report_missing(variable: Variable) -> None:
+    name = f"the variable {variable.name} of {variable.module}.{variable.function}"
+    if variable not in _DISPENSABLE:
+        raise describe_missing_name("torch", name, _FEATURES.get(variable, ""))
+    warn_of_missing_name("torch", name, _FEATURES[variable])
+
+
 def read_variables(*variables: Variable, depth: int | None = None) -> Iterator[Any]:
-    """Yield the values that ``variables`` have in the running calls, the innermost first."""
+    """Yield the values that ``variables`` have in the running calls, the innermost first.
+
+    Raise UsageError if this release of torch lacks one of them.
+    """
+    unseen = set(variables)
     for frame in islice(_walk(), depth):
-        for module, function, name in variables:
+        for variable in variables:
+            module, function, name = variable
             if frame.f_code.co_qualname == function and frame.f_globals.get("__name__") == module:
+                if not _has_local(frame.f_code, variable):
+                    _report_missing(variable)
+                unseen.discard(variable)
                 yield frame.f_locals.get(name)
+    for variable in unseen:
+        if not _is_defined(variable):
+            _report_missing(variable)
+
+
+def read_all_variables(package: str) -> Iterator[Any]:
+    """Yield the values of the local variables of a package's running functions."""
+    for frame in _walk():
+        if frame.f_globals.get("__name__", "").startswith(package):
+            yield from list(frame.f_locals.values())
+
+
+def is_called_from(package: str) -> bool:
+    """Return whether this thread is running a function of ``package``."""
+    return any(frame.f_globals.get("__name__", "").startswith(package) for frame in _walk())
 
 
 def find_argument(variable: Variable) -> Any:
@@ -77,13 +138,15 @@ def list_first_arguments(function: str) -> Iterator[tuple[Any, ...]]:
 
 def is_creating_optimizer_state() -> bool:
     """Return whether torch.distributed.checkpoint is stepping an optimizer to create its state."""
-    return next(list_first_arguments(PROBED_OPTIMIZER.function), None) is not None
+    return any(frame.f_globals.get("__name__") == f"{DCP}.state_dict" for frame in _walk())
 
 
 def find_loaded_tensor(default: Any) -> Any:
     """From ``__torch_function__``, return the tensor that its caller is loading into."""
     frame = sys._getframe(2)  # noqa: TID251
     is_loading = frame.f_code.co_name == "_load_from_state_dict"  # also copies in other libraries
+    if frame.f_globals.get("__name__") == LOADED_TENSOR.module and not _is_defined(LOADED_TENSOR):
+        _report_missing(LOADED_TENSOR)
     return frame.f_locals.get(LOADED_TENSOR.name, default) if is_loading else default
 
 
@@ -104,7 +167,10 @@ def calling_module(skipped: tuple[str, ...] = _WRAPPERS) -> str:
 
 def find_fsdp_group() -> Any:
     """Return the FSDP2 parameter group whose gradients the running collective reduces, if any."""
-    if not calling_module(_WRAPPERS_AND_C10D).endswith("._fsdp_collectives"):
+    caller = calling_module(_WRAPPERS_AND_C10D)
+    if caller.startswith(_FSDP.rpartition(".")[0]) and not _is_defined(FSDP_GROUP):
+        _report_missing(FSDP_GROUP)
+    if not caller.endswith("._fsdp_collectives"):
         return None
     group, *_ = next(list_first_arguments(FSDP_GROUP.function.rpartition(".")[2]), (None,))
     return group if hasattr(group, "fsdp_params") else None

@@ -317,10 +317,12 @@ def _is_nested(optimizer: Optimizer) -> bool:
 
 def observe_scalers(*methods: str) -> None:
     """Wrap these methods of GradScaler, or all. This keeps Dynamo from tracing them, too."""
-    for kind in (GradScaler, *GradScaler.__subclasses__()):
-        for patch, around in _SCALER_METHODS.items():
-            if patch.name in vars(kind) and (not methods or patch.name in methods):
-                patch.install_on(kind, around)
+    for patch, around in _SCALER_METHODS.items():
+        if not methods or patch.name in methods:
+            patch.install(around)
+            for kind in GradScaler.__subclasses__():
+                if patch.name in vars(kind):
+                    patch.install_on(kind, around)
 
 
 @untraced

@@ -67,7 +67,7 @@ def test_the_private_names_exist(file):
 
 def test_every_file_with_private_names_is_checked():
     files = {file.stem for file in (targets.ROOT / "worker" / "compat").glob("*.py")}
-    others = {"huggingface", "import_hooks", "patches", "patching", "stack"}  # by their targets
+    others = {"huggingface", "import_hooks", "missing", "patches", "patching", "stack"}
     assert set(filter(targets.find_private_names, files - others)) == SOURCES.keys()
 
 
@@ -105,10 +105,15 @@ def test_a_renamed_target_is_found_by_whichever_name_exists():
     assert patch.name == "unscale_"
 
 
-def test_only_a_target_of_some_releases_may_be_missing_from_its_module():
-    patch = patches.Patch("json:moved_away", patches.On.SPLIT, "a test")
-    with pytest.raises(AttributeError, match="cannot patch json:moved_away"):
-        patch.install(print)
-    patch._replace(before="2.6").install(print)
-    patch._replace(since="2.6").install(print)
-    assert not hasattr(import_module("json"), "moved_away")
+def test_only_a_target_of_other_releases_may_be_missing_in_silence(caplog):
+    patch = patches.Patch("torch:moved_away", patches.On.SPLIT, "a test")
+    patch._replace(before="2.0").install(print)
+    patch._replace(since="99.0").install(print)
+    assert not caplog.messages
+    patch._replace(since="2.0").install(print)
+    assert "needs torch.moved_away" in caplog.text
+    assert not hasattr(torch, "moved_away")
+
+
+def test_the_number_of_patches_is_capped():
+    assert len(targets.PATCHES) <= 60, "use a public hook, or remove another patch"
