@@ -64,6 +64,7 @@ def divides_by_world_size(ddp: Any) -> bool:
 @report_missing_names("torch", "DDP with AutoFreeze")
 def list_reducer_options(ddp: Any, hooks: list[tuple[Any, Any]]) -> list[str]:
     """Return the options of ``ddp`` that ``rebuild_reducer`` does not support."""
+    _ = ddp._comm_hooks  # without it, the new reducer would lose the hooks
     group = torch.distributed.ProcessGroup
     options = {
         "mixed_precision": ddp.mixed_precision is not None,

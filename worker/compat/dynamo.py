@@ -40,7 +40,7 @@ def _mark_code(function: F, recursive: bool) -> F:
         strategy = frames._FrameExecStrategy(skip, skip if recursive else default)
         frames.set_code_exec_strategy(function.__code__, strategy)
     else:
-        plain, disabled = function, torch._disable_dynamo(function, recursive)
+        plain, disabled = function, torch._compile._disable_dynamo(function, recursive)
 
         @functools.wraps(plain)
         def call(*args: Any, **kwargs: Any) -> Any:

@@ -64,7 +64,7 @@ def check_balance_loss(model: Any) -> None:
     names = [k.__module__ for k in type(model).__mro__]
     is_stock = any(name.startswith("transformers.models.") for name in names)
     is_found = any(hasattr(sys.modules.get(name), BALANCE_LOSS.name) for name in names)
-    if is_stock and not is_found and getattr(model, "router_aux_loss_coef", 0):
+    if is_stock and not is_found and getattr(model, "router_aux_loss_coef", None):
         feature = f"the balance loss of {type(model).__name__} over the global batch"
         warn_of_missing_name("transformers", BALANCE_LOSS.name, feature)
 

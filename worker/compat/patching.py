@@ -147,10 +147,13 @@ def _refuse_calls(need: Need, target: str, methods: str, _: object) -> None:
         return original(*args, **kwargs)
 
     module, _, path = methods.partition(":")
-    try:
-        owner, found = _find_attribute(sys.modules[module], path)
-    except (ImportError, RuntimeError):  # a lazy module cannot provide the class
-        found = ""
+    # Asking a lazy module of Hugging Face for the class could start a circular import.
+    homes = vars(sys.modules[module]).get("_class_to_module", {})
+    if home := homes.get(path.partition(".")[0]):
+        refuse = functools.partial(_refuse_calls, need, target, f"{module}.{home}:{path}")
+        call_after_import(f"{module}.{home}", (target, methods), refuse)
+        return
+    owner, found = _find_attribute(sys.modules[module], path)
     if not found:
         warn_of_missing_name(*_split_target(target), need.feature)
         return

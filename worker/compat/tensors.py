@@ -22,7 +22,7 @@ toggle_negation = resolve_private(lambda: torch._neg_view)
 can_assign_data = resolve_private(lambda: torch._has_compatible_shallow_copy_type)
 swap_contents = resolve_private(lambda: torch._C._swap_tensor_impl)  # noqa: TID251
 unflatten_like: Callable[..., Any] = resolve_private(lambda: torch._utils._unflatten_dense_tensors)  # noqa: TID251
-get_custom_device_type = resolve_private(lambda: torch._C._get_privateuse1_backend_name)  # noqa: TID251
+get_custom_device_type = getattr(torch._C, "_get_privateuse1_backend_name", lambda: "cuda")  # noqa: TID251
 
 # Unlike the public methods, these accept sparse tensors that are not coalesced.
 get_sparse_indices = resolve_private(lambda: Tensor._indices)

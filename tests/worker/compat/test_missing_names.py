@@ -84,6 +84,17 @@ def test_each_name_class_and_module_of_the_table_may_vanish(library, caplog, tar
         assert part in message
 
 
+def test_a_class_that_has_moved_behind_a_lazy_module_refuses_once_it_is_imported(library):
+    write_release(library, ["future.new:Trainer.train"], "")
+    import_module("future")._class_to_module = {"Trainer": "new"}
+    patch = TARGETS[0][1]._replace(targets="future.old:Trainer.save")
+    patching.Need("saving", "future:Trainer.train").add_patches(patch)
+    patch.when_imported(print)
+    assert "future.new" not in sys.modules
+    with pytest.raises(UsageError, match=r"saving needs future\.old"):
+        import_module("future.new").Trainer().train()
+
+
 @pytest.mark.parametrize("change", [{"name": "x"}, {"function": "x"}, {"module": "torch.x"}])
 def test_a_missing_local_variable_is_reported(change):
     assert list(stack.read_variables(stack.STEPPING_OPTIMIZER, stack.P2P_BATCH)) == []
