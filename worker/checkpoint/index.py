@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 from torch.distributed.checkpoint import metadata as dcp
 
-from gradsum.worker.compat.dcp import PICKLED_NAMES
+from gradsum.worker.compat.dcp import PICKLED_NAMES, STORAGE_INFO_NAME, StorageInfo
 
 _GLOBALS: Final = {
     ("torch", "Size"),
@@ -34,6 +34,8 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("builtins", "getattr"):
             return _get_member
+        if (module, name) == STORAGE_INFO_NAME:
+            return StorageInfo
         if (module, name) not in _GLOBALS:
             raise pickle.UnpicklingError(f"unexpected class {module}.{name}")
         return super().find_class(module, name)

@@ -29,7 +29,12 @@ from gradsum.worker.checkpoint.state_dict import (
     list_entries,
     unwrap_model,
 )
-from gradsum.worker.compat.huggingface import IS_INITIALIZED, download_file, get_dtype_plan
+from gradsum.worker.compat.huggingface import (
+    IS_INITIALIZED,
+    download_file,
+    get_dtype_plan,
+    import_weight_conversion,
+)
 from gradsum.worker.compat.library_versions import is_older, require_version
 from gradsum.worker.tensors.foreign import is_foreign, make_foreign, set_data
 from gradsum.worker.tensors.holders import get_holders
@@ -231,9 +236,7 @@ def _map_keys(model: Any, files: _Files, wanted: dict[str, Entry]) -> Iterator[_
     if not _is_transformers(model):
         yield from ((key, key, None, None) for key in files.paths)
         return
-    from transformers import core_model_loading as loading
-    from transformers.conversion_mapping import get_model_conversion_mapping
-
+    loading, get_model_conversion_mapping = import_weight_conversion()
     mapping, prefix = get_model_conversion_mapping(model), model.base_model_prefix
     renamings = [rule for rule in mapping if isinstance(rule, loading.WeightRenaming)]
     converters = [rule for rule in mapping if isinstance(rule, loading.WeightConverter)]

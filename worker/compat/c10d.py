@@ -15,8 +15,9 @@ from torch._C._distributed_c10d import FileStore as FileStore  # noqa: TID251
 from torch._C._distributed_c10d import HashStore as HashStore  # noqa: TID251
 from torch._C._distributed_c10d import PrefixStore as PrefixStore  # noqa: TID251
 from torch._C._distributed_c10d import Store as Store  # public, but not for type checkers  # noqa: TID251
-from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]  # noqa: TID251
 from torch.distributed import ProcessGroup, distributed_c10d
+
+from gradsum.worker.compat.missing import report_missing_names, resolve_private
 
 BEFORE_TORCH_2_6: Final = not hasattr(ProcessGroup, "_set_default_backend")
 """Before torch 2.6 the default backend is an argument of the constructor, not set afterwards."""
@@ -26,8 +27,8 @@ _NEEDS_SEQUENCE_NUMBER: Final = hasattr(ProcessGroup, "_set_sequence_number_for_
 
 FLAT_COLLECTIVES: Final = ("_allgather_base", "_reduce_scatter_base")
 get_all_gather, get_reduce_scatter = map(attrgetter, FLAT_COLLECTIVES)
-get_default_store = distributed_c10d._get_default_store
-create_native_work = _create_work_from_future
+get_default_store = resolve_private(lambda: distributed_c10d._get_default_store)
+create_native_work = resolve_private(lambda: torch._C._distributed_c10d._create_work_from_future)  # type: ignore[attr-defined]  # noqa: TID251
 
 
 class GroupRequest:
@@ -55,6 +56,7 @@ class GroupRequest:
         return self.function(**(self.arguments | changed))
 
 
+@report_missing_names("torch")
 def rename_backend(group: Any, backend: str) -> None:
     """Set what ``get_backend`` and ``get_backend_config`` return, and ``new_group`` inherits."""
     world: Any = distributed_c10d._world
@@ -63,6 +65,7 @@ def rename_backend(group: Any, backend: str) -> None:
     world.pg_backend_config[group] = str(dist.BackendConfig(name))
 
 
+@report_missing_names("torch")
 def list_group_arguments(store: Store, rank: int, size: int) -> tuple[Any, ...]:
     """Return the arguments of a ``ProcessGroup`` whose default backend is Gloo."""
     if BEFORE_TORCH_2_6:
@@ -76,6 +79,7 @@ def start_sequence_numbers(backend: Any) -> None:
         backend._set_sequence_number_for_group()
 
 
+@report_missing_names("torch")
 def register_backends(group: Any, gloo: Any, nccl: Any, other_device: str | None) -> None:
     """Give a process group NCCL for CUDA, unless that is None, and otherwise Gloo."""
     kinds = ProcessGroup.BackendType
@@ -88,6 +92,7 @@ def register_backends(group: Any, gloo: Any, nccl: Any, other_device: str | None
         group._register_backend(torch.device(other_device), kinds.GLOO, gloo)
 
 
+@report_missing_names("torch")
 def create_gloo_options(host: str, timeout: timedelta) -> Any:
     """Return the options of a Gloo backend that listens on ``host``, with one thread."""
     kind: Any = dist.ProcessGroupGloo

@@ -185,7 +185,7 @@ class FeatureCache:
             if self._layers:
                 self._look_through_wrapper(args, kwargs)
             self._frozen = self._list_frozen()
-            name = patches.BLOCK_FORWARD.name
+            name = patches.BLOCK_FORWARD.require_name()
             replacements = [
                 (vars(block), name, Interceptor(self._call_block, block, block.forward))
                 for block in self._frozen

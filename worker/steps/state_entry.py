@@ -212,7 +212,7 @@ def observe_state_dicts(optimizer: Optimizer | None = None) -> None:
     methods = {patches.OPTIMIZER_SAVE: _state_dict, patches.OPTIMIZER_LOAD: _load_state_dict}
     for patch, around in methods.items():
         patch.install(around)
-        if optimizer is not None:
+        if optimizer is not None and hasattr(type(optimizer), patch.name):
             owner = next(base for base in type(optimizer).__mro__ if patch.name in vars(base))
             patch.install_on(owner, around)
 

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.huggingface import (
+    check_balance_loss,
     get_gate_function,
     grouped_linear,
     is_default_kernel,
@@ -102,6 +103,7 @@ def use_global_balance_loss(model: nn.Module, sharding: Sharding) -> None:
             continue
         module.register_forward_hook(functools.partial(_mark_logits, sharding))
         redirect_balance_losses(_choose_loss)
+        check_balance_loss(module)
         for cls in type(module).__mro__:
             source = sys.modules.get(cls.__module__)
             name = patches.BALANCE_LOSS.name

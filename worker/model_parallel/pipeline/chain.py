@@ -37,7 +37,7 @@ Replacement: TypeAlias = tuple[dict[str, Any], str, Any]
 
 _FLAG_TYPES: Final = frozenset((bool, int, float))
 _MISSING: Final = object()
-_BLOCK_CALL: Final = patches.BLOCK_CALL.name
+_get_block_call: Final = functools.cache(patches.BLOCK_CALL.require_name)
 _is_running: Final = ContextVar("is_running", default=False)
 
 
@@ -216,7 +216,7 @@ class Chain:
         replacements: list[Replacement] = [
             (
                 vars(block),
-                _BLOCK_CALL,
+                _get_block_call(),
                 functools.partial(
                     intercept, block, get_compiled_call(block) or get_plain_call(block)
                 ),

@@ -74,7 +74,7 @@ def is_placeholder(tensor: Tensor) -> bool:
 
 def keep_placeholders_empty(model: Module) -> None:
     """Keep ``model.to()`` and similar methods from allocating memory for placeholders."""
-    vars(model)[patches.STAGE_CONVERT.name] = functools.partial(_apply, model)
+    vars(model)[patches.STAGE_CONVERT.require_name()] = functools.partial(_apply, model)
 
 
 def _apply(model: Any, function: Callable[[Tensor], Tensor], *args: Any, **kwargs: Any) -> Any:

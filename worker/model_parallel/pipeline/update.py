@@ -54,7 +54,7 @@ class Update:
     def run(self) -> Tensor | None:
         """Step the optimizer, and return the gradient norm before clipping, if it is clipped."""
         scaler, optimizer, norm = self._scaler, self._optimizer, None
-        with replace_items([(vars(scaler), _UNSCALE, self._unscale)]):
+        with replace_items([(vars(scaler), patches.STAGE_UNSCALE.require_name(), self._unscale)]):
             if self._max_grad_norm is not None:
                 # A stage without parameters takes part too.
                 cast(Distributed, unwrap_optimizer(optimizer))._synchronize_once()
