@@ -113,10 +113,25 @@ def _describe_shortage(
     )
 
 
-def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
+class Timings:
+    """The step times that a job has measured on its table servers. They are equal on all ranks."""
+
+    def __init__(self, network: TableNetwork) -> None:
+        self.network = network
+        self._by_kind: dict[object, dict[int, dict[int, float]]] = {}
+
+    def find_similar(self, table: Table, rows: int) -> dict[int, float]:
+        """Return the seconds by number of partitions, for steps within a factor of 2 in size."""
+        spec, placement = table.spec, table.placement
+        kind = spec.dim, spec.dtype, spec.optimizer, placement.copies, frozenset(placement.slots)
+        by_rows = self._by_kind.setdefault(kind, {})
+        return by_rows.setdefault(next((n for n in by_rows if n / 2 <= rows <= 2 * n), rows), {})
+
+
+def tune_partitions(table: Table, timings: Timings, rows: int) -> None:
     """Time steps of ``rows`` rows on scratch tables, and move to fewer servers if that is faster.
 
-    All ranks must call this, each with its own number of rows.
+    All ranks must call this, each with its own number of rows. Similar tables share the times.
     """
     session, placement, spec = table.session, table.placement, table.spec
     slots, copies = list(filter(None, placement.slots)), placement.copies
@@ -125,6 +140,7 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
     what = f"table {spec.name}"
     if not (most := max(session.gather(what, rows).values())):  # a frozen table
         return
+    network, known = timings.network, timings.find_similar(table, most)
     scratch = spec._replace(rows=min(2 * most, spec.rows), padding_idx=-1)
     key, candidates = run_on_root(session, what, _list_candidates(network, table, scratch))
     if len(candidates) < 2:
@@ -133,6 +149,8 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
     failed: list[int] = []
 
     def measure(count: int) -> float:
+        if count in known:
+            return known[count]
         try:
             probe = _open(session, network, scratch, f"{key}/{count}", slots[:count], copies)
         except PeerLost:  # on all ranks, for example because another job has taken the memory
@@ -152,6 +170,7 @@ def tune_partitions(table: Table, network: TableNetwork, rows: int) -> None:
         seconds: float = max(session.gather(what, statistics.median(times[2:])).values())
         if session.rank == 0:
             _log.debug("table %r: %d partitions take %.2f ms", spec.name, count, seconds * 1e3)
+        known[count] = seconds
         return seconds
 
     if (best := search_partitions(measure, candidates)) < len(slots) and not failed:

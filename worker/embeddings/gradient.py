@@ -24,12 +24,11 @@ from gradsum.worker.compat.autograd import call_after_backward, get_backward_id,
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.optimizer.gradients import Gradients
-from gradsum.worker.embeddings.creation import tune_partitions
+from gradsum.worker.embeddings.creation import Timings, tune_partitions
 from gradsum.worker.embeddings.identity import RowIdentity
 from gradsum.worker.embeddings.optimizers import IdleCheck, RuleCheck, find_group, install_hooks
 from gradsum.worker.embeddings.table import Gradient, Table
 from gradsum.worker.model_parallel.split.marking import mark_hosted
-from gradsum.worker.network.table_connections import TableNetwork
 from gradsum.worker.steps.nan_guard import describe_nonfinite
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker, parameters_of
@@ -66,7 +65,7 @@ class TableGradient(StepListener):
     Args:
         lr: The table's learning rate, or None to use that of the anchor's group.
         chosen: The names of the update rule's other arguments that the script has passed.
-        tuning_network: If given, the number of partitions is chosen by measuring this network.
+        timings: If given, the number of partitions is chosen by measurement.
 
     Attributes:
         is_used: Whether the table has been stepped, saved or loaded.
@@ -81,10 +80,10 @@ class TableGradient(StepListener):
         lr: float | None,
         chosen: Set[str],
         *,
-        tuning_network: TableNetwork | None,
+        timings: Timings | None,
     ) -> None:
         self.client, self.name, self.lr = client, table.spec.name, lr
-        self._table, self._network, self.is_used = table, tuning_network, False
+        self._table, self._timings, self.is_used = table, timings, False
         self.identity, self.idle = RowIdentity(table), IdleCheck(client, self.name)
         self.rule = RuleCheck(table.spec, chosen)
         self._steps = self._most_rows = self._stamp = 0
@@ -286,8 +285,8 @@ class TableGradient(StepListener):
     def _tune(self, rows: int) -> None:
         """Count a step, and choose the partitions for the size of the first gradients."""
         self._steps, self._most_rows = self._steps + 1, max(self._most_rows, rows)
-        if self._steps == _TUNE_AT and self._network is not None:
-            tune_partitions(self._table, self._network, self._most_rows)
+        if self._steps == _TUNE_AT and self._timings is not None:
+            tune_partitions(self._table, self._timings, self._most_rows)
 
     def _find_lr(self, group: dict[str, Any]) -> float:
         lr = group.get("lr") if self.lr is None else self.lr

@@ -44,7 +44,7 @@ class RowIdentity:
         self._initial, self._stamped = table.history, 0
         self._readings: deque[tuple[Download, int]] = deque()  # of the anchor, with their stamps
         self._is_exported = self._is_unsaved = False  # since the last step
-        self._has_reported_export = self._has_reported_write = False
+        self._has_reported_export = self._has_reported_write = self._has_reported_run = False
 
     # -- the version --------------------------------------------------------------------------
 
@@ -58,13 +58,19 @@ class RowIdentity:
         self._required = version
 
     def check_version(self) -> None:
-        """Raise MismatchError unless the rows are those of the loaded state dict."""
+        """Raise MismatchError unless the rows are those of the loaded state dict.
+
+        Rows with the same start and number of steps only cause a warning, since 0.2 accepted them.
+        """
         if self._required is None:
             return
         (step, wanted), updates, history = self._required, self._table.updates, self._table.history
         origin = history % (1 << ORIGIN_BITS)  # all that the state dicts of earlier releases have
-        if step != updates or wanted not in (history, origin):
-            is_earlier = step != updates and wanted % (1 << ORIGIN_BITS) == origin
+        behavior = self._table.session.settings.behavior
+        is_related = wanted % (1 << ORIGIN_BITS) == origin
+        is_other_run = wanted not in (history, origin)
+        if step != updates or not is_related or (is_other_run and behavior == "0.3"):
+            is_earlier = step != updates and is_related
             problem = f"is at step {updates}" if is_earlier else "has other rows"
             raise MismatchError(
                 f"the model's state dict is from step {step} of table {self._name!r}, "
@@ -73,6 +79,15 @@ class RowIdentity:
                 hint="also call the table's load(), or use gradsum.load_checkpoint()",
             )
         self._required = None
+        if is_other_run and behavior is None and not self._has_reported_run:
+            self._has_reported_run = True
+            _log.warning(
+                "the model's state dict is from step %d of table %r, but the table has the rows of "
+                "another run: also call its load(), or use gradsum.load_checkpoint(). Set "
+                "GRADSUM_BEHAVIOR=0.2 if this is intended, or GRADSUM_BEHAVIOR=0.3 to refuse it",
+                step,
+                self._name,
+            )
 
     def mark_saved(self) -> None:
         """Record that the script has a copy of the current rows."""

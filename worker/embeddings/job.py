@@ -12,7 +12,7 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.system.garbage import collect_garbage
 from gradsum.worker.calls.client import Client
-from gradsum.worker.embeddings.creation import START_HINT
+from gradsum.worker.embeddings.creation import START_HINT, Timings
 from gradsum.worker.embeddings.gradient import TableGradient
 from gradsum.worker.features.components import Resource
 from gradsum.worker.features.conflicts import TABLES, Use, require_compatible
@@ -30,7 +30,7 @@ class JobTables(Resource):
     feature = TABLES
 
     def __init__(self, network: TableNetwork) -> None:
-        self.network = network
+        self.network, self.timings = network, Timings(network)
         self.open: dict[int, TableGradient] = {}
         self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._numbers = itertools.count()

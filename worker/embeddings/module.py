@@ -99,8 +99,8 @@ class HostedTable(Anchored):
         tables: JobTables = get_job_tables(client, name)
         self._table = create_table(client.session, tables.network, spec, replicas, count)
         chosen = {key for key, value in given.items() if value is not None}
-        network = tables.network if is_tuned else None
-        self._gradient = TableGradient(client, self._table, lr, chosen, tuning_network=network)
+        timings = tables.timings if is_tuned else None
+        self._gradient = TableGradient(client, self._table, lr, chosen, timings=timings)
         self._gradient.follow(self.anchor)
         self._identity = self._gradient.identity
         self._tables, self._number = tables, tables.add(self, self._gradient)

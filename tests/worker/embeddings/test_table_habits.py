@@ -14,7 +14,7 @@ from torch.testing import assert_close
 from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.checkpoint.directory import save_checkpoint
 from gradsum.worker.data_parallel.optimizer.distributed import wrap
-from gradsum.worker.embeddings import gradient, optimizers
+from gradsum.worker.embeddings import creation, gradient, optimizers
 from gradsum.worker.embeddings.calls import Calls
 from gradsum.worker.embeddings.job import JobTables
 from gradsum.worker.steps.clip_grad import clip_grad_norm_
@@ -69,7 +69,25 @@ def test_a_state_dict_fits_only_the_rows_of_its_run(other, tmp_path):
         model(draw_ids(0, 0))
         assert_close(model.state_dict(), state, rtol=0, atol=0)
 
-    World(3).run(2, work)
+    World(3).run(2, work, behavior="0.3")
+
+
+@pytest.mark.parametrize("behavior", [None, "0.2"])
+def test_the_dense_weights_of_an_equally_long_run_can_be_loaded(behavior, caplog):
+    def work(client):
+        models = []
+        for lr in 0.1, 0.2:
+            model, optimizer = build(client, lr=lr)
+            train(client, model, optimizer, range(2))
+            models.append(model)
+        first, second = (export(client, model) for model in models)
+        for _ in range(2):
+            model.load_state_dict(models[0].state_dict())
+            model(draw_ids(0, 0))
+        assert_close(export(client, model), first | {"table.weight": second["table.weight"]})
+
+    World(1).run(1, work, behavior=behavior)
+    assert caplog.text.count("rows of another run") == (behavior is None)
 
 
 def test_a_lost_server_does_not_change_the_version():
@@ -101,7 +119,7 @@ def test_runs_that_branch_from_a_file_of_an_earlier_release_are_told_apart(tmp_p
         with pytest.raises(MismatchError, match="has other rows"):
             table(IDS)
 
-    World(1).run(1, work)
+    World(1).run(1, work, behavior="0.3")
 
 
 def test_a_plain_model_refuses_the_state_dict():
@@ -383,3 +401,23 @@ def test_only_gradients_determine_the_size_that_is_tuned_for(monkeypatch):
 
     World(2).run(1, work)
     assert sizes == [len(IDS)]
+
+
+def test_similar_tables_share_one_measurement(monkeypatch):
+    probes, open_table = [], creation._open
+
+    def record(session, network, spec, key, *args):
+        probes.extend([spec.name] * ("/" in key and session.rank == 0))
+        return open_table(session, network, spec, key, *args)
+
+    def work(client):
+        for name, rows in {"a": 3, "b": 3, "c": 4, "large": 12}.items():
+            table = make_table(client, name=name, partitions="auto")
+            optimizer = optim.SGD(table.parameters(), 0.1)
+            for _ in range(4):
+                table(torch.arange(rows - client.session.rank)).sum().backward()
+                optimizer.step()
+
+    monkeypatch.setattr(creation, "_open", record)
+    World(2).run(2, work)
+    assert probes == ["a", "a", "large", "large"]
