@@ -22,17 +22,19 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.checkpoint.state_dict import unwrap_model
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed
 from gradsum.worker.features.conflicts import FREEZING, WAVES, refuse
+from gradsum.worker.freezing.behavior import Behavior
+from gradsum.worker.freezing.block_choice import BlockChoice
 from gradsum.worker.freezing.feature_cache import FeatureCache
 from gradsum.worker.freezing.hook import Hook
+from gradsum.worker.freezing.modes import report_closed_cache
 from gradsum.worker.freezing.prefix import Prefix
 from gradsum.worker.freezing.ranks import Ranks
 from gradsum.worker.freezing.reducers import Reducers
 from gradsum.worker.freezing.refusals import check_model, check_optimizer
-from gradsum.worker.freezing.rule import Rule, Schedule, find_largest_count
+from gradsum.worker.freezing.rule import Rule, Schedule
 from gradsum.worker.freezing.stem import StemTrace
 from gradsum.worker.freezing.stem_review import review_stem
 from gradsum.worker.model_parallel.blocks import (
-    find_blocks,
     find_candidates,
     format_paths,
     report_choice,
@@ -84,7 +86,9 @@ class AutoFreeze(StepListener):
         model = unwrap_model(model)
         if getattr(vars(model).get(_OWNER), "function", None):
             raise UsageError("the model already has an AutoFreeze", hint="close() that one first")
-        prefix, self._outer = _choose_blocks(model, blocks, schedule)
+        self._behavior = Behavior(client)
+        self._choice = BlockChoice(model, blocks, schedule, self._behavior)
+        prefix = self._choice.initial
         self._make_rule = functools.partial(Rule, alpha=alpha, every=every, schedule=schedule)
         if optimizer is not None and self._pipe is None:
             check_optimizer(optimizer, prefix)
@@ -102,8 +106,10 @@ class AutoFreeze(StepListener):
             self._hooks.append(self._pipe.register_step_hook(self._rebalance))
         self._own_cache: FeatureCache | None = None
         if isinstance(cache, str | os.PathLike):
-            path = None if self._outer else prefix.path
-            self._own_cache = cache = FeatureCache(model, cache, blocks=path)
+            is_open = prefix is self._choice.inner and not self._behavior.is_legacy
+            self._own_cache = cache = FeatureCache(
+                model, cache, blocks=None if is_open else prefix.path
+            )
         self.cache = cache
         vars(model)[_OWNER] = Hook(self.close)  # the model keeps this object alive
         followed = [] if optimizer else [p for block in prefix.blocks for p in block.parameters()]
@@ -127,16 +133,15 @@ class AutoFreeze(StepListener):
             "squares": tuple(self._squares),
             "stem": stem,
         }
-        is_ambiguous = self._outer is not None and len(self._outer.blocks) == len(self._squares)
-        return state | {"blocks": self._prefix.path} if is_ambiguous else state
+        return state | self._choice.label_state(self._prefix)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the result of ``state_dict()``, freezing or unfreezing blocks to match it."""
         squares, stem = list(state_dict["squares"]), state_dict["stem"]
-        outer = self._outer
-        if outer and len(squares) == len(outer.blocks) and "blocks" not in state_dict:
-            if outer.limit:  # the state counts the wrapper's children
-                self._return_to(outer)
+        saved = self._choice.find_saved(state_dict)
+        if saved is not None and saved is not self._prefix:
+            if saved.limit:
+                self._switch_to(saved)
             else:
                 squares, stem = [0.0] * len(self._squares), None
         if len(squares) != len(self._squares) or set(stem or ()) - set(self._prefix.list_outside()):
@@ -161,7 +166,9 @@ class AutoFreeze(StepListener):
         del vars(self._prefix.model)[_OWNER]
         while self._hooks:
             self._hooks.pop().remove()
-        if self._own_cache is not None:
+        if self._own_cache is not None and not self._behavior.is_legacy:
+            if self._optimizers and self._own_cache.stats.enabled and self._own_cache.stats.hits:
+                report_closed_cache(self._optimizers[-1], self._prefix.blocks[0])
             self._own_cache.close()  # may raise an error about the last pass
 
     # -- the choice of blocks -----------------------------------------------------------------
@@ -178,15 +185,15 @@ class AutoFreeze(StepListener):
         self._reducers = Reducers(prefix)
         self._trace = StemTrace(prefix.model, prefix.blocks, needs_graph=self._pipe is None)
 
-    def _return_to(self, outer: Prefix) -> None:
-        """Use the wrapper's children as blocks, as the run that saved a state did."""
-        self._make_rule(len(outer.blocks), outer.limit)  # raises before anything has changed
+    def _switch_to(self, prefix: Prefix) -> None:
+        """Use the blocks of the run that saved a state."""
+        self._make_rule(len(prefix.blocks), prefix.limit)  # raises before anything has changed
         self._freeze(0)
         self._trace.close()
         self._reducers.close()
-        self._outer, outer.version = None, self._prefix.version
-        self._follow(outer)
-        report_choice(outer.model, outer.path, find_candidates(outer.model))
+        prefix.version = self._prefix.version
+        self._follow(prefix)
+        report_choice(prefix.model, prefix.path, find_candidates(prefix.model))
 
     # -- optimizer steps ----------------------------------------------------------------------
 
@@ -218,15 +225,19 @@ class AutoFreeze(StepListener):
         squares: list[float] = []
         if self._rule.measures_at(self._steps, self.frozen):
             squares = self._sum("norms", self._measured or self._measure(None))
+            count = len(self._choice.list_compared(self._prefix))
+            compared, squares = squares[:count], squares[count:]
             if sum(squares) < torch.inf:
+                self._choice.add_norms(compared)
                 self._squares = [a + b for a, b in zip(self._squares, squares, strict=False)]
         if self._rule.decides_at(self._steps, self.frozen):
             frozen = self._rule.decide(self._steps, self.frozen, self._squares)
             self._squares = [0.0] * len(self._squares)
+            self._choice.compare_decision(self._prefix, frozen, self._steps, self._make_rule)
             if frozen > self.frozen:
                 self._agree_on_stem(frozen, squares)
                 self._freeze(frozen)
-                self._find_ranks().equalize(self._prefix.list_buffers())
+                self._equalize_buffers()
                 _log.info("AutoFreeze: %d blocks are frozen after step %d", frozen, self._steps)
 
     def save_state(self, optimizer: Optimizer) -> SavedState:
@@ -283,9 +294,11 @@ class AutoFreeze(StepListener):
     def _measure(self, loss_scale: Tensor | None) -> list[float]:
         """Return this rank's share of each block's squared gradient norm.
 
-        Until the stem is known, a value for each name outside the blocks follows.
+        The values of the wrapper's children come first, while they are compared. Until the stem is
+        known, a value for each name outside the blocks follows.
         """
-        parts = [list(block.parameters()) for block in self._prefix.blocks]
+        blocks = *self._choice.list_compared(self._prefix), *self._prefix.blocks
+        parts = [list(block.parameters()) for block in blocks]
         if self._stem is None:
             seen, named = self._trace.names or (), self._prefix.model.named_parameters()
             stem = {name: [p] for name, p in named if name in seen}
@@ -316,6 +329,7 @@ class AutoFreeze(StepListener):
     def _sum(self, name: str, values: Sequence[float]) -> list[float]:
         """Sum values over the ranks, and verify that all have the same options and state."""
         state = f"{self._rule} and {self.frozen} frozen blocks at step {self._steps}"
+        state += " with GRADSUM_BEHAVIOR=0.2" * self._behavior.is_legacy
         checksum = zlib.crc32(state.encode())
         ranks, checksums, *sums = self._find_ranks().sum_numbers(name, [1, checksum, *values])
         if checksums != ranks * checksum:
@@ -329,7 +343,7 @@ class AutoFreeze(StepListener):
         """Set the stem, once, to the parts that every rank has seen only before the blocks."""
         self._trace.close()
         names, seen = self._prefix.list_outside(), self._trace.names
-        own = set(seen or ())
+        own = set(seen or ()) - (self._trace.repeated if self._behavior.is_legacy else set())
         if self._pipe is None:  # another optimizer may be in the middle of its step
             held = set(parameters_of(self._optimizers[0]))
             own -= {name for name, p in self._prefix.model.named_parameters() if p not in held}
@@ -349,7 +363,23 @@ class AutoFreeze(StepListener):
                     self._prefix.path,
                     format_paths(inside) or "other blocks=",
                 )
-            self._stem = review_stem(self._prefix, self._stem, frozen, squares)
+            if not self._behavior.is_legacy:
+                self._stem = review_stem(self._prefix, self._stem, frozen, squares)
+            if self._trace.repeated.intersection(self._stem):
+                self._behavior.report_change(
+                    "AutoFreeze freezes the embeddings of blocks that run several times in a pass",
+                    "left them trainable",
+                    logging.INFO,
+                )
+
+    def _equalize_buffers(self) -> None:
+        ranks = self._find_ranks()
+        if not self._behavior.is_legacy and ranks.equalize(self._prefix.list_buffers()):
+            if not getattr(ranks.ddp, "broadcast_buffers", False):
+                self._behavior.report_change(
+                    "AutoFreeze gives the frozen blocks of all ranks the first rank's buffers",
+                    "let each rank keep its own",
+                )
 
     def _freeze(self, frozen: int) -> None:
         """Resize the prefix, and release the optimizer state and residuals of its parameters."""
@@ -377,23 +407,3 @@ class AutoFreeze(StepListener):
         if self._pipe and (self._pipe.frozen != self.frozen or (layout and self.frozen)):
             cached = self.cache is not None and self.cache.stats.enabled and self._pipe.stage == 0
             self._pipe.rebalance(self.frozen, cached=cached, **layout)
-
-
-def _choose_blocks(
-    model: Module, path: str | None, schedule: Schedule
-) -> tuple[Prefix, Prefix | None]:
-    """Return the prefix to freeze, and that of the wrapper if one is looked through.
-
-    A schedule whose counts fit a wrapper's children refers to those.
-    """
-    if path is not None:
-        return Prefix(model, path), None
-    candidates = find_candidates(model)
-    prefix, outer = Prefix(model, candidates.outer), None
-    if candidates.inner != candidates.outer:
-        layers = find_blocks(model, candidates.inner)[1]
-        is_trainable = any(p.requires_grad for p in layers.parameters())
-        if is_trainable and not 0 < find_largest_count(schedule) <= prefix.limit:
-            prefix, outer = Prefix(model, candidates.inner), prefix
-    report_choice(model, prefix.path, candidates)
-    return prefix, outer

@@ -23,6 +23,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.autograd import is_transformed
 from gradsum.worker.compat.modules import get_compiled_call, get_forward_pre_hooks
+from gradsum.worker.freezing.behavior import Behavior
 from gradsum.worker.freezing.deferred import Recording, list_parameters
 from gradsum.worker.freezing.fingerprint import (
     BlockState,
@@ -33,9 +34,10 @@ from gradsum.worker.freezing.fingerprint import (
     has_compiled_call,
 )
 from gradsum.worker.freezing.hook import Hook
-from gradsum.worker.freezing.padding import PaddingMonitor
+from gradsum.worker.freezing.padding import PaddedLengths, PaddingMonitor
 from gradsum.worker.freezing.samples import Encoding, Samples, hash_tokens
 from gradsum.worker.freezing.store import Store
+from gradsum.worker.freezing.unkeyed_state import Canary, summarize_state
 from gradsum.worker.model_parallel.blocks import find_blocks, find_candidates, report_choice
 from gradsum.worker.model_parallel.pipeline.chain import refuse_foreign_block, replace_items
 from gradsum.worker.model_parallel.pipeline.placeholders import AbsentTensor
@@ -74,6 +76,7 @@ class _Findings:
     layouts: dict[str, int | str] = dataclasses.field(default_factory=dict)
     independent: dict[Any, bool] = dataclasses.field(default_factory=dict)
     served: collections.Counter[Any] = dataclasses.field(default_factory=collections.Counter)
+    canaries: dict[Any, Canary] = dataclasses.field(default_factory=dict)  # by numerics
     slow_lookups: int = 0
     state_changes: int = 0
     is_off: bool = False
@@ -121,25 +124,24 @@ class FeatureCache:
                 raise UsageError(f"{name} must be a number of at least {minimum}, not {value!r}")
         self._candidates = candidates = find_candidates(model) if blocks is None else None
         self._blocks = list(find_blocks(model, candidates.outer if candidates else blocks)[1])
+        self._behavior, self._outer = Behavior(), self._blocks
         self._layers: list[Module] = []  # the blocks inside a wrapper, until they are chosen
-        if candidates is not None and candidates.inner != candidates.outer:
-            self._layers = list(find_blocks(model, candidates.inner)[1])
-        elif candidates is not None:
+        if candidates is not None and candidates.inner == candidates.outer:
             report_choice(model, candidates.outer, candidates)
+        elif candidates is not None and not self._behavior.is_legacy:
+            layers = list(find_blocks(model, candidates.inner)[1])
+            self._layers = [] if _list_caches(_list_parents(model, layers[0])) else layers
         self._is_wrapped = bool(self._layers)
-        first = (self._layers or self._blocks)[0]
-        self._parents = [m for m in model.modules() if m is not first and first in m.modules()]
-        hooks = (
-            hook for module in self._parents for hook in get_forward_pre_hooks(module).values()
-        )
-        if any(isinstance(hook, Hook) and isinstance(hook.owner, FeatureCache) for hook in hooks):
-            raise UsageError("the model already has a feature cache", hint="close() that one first")
+        self._parents = _list_parents(model, (self._layers or self._blocks)[0])
+        for other in _list_caches(self._parents):
+            other._release_backbone(self._parents)
         self.stats = CacheStats()
         self._model, self._ignore_padding = model, ignore_padding
         self._adaptive, self._patience = adaptive, patience
         self._warn = functools.cache(functools.partial(_log.warning, "feature cache: %s"))
         self._store = Store(directory, int(memory), int(disk), self._warn)
-        self._padding, self._findings = PaddingMonitor(), _Findings([], {})
+        self._padding, self._findings = PaddingMonitor(self._behavior), _Findings([], {})
+        self._lengths = PaddedLengths()
         self._writes: list[Callable[[], None]] = []  # of features that are still on the device
         self._close_store = weakref.finalize(self, _close, self._store, self._writes, self._padding)
         # A step may alternate between configurations, such as with and without an adapter.
@@ -151,6 +153,7 @@ class FeatureCache:
         self._owner: tuple[int, Module] | None = None
         self._frozen: list[Module] = []
         self._states: list[BlockState] = []
+        self._summary = 0
         self._recording: Recording | None = None
         self._mask: Tensor | None = None
         self._handles = []
@@ -168,6 +171,14 @@ class FeatureCache:
         self._patches.close()
         self.stats.enabled = False
         self._close_store()
+
+    def _release_backbone(self, claimed: list[Module]) -> None:
+        """Stop looking through a wrapper, whose backbone gets a cache of its own."""
+        parents = _list_parents(self._model, self._outer[0])
+        if set(parents).intersection(claimed):
+            raise UsageError("the model already has a feature cache", hint="close() that one first")
+        self._parents, self._layers, self._is_wrapped = parents, [], False
+        self._blocks, self._max_depth = self._outer, min(self._max_depth, len(self._outer))
 
     def _check_last_pass(self, *_: Any) -> None:
         """Refuse to save weights that were updated with wrong gradients."""
@@ -278,6 +289,7 @@ class FeatureCache:
         if index == 0:
             self._finish_recording()
             self._states = self._find_prefix()
+            self._summary = self._summarize_unkeyed_state()  # before any trial run
             self._recording = Recording(self._findings.layouts)
         recording = self._recording
         if (
@@ -311,10 +323,11 @@ class FeatureCache:
         findings, (hidden, *others) = self._findings, recording.tensors
         stopwatch = _Stopwatch(hidden)
         masks = self._find_masks(hidden)
+        unproven = [] if masks else self._find_unproven_masks(hidden)
         sums = [upload(s, hidden.device) for state in self._states for s in state.sum_weights()]
         # The hash needs float64 products, for which other devices may have no kernel.
         tokens = hash_tokens(hidden) if hidden.is_cuda else hidden
-        wanted = [torch.stack(sums), tokens, *others, *masks]
+        wanted = [torch.stack(sums), tokens, *others, *masks, *unproven]
         stopwatch.stop()
         checksums, *arrays = copy_to_host(wanted)  # the only wait of an ordinary pass
         elapsed = stopwatch.read()
@@ -323,6 +336,14 @@ class FeatureCache:
         if self._padding.is_used and self._ignore_padding is None:
             masks = []
         digests = self._hash_blocks(checksums.tolist())
+        if unproven:
+            self._lengths.record(arrays[0], arrays[-1])
+            if self._lengths.has_varied:
+                self._warn(
+                    "known samples are computed again at each new padded length, since no gradient "
+                    "shows whether the loss depends on padding: if it does not, pass "
+                    "ignore_padding=True to FeatureCache, or else pad to a fixed length"
+                )
 
         output = None
         for mask in [arrays[-1], None] if masks else [None]:
@@ -333,9 +354,49 @@ class FeatureCache:
                     return output
                 findings.independent[samples.kind] = samples.are_independent(output)
             if findings.independent[samples.kind]:
-                return self._serve(samples, arrays, digests, output, elapsed)
+                if not self._check_unkeyed_state(samples, digests, output):
+                    return recording.run(recording.tensors)
+                output = self._serve(samples, arrays, digests, output, elapsed)
+                # What the blocks change themselves, such as a count of calls, is harmless.
+                findings.canaries[recording.numerics].accept(self._summarize_unkeyed_state())
+                return output
         self._warn("the frozen blocks are not cached: they are random or mix samples")
         return recording.run(recording.tensors) if output is None else output
+
+    def _summarize_unkeyed_state(self) -> int:
+        return summarize_state(value for state in self._states for value in state.unkeyed)
+
+    def _check_unkeyed_state(
+        self, samples: Samples, digests: list[bytes], output: Tensor | None
+    ) -> bool:
+        """Return whether the stored features are still valid, and turn off if they are not."""
+        canaries, numerics = self._findings.canaries, samples.recording.numerics
+        if output is not None and numerics not in canaries:  # the first pass always computes
+            canaries[numerics] = Canary(samples, output)
+        elif not canaries[numerics].is_intact(samples, self._summary):
+            self._discard_stale(digests, 0)
+            return False
+        canaries[numerics].accept(self._summary)
+        return True
+
+    def _discard_stale(self, digests: list[bytes], unverified: int) -> None:
+        """Delete the features of these blocks, and turn off for good."""
+        self._store.discard(hashlib.sha256(b"".join(digests)).digest())
+        effect = f", so up to {unverified} earlier batches had wrong features" * bool(unverified)
+        self._warn(
+            f"turned off: stored features differ from recomputed ones{effect}; make the values "
+            "that the frozen blocks read their attributes or arguments"
+        )
+        self._max_depth, self._findings.is_off, self.stats.enabled = 0, True, False
+
+    def _find_unproven_masks(self, hidden: Tensor) -> list[Tensor]:
+        """Return the attention mask in a list, if keys have padding only for lack of gradients."""
+        if self._mask is None or self._mask.shape != hidden.shape[:2] or self._lengths.has_varied:
+            return []
+        if self._ignore_padding is not None or self._padding.is_used is not None:
+            return []
+        is_detached = self._model.training and not torch.is_grad_enabled()
+        return [self._mask] if is_detached or not _may_train(self._model) else []
 
     def _find_masks(self, hidden: Tensor) -> list[Tensor]:
         """Return the attention mask in a list, if this pass may leave padding out of its keys."""
@@ -352,8 +413,10 @@ class FeatureCache:
                     "no gradient reaches the features to show whether the loss depends on padding, "
                     "so samples hit only at equal padded length; if it does not, pass "
                     "ignore_padding=True to FeatureCache"
+                    + self._behavior.describe_choice("counted hits, but computed them again")
                 )
-                may_ignore = self._passes % _VERIFY_EVERY == 0  # a gradient may come later
+                is_due = self._passes % _VERIFY_EVERY == 0  # a gradient may come later
+                may_ignore = is_due or self._behavior.is_legacy
             else:
                 may_ignore = _may_train(self._model)
         return [self._mask] if may_ignore else []
@@ -375,6 +438,7 @@ class FeatureCache:
         if has_changed:
             findings.independent.clear()
             findings.served.clear()
+            findings.canaries.clear()
         if findings.state_changes > _STRIKES:
             self._turn_off("the frozen weights, or values that they use, change in every step")
         return [digests[index][1] for index in range(len(self._states))]
@@ -400,7 +464,8 @@ class FeatureCache:
         is_watched = samples.is_padded and self._ignore_padding is None
         is_undecided = is_watched and self._padding.is_used is None
         # Rows that are recomputed count as hits only while a backward pass may still decide.
-        groups = self._look_up(keys, is_usable=not (is_undecided and self._padding.unreached))
+        is_usable = self._behavior.is_legacy or not (is_undecided and self._padding.unreached)
+        groups = self._look_up(keys, is_usable)
         parts = {d: samples.compute(list(g), d, list(g.values())) for d, g in groups.items() if d}
         is_due = findings.served[samples.kind] % _VERIFY_EVERY == 0 or findings.slow_lookups
         findings.served[samples.kind] += bool(parts)
@@ -419,9 +484,8 @@ class FeatureCache:
                 parts[0] = samples.compute(list(groups[0]), 0, [])
             output, is_filled = _merge([(list(groups[d]), part) for d, part in parts.items()]), True
         elif not all(samples.matches(list(groups[d]), part, output) for d, part in parts.items()):
-            self._store.discard(prefix)
-            self._warn("turned off: stored features differ from recomputed ones")
-            self._max_depth, findings.is_off, self.stats.enabled = 0, True, False
+            unverified = (min(n - 1, _VERIFY_EVERY - 1) for n in findings.served.values() if n)
+            self._discard_stale(digests, sum(unverified))
 
         new = [row for d, group in groups.items() if d < depth for row in group]
         if new and self.stats.enabled:
@@ -476,6 +540,15 @@ def _close(store: Store, writes: list[Callable[[], None]], padding: PaddingMonit
     with contextlib.closing(store):
         _flush(writes)
     padding.finish_checks(wait=True)
+
+
+def _list_parents(model: Module, block: Module) -> list[Module]:
+    return [m for m in model.modules() if m is not block and block in m.modules()]
+
+
+def _list_caches(modules: list[Module]) -> set[FeatureCache]:
+    hooks = (hook for module in modules for hook in get_forward_pre_hooks(module).values())
+    return {h.owner for h in hooks if isinstance(h, Hook) and isinstance(h.owner, FeatureCache)}
 
 
 def _may_train(module: Module) -> bool:

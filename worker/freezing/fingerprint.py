@@ -70,11 +70,13 @@ class BlockState:
     Attributes:
         description: the code and attributes of all submodules. It is equal across processes.
         tensors: their parameters, buffers and tensor attributes.
+        unkeyed: the outer objects that the description covers only in part.
         is_causal: whether Hugging Face attention without a mask is causal, or None if unknown.
     """
 
     def __init__(self, block: Module, memo: dict[int, Any]) -> None:
         self.tensors: list[Tensor] = []
+        self.unkeyed: list[Any] = []
         self._memo = memo
         self._causal: set[bool] = set()
         for hook in list_global_forward_hooks():
@@ -156,6 +158,8 @@ class BlockState:
             return self._describe(value.tolist())
         if not hasattr(value, "__dict__"):
             raise Uncacheable(f"it has an attribute of type {kind.__name__}")
+        if getattr(kind, "__slots__", ()):
+            self.unkeyed.append(value)
         names = vars(value).keys() - _BOOKKEEPING
         state = {name: vars(value)[name] for name in sorted(names)}
         if isinstance(state.get("dtype"), torch.dtype):
@@ -168,6 +172,7 @@ class BlockState:
             raise Uncacheable("it assigns to a global or closure variable")
         if outer.reads_files:
             raise Uncacheable("it may read a file")
+        self.unkeyed += outer.unkeyed
         return self._describe(outer.values)
 
 

@@ -19,6 +19,7 @@ from torch.nn import Module
 _MAX_ITEMS = 256
 _LIBRARIES = {"gradsum", "numpy", "torch", "transformers", *sys.stdlib_module_names}
 _FILE_READERS = {"open", "read_text", "read_bytes", "load", "loadtxt", "fromfile"}
+_LOOKUPS = {"getattr", "attrgetter", "vars", "__dict__", "globals", "eval"}
 _SCALARS = type(None), int, float, str, bytes, slice, enum.Enum, np.generic, torch.dtype
 
 
@@ -31,6 +32,7 @@ class OuterState:
     Attributes:
         values: the scalars, tensors, modules and code found, in the same order in every process.
         containers: the lists and dictionaries that lead to them.
+        unkeyed: the objects of which the code may read more than ``values`` has.
         is_assigned: whether the code assigns to a global or closure variable.
         reads_files: whether the code names one of the common functions that read a file.
     """
@@ -38,6 +40,8 @@ class OuterState:
     def __init__(self, root: Any) -> None:
         self.values: list[Any] = []
         self.containers: list[Any] = []
+        self.unkeyed: list[Any] = []
+        self._libraries: list[Mapping[str, Any]] = []
         self.is_assigned = False
         self._names = {"forward", "__call__", "__wrapped__"}
         self._namespaces: list[tuple[Mapping[str, Any], set[str]]] = []
@@ -50,6 +54,11 @@ class OuterState:
                     visited.add(name)
                     self.values.append(name)
                     self._visit(namespace[name])
+        if not self._names.isdisjoint(_LOOKUPS):
+            self.unkeyed += [namespace for namespace, _ in self._namespaces]
+        for library in self._libraries:
+            named = (library[name] for name in sorted(library.keys() & self._names))
+            self.unkeyed += [value for value in named if not callable(value)]
         self.reads_files = not self._names.isdisjoint(_FILE_READERS)
         if not self._names.isdisjoint(("environ", "getenv")):
             self.values += sorted(os.environ.items())
@@ -69,11 +78,13 @@ class OuterState:
     def _expand(self, value: Any) -> list[Any]:
         """Return the parts of ``value``, and queue its attributes."""
         if isinstance(value, np.ndarray):
+            self.unkeyed += [value] * (value.size > _MAX_ITEMS)
             return [value.tolist()] if value.size <= _MAX_ITEMS else []
         if isinstance(value, (tuple, list, dict, set, frozenset)):
             if isinstance(value, (list, dict)):
                 self.containers.append(value)
             if len(value) > _MAX_ITEMS:
+                self.unkeyed.append(value)
                 return []
             if isinstance(value, dict):
                 return [*value, *value.values()]
@@ -92,10 +103,15 @@ class OuterState:
         if isinstance(value, (types.ModuleType, types.BuiltinFunctionType)):
             if isinstance(value, types.ModuleType) and not _is_library(vars(value)):
                 self._namespaces.append((vars(value), set()))
+            elif isinstance(value, types.ModuleType):
+                self._libraries.append(vars(value))
             return [value.__name__]
         if type(state := getattr(value, "__dict__", None)) is dict:
             self._namespaces.append((state, set()))
             self.containers.append(state)
+        # Slots and the methods behind operators have no name in the code.
+        if state is None or any(hasattr(type(value), n) for n in ("__slots__", "__getitem__")):
+            self.unkeyed.append(value)
         return [type(value)]
 
     def _expand_function(self, function: types.FunctionType) -> list[Any]:
@@ -103,6 +119,8 @@ class OuterState:
             return [function.__qualname__, vars(function).get("__wrapped__")]
         names, loaded, is_assigned = _scan_code(function.__code__)
         self._names |= names
+        if not loaded.isdisjoint(("globals", "eval")):
+            self.unkeyed.append(function.__globals__)
         self.is_assigned |= is_assigned
         self.values.append(function.__code__)
         return [*map(function.__globals__.get, sorted(loaded)), *list_bound_values(function)]

@@ -4,13 +4,34 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
+from typing import Any, Final
 
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from gradsum.errors import UsageError
+from gradsum.worker.freezing.behavior import Behavior
 from gradsum.worker.tensors.accelerators import has_streams
 from gradsum.worker.tensors.stream_copies import Download
+
+_MAX_SAMPLES: Final = 1 << 16
+
+
+class PaddedLengths:
+    """Finds a sample that returns at another padded length, where keys include the padding."""
+
+    def __init__(self) -> None:
+        self.has_varied = False
+        self._lengths: dict[int, int] = {}
+
+    def record(self, tokens: NDArray[Any], mask: NDArray[Any]) -> None:
+        """Record the samples of a batch."""
+        for row, is_real in zip(tokens, mask != 0, strict=True):
+            key = hash(row[is_real].tobytes())
+            self.has_varied |= self._lengths.get(key, len(row)) != len(row)
+            if len(self._lengths) < _MAX_SAMPLES:
+                self._lengths[key] = len(row)
 
 
 class PaddingMonitor:
@@ -24,7 +45,8 @@ class PaddingMonitor:
         unreached: the number of passes whose graph was freed without a gradient at the features.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, behavior: Behavior) -> None:
+        self._behavior = behavior
         self.is_used: bool | None = None
         self.unreached = 0
         self._pending: deque[tuple[Download, Tensor, bool]] = deque()
@@ -42,7 +64,7 @@ class PaddingMonitor:
                 return
             on_release.detach()
             download = Download([gradient.reshape(*padding.shape, -1).abs().amax(2)])
-            if self.is_used is None or not has_streams(gradient.device):
+            if self.is_used is None or self._behavior.is_legacy or not has_streams(gradient.device):
                 self._judge(download, padding, is_filled, "")
             else:
                 self._pending.append((download, padding, is_filled))
@@ -60,8 +82,9 @@ class PaddingMonitor:
             UsageError: If the loss of an earlier pass depended on filler.
         """
         while self._pending and (self._pending[0][0].done() or wait):
+            choice = self._behavior.describe_choice("waited for the device to raise in backward()")
             try:
-                self._judge(*self._pending.popleft(), ", so the last gradients were wrong")
+                self._judge(*self._pending.popleft(), f", so the last gradients were wrong{choice}")
             except UsageError:
                 self._pending.clear()  # one error stands for all passes so far
                 raise

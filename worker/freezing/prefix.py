@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any, TypeVar
@@ -20,11 +19,11 @@ from gradsum.worker.compat.modules import (
     get_parameter_dict,
     get_unsaved_buffers,
 )
+from gradsum.worker.freezing.behavior import Behavior
 from gradsum.worker.freezing.hook import Hook
 from gradsum.worker.freezing.modes import EncoderUnit, Unit, keep_in_eval
 from gradsum.worker.model_parallel.blocks import find_blocks, find_candidates, format_paths
 
-_log = logging.getLogger("gradsum.worker")
 _Part = TypeVar("_Part", Module, Parameter)
 
 
@@ -32,7 +31,7 @@ class Prefix:
     """The frozen part of a model. Anything that it shares with a later part keeps training.
 
     Other code may set ``requires_grad`` or the mode, as peft's ``disable_adapter()`` does. Hooks
-    undo that before the frozen part runs.
+    undo that before the frozen part runs, unless the behavior is that of release 0.2.
 
     Attributes:
         length: The number of frozen blocks.
@@ -41,8 +40,8 @@ class Prefix:
         version: The number of changes to ``parameters``.
     """
 
-    def __init__(self, model: Module, path: str) -> None:
-        self.model = model
+    def __init__(self, model: Module, path: str, behavior: Behavior) -> None:
+        self.model, self.behavior = model, behavior
         self.path, container = find_blocks(model, path)
         self.blocks = list(container)
         self._paths = [
@@ -58,7 +57,7 @@ class Prefix:
         self._size = 0  # the number of children and parameters of those modules
         self._encoders: list[Module] = []  # those whose use_nested_tensor is turned off
         self._hooks: list[Any] = []
-        self._is_closed = self._has_warned = False
+        self._is_closed = False
         named = model.named_parameters(remove_duplicate=False)
         trainable = [self._find_block(name) for name, p in named if p.requires_grad]
         if all(index is None for index in trainable):
@@ -111,7 +110,7 @@ class Prefix:
 
     def find_change(self) -> str | None:
         """Return the name of a frozen part that other code has changed, or None."""
-        if self._is_closed:
+        if self._is_closed or self.behavior.is_legacy:
             return None
         for parameter, name in self._frozen.items():
             if parameter.requires_grad:
@@ -124,14 +123,12 @@ class Prefix:
         """Freeze again what other code has unfrozen, set to training mode or added."""
         if (name := self.find_change()) is None:
             return
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "AutoFreeze keeps its %d blocks frozen, although other code (such as peft when it "
-                "switches adapters) has set %s to train; to unfreeze them, call close() first",
-                self.length,
-                name,
-            )
+        self.behavior.report_change(
+            f"AutoFreeze keeps its {self.length} blocks frozen, although other code (such as peft "
+            f"when it switches adapters) has set {name} to train; to unfreeze them, call close() "
+            "first",
+            "let other code unfreeze them",
+        )
         if self._size != self._count_parts():
             self.resize(self.length, self._stem)
         for parameter in self._frozen:
@@ -152,13 +149,15 @@ class Prefix:
     def close(self) -> None:
         """Remove all hooks from the model, whose frozen part stays frozen until it is unfrozen."""
         self._is_closed = True
+        if self.behavior.is_legacy:  # the modules stay in eval mode for good
+            return
         self._detach()
         for module, unit in self._units.items():
             unit.mode = self.model.training
-            keep_in_eval(unit, module)
+            keep_in_eval(unit, module, self.behavior)
         for module in self._encoders:
             first = module.get_submodule("layers.0")
-            keep_in_eval(EncoderUnit(list(first.parameters()), False), module)
+            keep_in_eval(EncoderUnit(list(first.parameters()), False), module, self.behavior)
 
     def _group_modules(self) -> dict[Module, Unit]:
         """Return the frozen modules, each with the block or stem that it belongs to."""
@@ -177,7 +176,8 @@ class Prefix:
     def _attach(self) -> None:
         restore, self._size, self._encoders = Hook(self.restore), self._count_parts(), []
         for module, unit in self._units.items():
-            train = partial(_train_frozen, module, unit=unit, hook=restore)
+            releasing = None if self.behavior.is_legacy else unit
+            train = partial(_train_frozen, module, unit=releasing, hook=restore)
             vars(module).update({patches.MODULE_TRAIN.name: train, "training": False})
         for module in self.model.modules() if self.length else ():
             # The blocks' hooks suffice for a Sequential, which a pipeline runs faster without any.

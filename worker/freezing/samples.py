@@ -127,6 +127,13 @@ class Samples:
         except (RuntimeError, ValueError, IndexError, AssertionError):  # wrongly inferred axes
             return False
 
+    def copy_last(self, output: Tensor) -> tuple[Recording, Tensor]:
+        """Return a recording of only the last sample, and its part of ``output``."""
+        row, alone = self.size - 1, Recording({})
+        alone.calls = list(self.recording.calls)
+        alone.tensors = [t[self._index(i, row)].clone() for i, t in enumerate(self._tensors)]
+        return alone, output[self._index(0, row)].clone()
+
     def is_close(self, actual: Tensor, expected: Tensor, tolerance: float | None = None) -> bool:
         """Return whether two outputs differ only by rounding, relative to each token's norm."""
         if actual.shape != expected.shape or actual.dtype != expected.dtype:

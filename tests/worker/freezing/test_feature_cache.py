@@ -9,6 +9,7 @@ import subprocess
 import sys
 import types
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -250,6 +251,57 @@ def test_verification_finds_state_outside_the_model(attach, warned, monkeypatch)
     compare(model, make_batches(0))
     assert not stats.enabled
     warned("differ from recomputed")
+
+
+class Slotted:
+    __slots__ = ("gain",)
+
+
+@pytest.mark.parametrize("way", ["deque", "list", "array", "UserDict", "slot", "name", "library"])
+def test_unkeyed_state_gives_no_stale_batch(attach, warned, monkeypatch, way):
+    holder, read = {
+        "deque": (collections.deque([0, 0]), None),
+        "list": ([0] * 999, None),
+        "array": (np.zeros(999), None),
+        "UserDict": (collections.UserDict(), None),
+        "slot": (Slotted(), lambda _, x: x + SCALE.gain[0]),
+        "name": (types.SimpleNamespace(), lambda _, x: x + getattr(SCALE, "GAIN".lower())[0]),
+        "library": (np, lambda _, x: x + np.gain[0]),
+    }[way]
+    monkeypatch.setitem(globals(), "SCALE", values := holder)
+    if read:
+        monkeypatch.setattr(holder, "gain", values := [0, 0], raising=False)
+    values[0] = 0
+    stats = attach(model := Encoder(read or (lambda _, x: x + SCALE[0]))).stats
+    compare(model, [*make_batches(0, 4)] * 3)
+    values[1] = 1  # harmless, which one sample shows
+    assert compare(model, [*make_batches(0, 4)] * 2) == 3
+    values[0] = 1
+    compare(model, make_batches(0, 4))
+    assert not stats.enabled
+    warned("differ from recomputed ones;")
+
+
+def test_the_periodic_check_counts_the_stale_batches(attach, warned, monkeypatch):
+    monkeypatch.setattr(sys.modules[FeatureCache.__module__], "_VERIFY_EVERY", 4)
+    attach(model := Encoder(lambda _, x: x + torch.initial_seed()), ignore_padding=False)
+    for seed in 0, 0, 1, 1, 1, 1:
+        torch.manual_seed(seed)
+        model(**next(make_batches(0, 4)))
+    warned("up to 3 earlier batches had wrong features")
+
+
+@pytest.mark.parametrize("way", ["frozen model", "no_grad"])
+@pytest.mark.parametrize("ignore_padding", [None, True])
+def test_a_backbone_without_gradients_hits_or_says_why_not(attach, warned, way, ignore_padding):
+    model = Encoder() if way == "no_grad" else Encoder().requires_grad_(False).eval()
+    stats = attach(model, ignore_padding=ignore_padding).stats
+    with torch.set_grad_enabled(way != "no_grad"):
+        compare(model, [*make_batches(0)] * 2)
+        warned()
+        compare(model, make_batches(1, size=2))
+    assert (stats.misses == 12) == bool(ignore_padding)
+    warned(*[] if ignore_padding else ["ignore_padding=True"])
 
 
 @pytest.mark.parametrize("fault", ["truncated", "flipped", "another model", "full", "training"])
