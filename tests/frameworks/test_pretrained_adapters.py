@@ -131,8 +131,11 @@ def test_an_adapter_of_a_pipeline_is_saved_whole_or_refused(tmp_path):
     with pytest.raises(UsageError, match="full_state_dict"):
         stage.save_pretrained(tmp_path / "safe")
     stage.save_pretrained(tmp_path / "pickled", safe_serialization=False)
-    with pytest.raises(RuntimeError, match="size mismatch"):
-        peft.PeftModel.from_pretrained(copy.deepcopy(base), tmp_path / "pickled")
+    half = peft.PeftModel.from_pretrained(copy.deepcopy(base), tmp_path / "pickled")
+    with pytest.raises(UsageError, match="another pipeline stage"):
+        half(**BATCH)
+    with pytest.raises(UsageError, match="full_state_dict"):
+        half.merge_and_unload().save_pretrained(tmp_path / "merged")
     stage.save_pretrained(tmp_path / "whole", state_dict=weights)
     opened = peft.PeftModel.from_pretrained(base, tmp_path / "whole")
     assert_close(opened(**BATCH).loss, model(**BATCH).loss)

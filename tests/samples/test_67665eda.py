@@ -17,6 +17,7 @@ from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.journal import encoding
 from gradsum.scheduler.members.nodes import NODE
+from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from tests.promises.models import flatten, make_blocks, make_mlp, train
 from tests.promises.results import list_differences, run_programs
 from tests.samples.successor import Successor
@@ -66,9 +67,11 @@ def test_the_checksum_of_an_index_is_verified(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rank", range(2))
-def test_a_whole_model_refuses_the_state_dict_of_a_stage(rank: int) -> None:
-    with pytest.raises(RuntimeError, match="size mismatch"):
-        make_blocks().load_state_dict(make.load_stage(rank)["model"])
+def test_the_state_dict_of_a_stage_does_not_make_a_whole_model(rank: int) -> None:
+    watch_for_stage_files()  # as init() does
+    (model := make_blocks()).load_state_dict(make.load_stage(rank)["model"])
+    with pytest.raises(UsageError, match="another pipeline stage"):
+        make.compute_loss(model, 0, 0)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator, Mapping
 from itertools import zip_longest
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch.nn import Module
@@ -18,7 +18,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.compat.modules import get_buffer_dict, get_parameter_dict
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.tensors.foreign import is_foreign
-from gradsum.worker.tensors.holders import Holders, any_split, find_holders, get_holders
+from gradsum.worker.tensors.holders import Holders, any_split, find_holders
 
 SPLIT_KEY: Final = "gradsum_split"
 SPLIT_HINT: Final = "use gradsum.save_checkpoint() and gradsum.load_checkpoint()"
@@ -81,29 +81,58 @@ def select_optimizer_state(optimizer: Optimizer, state_dict: dict[str, Any]) -> 
     return state_dict | {"state": states}
 
 
+class SplitPart(NamedTuple):
+    """A part of a split model in a state dict.
+
+    Attributes:
+        label: Its name, with its rows if it is a slice.
+        is_incomplete: Whether it lacks rows or all values, rather than being a whole tensor.
+        ranks: Its holders, if they are known.
+    """
+
+    label: str
+    is_incomplete: bool
+    ranks: tuple[int, ...] = ()
+
+
 def find_split_state(state: Any) -> str | None:
     """Return the label of a split tensor whose weights or optimizer state are in a nested dict."""
+    return next((part.label for part in list_split_state(state)), None)
+
+
+def list_split_state(state: Any) -> Iterator[SplitPart]:
+    """Yield the split tensors whose weights or optimizer state are in a nested dict."""
     slices = [
         (f".{holders.name}.", tensor.shape, holders.label)
         for module in list(split_modules)
         for _, tensor, holders in list_split_tensors(module)
         if holders.rows
     ]
+    tensors: list[tuple[str, torch.Tensor]] = []
+    seen: dict[int, Any] = {}
 
-    def search(node: Any, path: str) -> Iterator[str]:
-        if isinstance(node, Mapping):
-            yield from node.get(SPLIT_KEY, ())
-            for key, child in node.items():
-                yield from search(child, f"{path}{key}.")
-        elif isinstance(node, list | tuple):
-            for child in node:
-                yield from search(child, path)
-        elif is_foreign(node):
-            yield node.origin
-        elif isinstance(node, torch.Tensor):
-            if (holders := get_holders(node)) and is_partial(holders):
-                yield holders.label
-            # Copies and optimizer state have no record.
-            yield from (label for n, shape, label in slices if n in path and shape == node.shape)
+    def search(node: Any, path: str) -> Iterator[SplitPart]:
+        if isinstance(node, torch.Tensor):
+            tensors.append((path, node))
+        elif isinstance(node, Mapping | list | tuple) and id(node) not in seen:
+            seen[id(node)] = node
+            if isinstance(node, Mapping):
+                for key, child in node.items():
+                    if isinstance(key, str) and key == SPLIT_KEY:
+                        yield from (SplitPart(label, label.endswith("]")) for label in child)
+                    yield from search(child, f"{path}{key}.")
+            else:
+                for child in node:
+                    yield from search(child, path)
 
-    return next(search(state, "."), None) if split_modules else None
+    if not split_modules:
+        return
+    yield from search(state, ".")
+    for (path, tensor), holders in zip(tensors, find_holders(t for _, t in tensors), strict=True):
+        if is_foreign(tensor):
+            yield SplitPart(tensor.origin, True)
+        elif holders and is_partial(holders):
+            yield SplitPart(holders.label, bool(holders.rows), holders.ranks)
+        else:  # copies and optimizer state have no record
+            labels = (label for n, shape, label in slices if n in path and shape == tensor.shape)
+            yield from (SplitPart(label, True) for label in labels)

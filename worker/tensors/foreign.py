@@ -3,24 +3,25 @@
 A foreign tensor keeps its shape and dtype, but its data is one NaN, expanded. Whatever is computed
 from it or overwritten with it is foreign too, so that clones and moving averages of a split model
 stay recognizable. The NaN shows even where the class is lost, as in ``other.data = foreign``.
+
+The NaN never enters a result that a script reads. Each operation also runs on the tensors'
+*values*, in which the missing weights are zeros, and reductions and reads use those.
 """
 
 from __future__ import annotations
 
 import functools
-import gc
 import logging
 import weakref
-from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn, TypeGuard
 
 import torch
 from torch import Tensor
-from torch.nn import Parameter
+from torch.nn import Module, Parameter
 
 from gradsum.errors import UsageError
-from gradsum.worker.compat.stack import find_loaded_tensor
+from gradsum.worker.compat.stack import C10D, find_loaded_tensor, list_first_arguments
 from gradsum.worker.compat.tensors import (
     FOREACH_PREFIX,
     LINKED_TENSORS,
@@ -28,13 +29,14 @@ from gradsum.worker.compat.tensors import (
     QUERY_PREFIXES,
     DisableTorchFunction,
     can_assign_data,
-    count_storage_users,
     get_storage_id,
     has_storage,
     swap_contents,
     tree_leaves,
     tree_map_only,
 )
+from gradsum.worker.tensors.aliases import find_aliases
+from gradsum.worker.tensors.holders import get_holders
 
 WHOLE_HINT: Final = "call gradsum.full_state_dict(model) on all ranks, and use its result"
 
@@ -51,7 +53,38 @@ _REDUCTIONS: Final = frozenset(
     "amin any all count_nonzero".split()
 )
 _IN_PLACE: Final = frozenset("__setitem__ __iadd__ __isub__ __imul__ __idiv__ __itruediv__".split())
-_KEEP_DATA: Final = frozenset("requires_grad_ share_memory_ detach_".split())
+_QUERIES: Final = frozenset(
+    "requires_grad_ share_memory_ detach_ __hash__ __len__ __delete__ size dim numel element_size "
+    "stride retain_grad record_stream register_hook register_post_accumulate_grad_hook".split()
+)
+_KEEP_PLACES: Final = _JOINS.union(
+    _CONVERSIONS, _TEMPLATES, "reshape flatten ravel multiply divide subtract true_divide".split()
+)
+_LAYERS: Final = frozenset(
+    "linear bilinear embedding embedding_bag layer_norm rms_norm group_norm batch_norm conv1d "
+    "conv2d conv3d conv_transpose1d conv_transpose2d conv_transpose3d".split()
+)
+
+_ZEROS: Final = (
+    "the weights of other pipeline stages count as zeros, so a norm or another statistic covers "
+    "only this rank's stage. In a copy by torch.tensor() or by assigning to .data, they are NaN. "
+    "Combine the results of all stages, or"
+)
+_READ: Final = (
+    "reading a weight that another pipeline stage holds gives zeros. Use the value only on the "
+    "stage that holds it, or"
+)
+_DERIVED: Final = (
+    "a function of another pipeline stage's weight, such as weight + 1, counts as zeros, whereas "
+    "gradsum 0.2 computed it from zeros. Choose with GRADSUM_BEHAVIOR=0.2 or 0.3, or"
+)
+SAVED_PART: Final = (
+    "saving only this rank's part of a split model, without the stages or experts of other ranks: "
+    "it can only resume this rank, under the same split. To save the whole model,"
+)
+
+_mirrors: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+"""The storages with the values of tensors that became foreign by a write."""
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -59,18 +92,20 @@ _log = logging.getLogger("gradsum.worker")
 class ForeignTensor(Tensor):
     """A tensor whose values this rank does not have.
 
-    Reading it, or running a layer with it, raises UsageError. A reduction to a scalar counts it as
-    zeros, so a norm over all parameters is that of the rank's own. It is pickled without elements,
-    which a whole model refuses to load.
+    Running a layer with it raises UsageError. Reads and reductions count it as zeros and warn, so
+    a norm over all parameters is that of the rank's own. It is pickled without elements.
 
     Attributes:
         origin: The name of the weight that it derives from.
+        behavior: The setting of that name, for all instances.
     """
 
     origin: str
+    behavior: str | None = None
     _is_fixed = False  # in a model, where assigning data to it has no effect
+    _is_mixed = False  # derived from a concatenation with real tensors, whose elements are not NaN
     _former_class: type[Tensor] = Tensor
-    _with_zeros: Tensor | None = None  # for reductions of a concatenation with real tensors
+    _with_zeros: Tensor | None = None  # its values; None for a weight itself
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -92,16 +127,25 @@ class ForeignTensor(Tensor):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
         copy = self.detach().clone().requires_grad_(self.requires_grad)
-        vars(copy).update(vars(self))
+        values = None if self._with_zeros is None else vars(copy)["_with_zeros"]
+        vars(copy).update(vars(self), _with_zeros=values)
         return memo.setdefault(id(self), copy)  # type: ignore[no-any-return]
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        _warn_of_saving()
+        warn_once(SAVED_PART)
+        with DisableTorchFunction():
+            if self._is_mixed and not self.isnan().all():
+                return _get_values(self).__reduce_ex__(protocol)
         # torch 2.4 would index a vector that is loaded into a scalar, and not report its size.
         empty = torch.empty(0, *(self.shape or [0]), dtype=self.dtype, device="cpu")
+        if self.behavior == "0.2":
+            empty = empty.new_zeros(()).as_strided(self.shape, [0] * self.dim())
         if isinstance(self, Parameter):
             empty = Parameter(empty, self.requires_grad)
         return empty.__reduce_ex__(protocol)
+
+
+_KINDS: Final = Tensor, Parameter, ForeignTensor
 
 
 def is_foreign(value: object) -> TypeGuard[ForeignTensor]:
@@ -118,6 +162,62 @@ def make_foreign(tensor: Tensor, device: torch.device, name: str) -> None:
     """Free the data of a model's parameter or buffer, and make it foreign in place."""
     set_data(tensor, _expand_nan(tensor, device))
     _mark(tensor, name)._is_fixed = True
+
+
+def discard_values(tensor: Tensor, name: str) -> None:
+    """Make a tensor of a whole model foreign, until real values are copied into it."""
+    if tensor.is_meta:
+        set_data(tensor, _expand_nan(tensor, torch.device("cpu")))
+    else:
+        tensor.detach().fill_(torch.nan if tensor.is_floating_point() else 0)
+    _mark(tensor, name)
+
+
+def read_values(tensor: Tensor, *, in_place: bool = False) -> Tensor:
+    """Return a plain tensor with zeros for the weights of other stages, as a collective needs it.
+
+    ``in_place`` converts the tensor itself, unless it is a weight of a cut model.
+    """
+    if not is_foreign(tensor):
+        return tensor
+    warn_once(_ZEROS)
+    with DisableTorchFunction():
+        values = _get_values(tensor).clone(memory_format=torch.contiguous_format)
+        if not in_place or tensor._is_fixed:
+            return values
+        if is_hollow(tensor):
+            set_data(tensor, values.detach())
+        else:
+            with torch.no_grad():
+                _write(Tensor.copy_, "copy_", (tensor, values), {}, tensor)
+    return tensor
+
+
+def read_all(tensors: Any, *, in_place: bool) -> Any:
+    """Return ``read_values`` of a tensor, or of each tensor of a list."""
+    if isinstance(tensors, list | tuple):
+        return [read_values(each, in_place=in_place) for each in tensors]
+    return read_values(tensors, in_place=in_place)
+
+
+def prepare_broadcast(tensor: Tensor, is_root: bool) -> Tensor:
+    """Return a plain tensor to send or to overwrite. The root must have values for it."""
+    if is_root and is_foreign(tensor) and not tensor._is_mixed:
+        _refuse("cannot broadcast", tensor)
+    return read_values(tensor, in_place=not is_root)
+
+
+def recover_own(value: Any) -> Any:
+    """Return a plain tensor for a slice of a concatenation that has only this rank's weights."""
+    with DisableTorchFunction():
+        is_own = is_foreign(value) and value._is_mixed and not value.isnan().any()
+        return _get_values(value) if is_own else value
+
+
+@functools.cache
+def warn_once(text: str) -> None:
+    """Log a warning that ends with the way to get the whole model."""
+    _log.warning("%s %s", text, WHOLE_HINT)
 
 
 def set_data(tensor: Tensor, data: Tensor) -> None:
@@ -151,7 +251,7 @@ def _unmark(tensor: Any) -> None:
     if is_foreign(tensor):
         kind = tensor._former_class
         is_parameter = isinstance(tensor, Parameter)
-        for key in ("origin", "_former_class", "_is_fixed", PARAMETER_FLAG, "_with_zeros"):
+        for key in (*ForeignTensor.__annotations__, "_is_fixed", "_is_mixed", PARAMETER_FLAG):
             vars(tensor).pop(key, None)
         tensor.__class__ = Parameter if is_parameter and kind is Tensor else kind  # type: ignore[assignment]
 
@@ -164,15 +264,6 @@ def _refuse(problem: str, source: ForeignTensor) -> NoReturn:
     )
 
 
-@functools.cache
-def _warn_of_saving() -> None:
-    _log.warning(
-        "saving a state dict without the weights of other pipeline stages: only this rank can load "
-        "it, after Pipeline() has cut the model. To save the whole model, %s",
-        WHOLE_HINT,
-    )
-
-
 # -- operations, which run with __torch_function__ disabled ----------------------------------------
 
 
@@ -182,8 +273,19 @@ def _get_attribute(getter: Any, tensor: ForeignTensor, destination: Tensor) -> A
         _refuse("the state dict has no values for", tensor)
     value = getter(tensor)
     if isinstance(value, Tensor) and getter.__self__.__name__ not in LINKED_TENSORS:
-        return _mark(value, tensor.origin)
+        return _make_alias(getter, tensor)
     return value
+
+
+def _make_alias(view: Callable[[Tensor], Tensor], tensor: ForeignTensor) -> Tensor:
+    values = None if tensor._with_zeros is None else view(tensor._with_zeros)
+    return _derive(view(tensor), tensor.origin, values, tensor._is_mixed)
+
+
+def _derive(data: Tensor, origin: str, values: Tensor | None, is_mixed: bool = False) -> Tensor:
+    if not is_foreign(data):  # some operations return their argument
+        vars(_mark(data, origin)).update(_with_zeros=values, _is_mixed=is_mixed)
+    return data
 
 
 def _set_attribute(setter: Any, tensor: ForeignTensor, value: Any) -> None:
@@ -193,7 +295,9 @@ def _set_attribute(setter: Any, tensor: ForeignTensor, value: Any) -> None:
         setter(tensor, _expand_nan(value, value.device))
     else:
         setter(tensor, value)
-        if not is_foreign(value):
+        if is_foreign(value):
+            tensor._with_zeros = None if isinstance(tensor, Parameter) else value._with_zeros
+        else:
             _unmark(tensor)
 
 
@@ -212,124 +316,210 @@ def _call_for_each(func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> A
 
 
 def _call(func: Callable[..., Any], name: str, args: Any, kwargs: dict[str, Any]) -> Any:
-    tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
+    tensors = _list_tensors(args, kwargs)
     source = next(filter(is_foreign, tensors), None)
     is_factory = name.endswith("_like") or name.startswith("new")
-    is_query = name.startswith(QUERY_PREFIXES) or name in _KEEP_DATA
+    is_query = name.startswith(QUERY_PREFIXES) or name in _QUERIES
+    is_query |= "storage" in name or "data_ptr" in name
     if source is None or is_factory or is_query or (name in _TEMPLATES and source is not args[0]):
         return func(*args, **kwargs)
     if name in _READS:
-        _refuse("cannot read", source)
+        warn_once(_READ)
+        return _call_on(lambda each: _get_values(each).contiguous(), func, args, kwargs)
+    if getattr(func, "__module__", None) == C10D:
+        return _call_on(functools.partial(read_values, in_place=True), func, args, kwargs)
     if name == "detach":
-        return _mark(func(source), source.origin)
-    if name in _CONVERSIONS and is_hollow(source):
+        return _make_alias(func, source)
+    if name in _CONVERSIONS and is_hollow(source) and not source._is_mixed:
         return _convert(func, source, args[1:], kwargs)
     real = [] if name in _TEMPLATES else [t for t in tensors if t.dim() and not is_foreign(t)]
-    is_elementwise = all(each.shape == source.shape for each in real)
-    if name in _IN_PLACE or (name[-1:] == "_" and name[-2:] != "__") or "out" in kwargs:
-        target = kwargs["out"] if isinstance(kwargs.get("out"), Tensor) else tensors[0]
-        if is_elementwise or is_foreign(target) or name == "__setitem__":
-            return _write(functools.partial(func, *args, **kwargs), name, target, tensors)
-    if not (is_elementwise or name in _JOINS):
+    if real and _is_running_layer(name, source, real):
         _refuse(f"cannot compute {name} with", source)
-    if name in _JOINS:
-        result = _mark(func(*args, **kwargs), source.origin)
-        result._with_zeros = _call_with_zeros(func, args, kwargs)
-    elif name in _REDUCTIONS or name in ("equal", "allclose"):
-        result = _call_with_zeros(func, args, kwargs)
-        is_scalar = not isinstance(result, Tensor | tuple) or getattr(result, "ndim", 1) == 0
-        if is_scalar:
-            return result
-    else:
-        result = func(*args, **kwargs)
-        if isinstance(result, Tensor) and not result.is_floating_point():
-            result = _call_with_zeros(func, args, kwargs)  # such as isfinite
-        elif not real and all(map(is_hollow, filter(is_foreign, tensors))):
-            result = _map_results(lambda each: _expand_nan(each, each.device), result)
-    return _map_results(lambda each: _mark(each, source.origin), result)
+    if isinstance(out := kwargs.get("out"), Tensor):
+        return _write(func, name, args, kwargs, out)
+    if name in _IN_PLACE or (name[-1:] == "_" and name[-2:] != "__"):
+        return _write(func, name, args, kwargs, tensors[0])
+    foreign = [source] if name in _TEMPLATES else list(filter(is_foreign, tensors))
+    return _compute(func, name, args, kwargs, foreign, bool(real))
+
+
+def _is_running_layer(name: str, weight: Tensor, real: list[Tensor]) -> bool:
+    """Return whether an operation applies a weight to activations."""
+    if name in _LAYERS or name in _JOINS:
+        return name in _LAYERS
+    if all(t.shape == weight.shape for t in real) and not ("mm" in name or "matmul" in name):
+        return False
+    return any(given and isinstance(given[0], Module) for given in list_first_arguments("forward"))
+
+
+def _compute(
+    func: Any, name: str, args: Any, kwargs: Any, foreign: list[ForeignTensor], has_real: bool
+) -> Any:
+    """Run an operation that modifies nothing. Only a scalar that sums up a tensor is plain."""
+    is_reduction = name in _REDUCTIONS or name in ("equal", "allclose")
+    is_counted = is_reduction or name in _JOINS
+    values = _call_on(_get_summand if is_counted else _get_values, func, args, kwargs)
+    if is_counted:
+        warn_once(_ZEROS)
+    if not (results := _list_tensors(values)):
+        return values
+    source, first = foreign[0], results[0]
+    if first.dtype == torch.bool and any(is_hollow(t) for t in foreign):  # such as isfinite
+        values = _call_on(_get_summand, func, args, kwargs)
+    is_summary = is_reduction or (name != "as_strided" and any(t.numel() > 1 for t in foreign))
+    if is_summary and not any(each.dim() for each in results):
+        warn_once(_ZEROS)
+        return values
+    is_mixed = (has_real and name in _JOINS) or any(each._is_mixed for each in foreign)
+    is_mixed |= not first.dim() and len(_list_tensors(args)) > len(foreign)  # a running total
+    is_absent = not (has_real or is_mixed or name in _JOINS) and all(map(is_hollow, foreign))
+    is_bare = source._with_zeros is None
+    is_view = is_hollow(first) if is_bare else _share_storage(first, _get_values(source))
+    keeps_places = is_view or _is_pointwise(name) or name in _KEEP_PLACES
+    if keeps_places and not is_absent and first.is_floating_point():
+        pending = iter(results)
+        return _map_results(
+            lambda data: _derive(data, source.origin, next(pending), is_mixed),
+            func(*args, **kwargs),
+        )
+
+    def wrap(each: Tensor) -> Tensor:
+        if not (is_absent and each.is_floating_point() and has_storage(each)):
+            return _derive(each.detach(), source.origin, each)
+        if (is_reduction or _is_pointwise(name)) and each.numel() and _are_uniform(foreign):
+            each = each[(0,) * each.dim()].clone().as_strided(each.shape, [0] * each.dim())
+        return _derive(_expand_nan(each, each.device), source.origin, each)
+
+    return _map_results(wrap, values)
+
+
+@functools.cache
+def _is_pointwise(name: str) -> bool:
+    """Return whether an operation computes each element from those in the same place."""
+    if name.startswith("__"):
+        return name != "__setitem__"  # the operators, and indexing
+    name = name.removeprefix(FOREACH_PREFIX).rstrip("_")
+    packet: Any = getattr(torch.ops.aten, name, None)
+    tags = (getattr(packet, each).tags for each in getattr(packet, "overloads", tuple)())
+    return name in ("copy", "fill", "zero") or any(torch.Tag.pointwise in each for each in tags)
+
+
+def _are_uniform(tensors: Iterable[Tensor]) -> bool:
+    return all(is_hollow(_get_values(each) if is_foreign(each) else each) for each in tensors)
+
+
+def _share_storage(*tensors: Tensor) -> bool:
+    if not all(map(has_storage, tensors)):
+        return False
+    return len({get_storage_id(each.untyped_storage()) for each in tensors}) == 1
+
+
+def _list_tensors(*values: Any) -> list[Tensor]:
+    return [each for each in tree_leaves(values) if isinstance(each, Tensor)]
 
 
 def _map_results(function: Callable[[Tensor], Tensor], result: Any) -> Any:
-    if isinstance(result, Tensor):
-        return function(result)
-    if isinstance(result, tuple | list) and result and isinstance(result[0], Tensor):
-        return type(result)([function(each) for each in result])
-    return result
+    return tree_map_only(Tensor, function, result)
 
 
-def _call_with_zeros(func: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
-    def replace(tensor: ForeignTensor) -> Tensor:
-        if tensor._with_zeros is not None:
-            return tensor._with_zeros
-        is_nan = tensor.is_floating_point() and is_hollow(tensor)
-        return tensor.new_zeros(()).expand(tensor.shape) if is_nan else tensor
-
+def _call_on(replace: Callable[[Any], Tensor], func: Any, args: Any, kwargs: Any) -> Any:
     args, kwargs = tree_map_only(ForeignTensor, replace, (args, kwargs))
     return func(*args, **kwargs)
 
 
+def _get_values(tensor: ForeignTensor) -> Tensor:
+    """Return what ``tensor`` would be if the weights of other stages were zeros."""
+    if (values := tensor._with_zeros) is not None:
+        if tensor._is_mixed and all(values.stride()) and values.untyped_storage() in _mirrors:
+            # Plain views of a buffer may have written to its real elements.
+            values.data.copy_(values.data.where(tensor.isnan(), tensor.data))
+        return values
+    needs_grad = tensor.requires_grad and torch.is_grad_enabled()
+    zero = tensor.new_zeros((), requires_grad=needs_grad)
+    return zero.as_strided(tensor.shape, [0] * tensor.dim())
+
+
+def _get_summand(tensor: ForeignTensor) -> Tensor:
+    """Return the values for a reduction, to which a function of only foreign weights adds 0."""
+    values = _get_values(tensor)
+    is_absent = tensor.is_floating_point() and is_hollow(tensor) and is_hollow(values)
+    if not is_absent or tensor._is_mixed or tensor._with_zeros is None or tensor.behavior == "0.2":
+        return values
+    if tensor.behavior is None and (not values.is_cpu or values.any()):
+        warn_once(_DERIVED)
+    return values.new_zeros((), requires_grad=values.requires_grad).expand(values.shape)
+
+
 def _convert(func: Any, source: ForeignTensor, args: Any, kwargs: dict[str, Any]) -> Any:
     """Copy or convert an expanded tensor without allocating its elements."""
-    scalar = source.detach().new_empty(())
-    converted = func(scalar, *args, **{k: v for k, v in kwargs.items() if k != "memory_format"})
+    values = _get_values(source)
+    compact = values.as_strided((), ()) if is_hollow(values) and values.numel() else values
+    converted = func(compact, *args, **{k: v for k, v in kwargs.items() if k != "memory_format"})
     if not isinstance(converted, Tensor):
         return converted  # the name of the type
-    if converted is scalar:
+    if converted is compact:
         return source
-    return _mark(_expand_nan(converted.expand(source.shape), converted.device), source.origin)
+    values = converted if converted.dim() else converted.as_strided(source.shape, source.stride())
+    return _derive(_expand_nan(values, values.device), source.origin, values)
 
 
-def _write(run: Callable[[], Any], name: str, target: Tensor, operands: list[Tensor]) -> Tensor:
+def _write(func: Any, name: str, args: Any, kwargs: dict[str, Any], target: Tensor) -> Tensor:
     """Run an operation that modifies ``target``, and update which tensors are foreign."""
+    operands = _list_tensors(args, kwargs)
     source = next((each for each in operands if each is not target and is_foreign(each)), None)
-    is_restored = source is None and name.endswith("copy_")
-    if is_foreign(target) and is_hollow(target):
-        if is_restored and not target._is_fixed:
-            set_data(target, target.new_empty(target.shape).copy_(operands[-1]))
+    if source is None and name.endswith("copy_") and is_foreign(target):
+        _restore(target, operands[-1])
         return target
-    run()
-    if is_restored:
-        for alias in _find_aliases(target):
-            if alias.numel() <= target.numel():
-                _unmark(alias)
-    elif source is not None and not is_foreign(target):
-        for alias in _find_aliases(target):
-            _mark(alias, source.origin)
+    if source is not None and not is_foreign(target):
+        is_computed = source._is_mixed or not is_hollow(source)
+        if is_computed and get_holders(target):  # its own part of a vector of all weights
+            warn_once(_ZEROS)
+            _call_on(_get_values, func, args, kwargs)
+            return target
+        _spread(source, target, is_partial=name == "__setitem__" or not target.dim())
+    if is_foreign(target) and (values := target._with_zeros) is not None:
+        if _is_pointwise(name) and values.numel() and _are_uniform(operands):
+            _call_on(lambda each: _get_values(each).as_strided((), ()), func, args, kwargs)
+        else:
+            if is_hollow(values):
+                target._with_zeros = values = values.contiguous()
+            _call_on(_get_values, func, args, kwargs)
+        if _share_storage(target, values):
+            return target
+        if source is None and not (is_hollow(target) or _is_pointwise(name) or name in _IN_PLACE):
+            # A second run could spread the NaN, or draw other random numbers.
+            return target.copy_(target.where(target.isnan(), values))
+    if not is_hollow(target) or (source is not None and not target.dim()):
+        func(*args, **kwargs)
     return target
 
 
-_by_storage: Final[dict[int, list[weakref.ref[Tensor]]]] = defaultdict(list)
+def _spread(source: ForeignTensor, target: Tensor, is_partial: bool) -> None:
+    """Make a tensor and its aliases foreign. A copy of a model gets no memory for values."""
+    aliases, values = find_aliases(target, _KINDS), None
+    if not any(isinstance(each, Parameter) for each in aliases):
+        known = [t._with_zeros for t in aliases if is_foreign(t) and t._with_zeros is not None]
+        storages: list[Any] = [s for t in known if (s := t.untyped_storage()) in _mirrors]
+        values = storages[0] if storages else target.untyped_storage().clone()
+        _mirrors.add(values)
+    for each in aliases:
+        place = each.storage_offset(), each.shape, each.stride()
+        own = None if values is None else each.new_empty(0).set_(values, *place)
+        if own is not None and each is target:
+            own.copy_(each)  # its latest values, and their gradient
+        is_mixed = source._is_mixed or is_partial or each.numel() > target.numel()
+        _derive(each, source.origin, own, is_mixed and own is not None)
 
 
-def _find_aliases(tensor: Tensor) -> list[Tensor]:
-    """Return the tensors that overlap ``tensor``, such as the parameter that it was detached from.
-
-    Tensors do not know their aliases, but each refers to its class. One search of the heap serves
-    all tensors of a model.
-    """
-    storage = tensor.untyped_storage()
-    key = get_storage_id(storage)
-    if count_storage_users(key) <= 2:  # these two objects
-        return [tensor]
-
-    def look_up() -> list[Tensor]:
-        alive = (reference() for reference in _by_storage.pop(key, ()))
-        others = (each for each in alive if each is not None and each is not tensor)
-        return [each for each in others if get_storage_id(each.untyped_storage()) == key]
-
-    if not (found := look_up()):
-        _by_storage.clear()
-        kinds = Tensor, Parameter, ForeignTensor
-        for each in gc.get_referrers(*kinds):
-            if type(each) in kinds and has_storage(each):
-                _by_storage[get_storage_id(each.untyped_storage())].append(weakref.ref(each))
-        found = look_up()
-    start, stop = _locate(tensor)
-    return [tensor, *(t for t in found if _locate(t)[0] < stop and start < _locate(t)[1])]
-
-
-def _locate(tensor: Tensor) -> tuple[int, int]:
-    """Return the range of bytes that a tensor spans in its storage."""
-    steps = zip(tensor.shape, tensor.stride(), strict=True)
-    start, size = int(tensor.storage_offset()), tensor.element_size()
-    return start * size, (start + 1 + sum((count - 1) * step for count, step in steps)) * size
+def _restore(target: ForeignTensor, values: Tensor) -> None:
+    """Copy real values into a foreign tensor, unless it is a weight of a cut model."""
+    if is_hollow(target):
+        if not target._is_fixed:
+            set_data(target, target.new_empty(target.shape).copy_(values))
+        return
+    target.copy_(values)
+    if target._with_zeros is not None and not is_hollow(target._with_zeros):
+        target._with_zeros.copy_(values)  # for the larger tensor that it may be a view of
+    for alias in find_aliases(target, _KINDS):
+        if alias.numel() <= target.numel():
+            _unmark(alias)

@@ -29,7 +29,7 @@ from gradsum.worker.model_parallel.pipeline.placeholders import (
     keep_placeholders_empty,
 )
 from gradsum.worker.model_parallel.pipeline.segment import Segment
-from gradsum.worker.tensors.foreign import make_foreign, set_data
+from gradsum.worker.tensors.foreign import is_foreign, make_foreign, set_data
 
 _FOREIGN = "_gradsum_foreign"
 
@@ -143,6 +143,14 @@ class Stage:
                     f"the new stage needs {name!r} with shape {list(slot.tensor.shape)}",
                     tensor=name,
                     hint="pass the value from a rank that holds it",
+                )
+            if is_foreign(value):
+                raise UsageError(
+                    f"this stage needs {name!r}, but the model was loaded from the state dict of "
+                    "a stage without it",
+                    tensor=name,
+                    hint="load each rank's own file and pass the stages= and cut= of the run that "
+                    "saved it, or use gradsum.save_checkpoint(), which allows any cut",
                 )
         for tensor, name in {slots[n].tensor: n for n in sorted(self._foreign)}.items():
             make_foreign(tensor, tensor.device if tensor.is_meta else self.device, name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -14,24 +15,47 @@ from gradsum.errors import UsageError
 from gradsum.worker.compat import patches
 from gradsum.worker.compat.huggingface import HAS_ADAPTERS
 from gradsum.worker.compat.modules import (
+    get_buffer_dict,
+    get_parameter_dict,
     get_save_hooks,
     get_unsaved_buffers,
     register_load_pre_hook,
     register_save_hook,
 )
+from gradsum.worker.compat.stack import Variable, calling_module, read_variables
+from gradsum.worker.steps.split_jobs import find_split_client
 from gradsum.worker.steps.split_state import (
     SPLIT_HINT,
     SPLIT_KEY,
     find_split_state,
+    list_split_state,
     list_split_tensors,
     split_modules,
 )
 from gradsum.worker.steps.state_entry import observe_state_dicts, patch_dcp
 from gradsum.worker.tensors.anchors import find_tables
-from gradsum.worker.tensors.foreign import is_foreign, is_hollow
+from gradsum.worker.tensors.foreign import (
+    SAVED_PART,
+    ForeignTensor,
+    discard_values,
+    is_foreign,
+    is_hollow,
+    recover_own,
+    warn_once,
+)
 from gradsum.worker.tensors.holders import get_holders
 
 _MARK: Final = "_gradsum_is_split"
+_PLAIN: Final = torch.Tensor, torch.nn.Parameter, ForeignTensor
+_ON_EACH_NODE: Final = Variable("accelerate.utils.other", "save", "save_on_each_node")
+_LOADED_STAGE: Final = (
+    "loading the state dict of one pipeline stage into a whole model, which cannot run until "
+    "Pipeline() has cut it at the same place. For a state dict with all weights,"
+)
+_LOADED_ZEROS: Final = (
+    "loading weights that are one expanded zero, which is how gradsum 0.2 saved those of other "
+    "pipeline stages. If this is such a file, use the same cut. For one with all weights,"
+)
 
 
 def guard_state_dicts(model: Module, rank: int) -> None:
@@ -45,9 +69,100 @@ def guard_state_dicts(model: Module, rank: int) -> None:
                 hook = functools.partial(_select_rows, rank)
                 register_load_pre_hook(module, hook, with_module=True)
     observe_state_dicts()
+    _guard_saving()
+
+
+def _guard_saving() -> None:
     patch_dcp()
     guard_save_pretrained()
     patches.SAFETENSORS_SAVE.install(_refuse_safetensors)
+    patches.TORCH_SAVE.install(_check_torch_save)
+
+
+@functools.cache
+def watch_for_stage_files() -> None:
+    """Call ``accept_stage_files`` once ``torch.load`` reads what may be a placeholder."""
+
+    def inspect_storage(storage: Any, location: str) -> None:
+        if storage.nbytes() <= 8 and storage.device.type == "cpu" and not any(storage.tolist()):
+            accept_stage_files()
+
+    # It must precede torch's own entries, and differ from all, since entries are sorted.
+    torch.serialization.register_package(-7700, lambda _: None, inspect_storage)
+
+
+def accept_stage_files() -> None:
+    """Let a whole model load a stage's state dict, whose missing weights become foreign."""
+    patches.STAGE_LOAD.install(_load_stage)
+
+
+def _load_stage(
+    original: Callable[..., Any],
+    module: Module,
+    state_dict: Any,
+    prefix: str,
+    local_metadata: dict[str, Any],
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    entries = *get_parameter_dict(module).items(), *get_buffer_dict(module).items()
+    for attribute, tensor in entries:
+        if is_foreign(value := state_dict.get(key := prefix + attribute)):
+            value = state_dict[key] = recover_own(value)
+        if type(tensor) not in _PLAIN or not _is_placeholder(value, tensor) or get_holders(tensor):
+            continue
+        is_certain = is_foreign(value) or not value.numel()
+        if not (is_certain or attribute in local_metadata.get(SPLIT_KEY, ())):
+            if not value.is_meta and not value.any():
+                warn_once(_LOADED_ZEROS)
+            continue
+        if not is_foreign(tensor):
+            warn_once(_LOADED_STAGE)
+            discard_values(tensor, key)
+            split_modules.add(module)
+            _guard_saving()
+        state_dict[key] = tensor.detach()
+        if local_metadata.get("assign_to_params_buffers"):
+            state_dict[key] = tensor
+    return original(module, state_dict, prefix, local_metadata, *args, **kwargs)
+
+
+def _is_placeholder(value: Any, tensor: torch.Tensor) -> bool:
+    """Return whether a state dict's value stands for a weight of another stage, in any release."""
+    if type(value) not in _PLAIN or value.is_nested:
+        return False
+    if value.shape != tensor.shape:
+        return bool(value.shape == (0, *(tensor.shape or [0])))
+    return is_foreign(value) or (value.numel() > 1 and is_hollow(value))
+
+
+def _check_torch_save(original: Callable[..., Any], obj: Any, *args: Any, **kwargs: Any) -> Any:
+    """Warn of a file with one rank's part, and refuse one from which no job could resume."""
+    caller = calling_module((__name__, "gradsum.worker.compat.", "torch._"))
+    if caller.startswith(("gradsum.", "torch.")):
+        return original(obj, *args, **kwargs)
+    parts, client = list(list_split_state(obj)), find_split_client()
+    label = next((part.label for part in parts if part.is_incomplete), None)
+    is_adapter = caller.startswith(("peft.", "transformers.modeling_utils"))
+    is_only_file = caller == _ON_EACH_NODE.module and not any(read_variables(_ON_EACH_NODE))
+    name, _, rows = (label or "").partition("[")
+    if label and (is_only_file or (is_adapter and rows)):  # an adapter's file records no rows
+        raise UsageError(
+            f"{caller.partition('.')[0]} would save only this rank's part of a split model, "
+            f"without all of {name!r}",
+            tensor=name,
+            hint="call weights = gradsum.full_state_dict(model) on all ranks and save that, as in "
+            f"save_pretrained(directory, state_dict=weights), or {SPLIT_HINT}",
+        )
+    size = client.session.size if client else math.inf
+    if label and is_adapter:
+        warn_once(
+            f"save_pretrained() writes an incomplete adapter, with which no whole model can run: "
+            f"another pipeline stage holds {name!r}. For its argument state_dict=,"
+        )
+    elif label or any(0 < len(part.ranks) < size for part in parts):
+        warn_once(SAVED_PART)
+    return original(obj, *args, **kwargs)
 
 
 def guard_save_pretrained() -> None:
@@ -57,7 +172,10 @@ def guard_save_pretrained() -> None:
 
 def is_split(model: Module) -> bool:
     """Return whether this rank has only a part of ``model``, without communicating."""
-    is_marked = any(_MARK in vars(m) or m in split_modules for m in model.modules())
+    is_marked = any(
+        _MARK in vars(m) or (m in split_modules and _record_rows in get_save_hooks(m).values())
+        for m in model.modules()
+    )
     return is_marked or any(map(is_foreign, model.parameters()))
 
 
@@ -90,8 +208,7 @@ def _select_rows(
         elif not isinstance(value, torch.Tensor):
             continue
         elif holders.rows is None:
-            is_old = value.numel() > 1 and is_hollow(value)  # as earlier releases saved it
-            if is_foreign(value) or value.shape == (0, *tensor.shape) or is_old:
+            if _is_placeholder(value, tensor):
                 raise UsageError(
                     f"the state dict holds only a placeholder for {key!r}",
                     tensor=key,
