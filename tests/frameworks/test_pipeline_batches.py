@@ -13,7 +13,6 @@ from trl.trainer.dpo_trainer import DataCollatorForPreference
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
 
 from gradsum import Microbatches
-from gradsum.errors import UsageError
 from gradsum.worker.checkpoint.state_dict import gather_state_dict
 from tests.worker.naive import NaiveCluster
 from tests.worker.pipelines import assert_same, make_pipe, make_sgd, train_whole
@@ -172,7 +171,7 @@ class Preference(nn.Module):
         return {"loss": -F.logsigmoid(0.1 * (chosen - rejected)).mean()}
 
 
-def test_preference_pairs_of_trl():
+def test_preference_pairs_of_trl(caplog):
     model, collate = Preference(), DataCollatorForPreference(0)
     keys = ("prompt_ids", "chosen_ids", "rejected_ids")
     rows = [
@@ -182,5 +181,5 @@ def test_preference_pairs_of_trl():
     compare(model, [collate(rows)], [Microbatches([collate(rows[:2]), collate(rows[2:])])])
     compare(model, [collate(rows)], microbatches=1)
     options = {"count_fn": lambda input_ids, **_: len(input_ids) / 2}
-    with pytest.raises(UsageError, match=r"gradsum\.Microbatches"):
-        NaiveCluster(1).run(lambda client: make_pipe(client, model, collate(rows), **options))
+    NaiveCluster(1).run(lambda client: make_pipe(client, model, collate(rows), **options))
+    assert "pairs rows by their positions" in caplog.text and "its own mask" not in caplog.text

@@ -156,13 +156,51 @@ def test_one_microbatch_is_never_split():
     NaiveCluster(1).run(script)
 
 
-@pytest.mark.parametrize("count_fn", [None, lambda rows: len(rows) / 2])
-def test_pairs_in_halves_are_refused_on_all_ranks(count_fn):
+def test_pairs_that_are_arranged_for_each_microbatch_train_with_a_warning(caplog):
+    model, batch = Pairs(), draw_pairs(6)
+
+    def script(client):
+        pipe = make_pipe(client, model, batch, cut=[2], count_fn=lambda rows: len(rows) / 2)
+        return pipe, pipe.step(**batch)
+
+    check_step(model, [{"rows": rows} for rows in batch["rows"].chunk(3)], [2] * 3, 2, script)
+    assert caplog.text.count("pairs rows by their positions") == 1
+
+
+@pytest.mark.parametrize("behavior, factor", [(None, 1), ("0.2", 2), ("0.3", 1)])
+def test_behavior_decides_about_a_constant_denominator(behavior, factor, caplog):
+    def loss_fn(output, labels):
+        return F.cross_entropy(output, labels, reduction="sum") / 6
+
+    model, (batch,) = make_mlp(), make_points([6])
+    options = {"loss_fn": loss_fn, "microbatches": 1, "stages": 1}
+    cluster = NaiveCluster(2, behavior=behavior)
+    for loss in cluster.run(lambda c: make_pipe(c, model, batch, **options).step(*batch)):
+        assert_same(loss, factor * loss_fn(model(batch[0]), batch[1]))
+    assert caplog.text.count("GRADSUM_BEHAVIOR=0.2 or 0.3") == (behavior is None)
+
+
+@pytest.mark.parametrize("behavior, rows", [(None, 6), ("0.2", 2), ("0.3", 6)])
+def test_behavior_decides_whether_one_row_with_many_targets_is_split(behavior, rows, caplog):
+    model, batch, sizes = make_mlp(), (torch.randn(1, 4), torch.randn(6, 3)), []
+
+    def loss_fn(output, targets):
+        sizes.append(len(targets))
+        return (output - targets).square().mean()
+
+    cluster = NaiveCluster(1, behavior=behavior)
+    (loss,) = cluster.run(lambda c: make_pipe(c, model, batch, loss_fn=loss_fn).step(*batch))
+    assert sizes[-1] == rows
+    assert_same(loss, loss_fn(model(batch[0]), batch[1]))
+    assert caplog.text.count("GRADSUM_BEHAVIOR=0.2 or 0.3") == (behavior is None)
+
+
+def test_pairs_in_halves_are_refused_on_all_ranks():
     model = Pairs()
 
     def script(client):
         with pytest.raises(UsageError, match=r"(?s)cannot split.*gradsum\.Microbatches"):
-            make_pipe(client, model, draw_pairs(6), cut=[2], count_fn=count_fn)
+            make_pipe(client, model, draw_pairs(6), cut=[2])
 
     NaiveCluster(2).run(script)
 

@@ -6,7 +6,8 @@ from torch.nn import functional as F
 
 from gradsum.errors import GradsumError
 from tests.worker.model_parallel.pipeline_runs import compare
-from tests.worker.pipelines import make_mlp
+from tests.worker.naive import NaiveCluster
+from tests.worker.pipelines import make_mlp, make_pipe
 
 
 def masked_mean(output, target):
@@ -45,6 +46,48 @@ def test_denominators_are_compared_between_pipelines_and_count_fn_is_the_remedy(
     with pytest.raises(GradsumError, match="losses are divided by 1, 4"):
         compare(2, make_mlp(), make_batches(), **options)
     compare(2, make_mlp(), make_batches(), count_fn=lambda _, t: (t < 3).sum(), **options)
+
+
+def divide_first(output, target):
+    return (output[:, 0].square() * (target < 3) / (target < 3).sum()).sum()
+
+
+class Fused(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, scores, mask):
+        ctx.weights = mask / mask.sum()
+        return scores @ ctx.weights
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * ctx.weights, None
+
+
+@pytest.mark.parametrize(
+    "loss_fn, options, where",
+    [
+        (masked_mean, {}, "in evaluate()"),
+        (selected_mean, {}, "in evaluate()"),
+        (answer_span, {}, "in evaluate()"),
+        (masked_mean, {"in_flight": 2}, "between pipelines"),
+        (divide_first, {}, "precedes the sum"),
+        (lambda output, target: Fused.apply(output[:, 0], target < 3), {}, "fused"),
+        (divide_first, {"count_fn": lambda _, target: (target < 3).sum()}, ""),
+        (F.cross_entropy, {}, ""),
+    ],
+)
+def test_a_mask_that_no_step_can_check_causes_a_warning(loss_fn, options, where, caplog):
+    model, (batch, _) = make_mlp(), make_batches()
+    options = {"loss_fn": loss_fn, "stages": 1, **options}
+    NaiveCluster(2).run(lambda c: make_pipe(c, model, batch, **options).evaluate(*batch))
+    assert ("its own mask" in caplog.text) == bool(where) and where in caplog.text
+
+
+def test_a_python_number_that_may_bypass_the_blocks_causes_a_warning(caplog):
+    model, (batch, _), seen = make_mlp(), make_batches(), []
+    model[2][0].register_forward_hook(lambda _, x, y: seen.append(y.std().item()))
+    NaiveCluster(2).run(lambda c: make_pipe(c, model, batch, loss_fn=F.cross_entropy, cut=[3]))
+    assert caplog.text.count("as a Python number") == 1
 
 
 def test_a_mean_over_samples_may_mask_within_each():

@@ -28,7 +28,11 @@ from gradsum.worker.compat.modules import BatchNorm
 from gradsum.worker.data_parallel.optimizer.distributed import Distributed, wrap
 from gradsum.worker.exchange import open_exchange
 from gradsum.worker.model_parallel.blocks import find_candidates, list_named_tensors, try_blocks
-from gradsum.worker.model_parallel.pipeline.analysis import ModelInfo, analyze
+from gradsum.worker.model_parallel.pipeline.analysis import (
+    ModelInfo,
+    analyze,
+    warn_of_python_values,
+)
 from gradsum.worker.model_parallel.pipeline.arguments import (
     check_model,
     choose_device,
@@ -78,10 +82,12 @@ from gradsum.worker.model_parallel.pipeline.transition import WHAT, Transition, 
 from gradsum.worker.model_parallel.pipeline.wave_averaging import require_cast
 from gradsum.worker.model_parallel.pipeline.waves import WavePolicy
 from gradsum.worker.model_parallel.pipeline.weighting import WeightingProbe
+from gradsum.worker.model_parallel.split.guards import accept_stage_files
 from gradsum.worker.model_parallel.split.marking import mark_split
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.wrapping import mark_pipelined
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.foreign import ForeignTensor
 
 _log = logging.getLogger("gradsum.worker")
 
@@ -168,7 +174,8 @@ class Pipeline:
                 "microbatches='auto' cannot change ready-made micro-batches", hint="omit it"
             )
         chain = Chain(model, blocks, loss_fn)
-        self._splitter = Splitter(chain, self.device)
+        ForeignTensor.behavior = behavior = client.session.settings.behavior
+        self._splitter = Splitter(chain, self.device, behavior)
         if not self._is_ready_made:
             given = self._splitter.split(batch, self._microbatches)
             if len(given) > 1:
@@ -178,9 +185,10 @@ class Pipeline:
         self._takes_keywords = not batch.args
 
         mark_split(client)
+        accept_stage_files()
         self._exchange = open_exchange(client)
         self._probe = WeightingProbe(
-            self._exchange, self._splitter, batch, self._is_ready_made, count_fn
+            self._exchange, self._splitter, batch, self._is_ready_made, count_fn, behavior
         )
         self._placement = Placement(self._exchange.group(), model)
         self._check_same_options()
@@ -218,10 +226,15 @@ class Pipeline:
             if pretrained is not None:
                 load_pretrained(client.session.rank, model, os.fspath(pretrained), self.device)
             broadcast.among_holders(client, list_named_tensors(model), 0)
+        if self.stages > 1 and self.stage == 0:
+            warn_of_python_values(self._info)
         is_divided = self.has_waves or (self._is_ready_made and self._microbatches > 1)
         self._probe.update_rule(self._loop, self._count_parts(), is_divided or self.replicas > 1)
         if not self._probe.has_rule and (rule := self._probe.read_rule()):
-            self._probe.rule = rule  # a lone loss needs no weight, but may have no labels
+            # A lone loss needs no weight, but may have no labels.
+            self._probe.rule = rule._replace(allows_masks=True)
+        if self.has_waves and self.replicas > 1:
+            self._probe.warn_of_own_mask("between pipelines with waves")
         with self._exchange.report_errors():
             self.optimizer = create_optimizer(
                 make_optimizer, self._loop.stage, self._exchange.group()
@@ -277,6 +290,8 @@ class Pipeline:
                 outputs.append(map_tensors(lambda _, tensor: tensor.cpu(), output))
                 losses.append(loss)
                 counts.append(0 if loss is None else self._probe.rule.count_terms(part))
+            if any(counts) and (len(parts) > 1 or self.replicas > 1):
+                self._probe.warn_of_own_mask("in evaluate()")
             weighted = zip(losses, self._global_loss.compute_weights(counts, what), strict=True)
             terms = [promote(loss) * w for loss, w in weighted if loss is not None and w]
             output = outputs or None

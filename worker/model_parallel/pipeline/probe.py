@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from gradsum.errors import GradsumError
+from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.model_parallel.pipeline.chain import Batch
 from gradsum.worker.model_parallel.pipeline.normalization import Term, find_terms
 from gradsum.worker.model_parallel.pipeline.random_state import RandomState
@@ -32,6 +33,7 @@ class Observation(NamedTuple):
         calls: The target and the options of each classification loss.
         tolerance: The relative precision of the loss.
         is_random: Whether a stage has drawn random numbers, despite eval mode.
+        masks: Whether the loss seems to count or select terms by a mask.
     """
 
     failure: str = ""
@@ -41,6 +43,7 @@ class Observation(NamedTuple):
     calls: tuple[tuple[Tensor, dict[str, Any]], ...] = ()
     tolerance: float = 0.0
     is_random: bool = False
+    masks: bool = False
 
 
 class _LossObserver(TorchFunctionMode):
@@ -50,11 +53,15 @@ class _LossObserver(TorchFunctionMode):
         self.calls: list[tuple[Tensor, dict[str, Any]]] = []
         self.tolerance = 1e-5
         self.may_underflow = False  # without the loss scale
+        self.masks = False
+        self._counts: dict[int, Tensor] = {}  # scalars that may count the elements of a mask
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in (F.cross_entropy, F.nll_loss):
             self.calls.append((args[1], kwargs))
         result = func(*args, **(kwargs or {}))
+        self.masks |= (kwargs or {}).get("ignore_index", -100) != -100
+        self.masks |= self._follow_mask(getattr(func, "__name__", ""), args, result)
         if isinstance(result, Tensor) and result.is_floating_point():
             self.may_underflow |= result.dtype == torch.float16
             if result.element_size() < 4:
@@ -62,6 +69,20 @@ class _LossObserver(TorchFunctionMode):
             elif not result.is_cpu:  # TF32
                 self.tolerance = max(self.tolerance, 5e-3)
         return result
+
+    def _follow_mask(self, name: str, args: Any, result: Any) -> bool:
+        """Return whether a call divides by a count, reads one, or selects terms by a mask."""
+        counted = [id(each) in self._counts for each in args]
+        if not isinstance(result, Tensor):
+            return any(counted) and name in ("item", "__int__", "__float__")
+        if name in ("__getitem__", "masked_select") and result.requires_grad:
+            return any(getattr(i, "dtype", None) == torch.bool for i in tree_leaves(args[1:]))
+        is_number = not (result.dim() or result.requires_grad or result.dtype == torch.bool)
+        if is_number and (any(counted) or name in ("sum", "count_nonzero")):
+            self._counts[id(result)] = result
+        if name in ("reciprocal", "__rdiv__", "__rtruediv__"):
+            return any(counted)
+        return "div" in name and any(counted[1:])
 
 
 def observe_loss(loop: StageLoop, batch: Batch) -> Observation:
@@ -111,7 +132,9 @@ def _observe_last_stage(
         grads = torch.autograd.grad(loss, list(chosen), materialize_grads=True)
         gradient = torch.cat([grad.to_dense().flatten().float().cpu() for grad in grads])
     calls, gradient = tuple(observer.calls), None if observer.may_underflow else gradient
-    return Observation("", float(loss.detach()), gradient, terms, calls, observer.tolerance)
+    return Observation(
+        "", float(loss.detach()), gradient, terms, calls, observer.tolerance, masks=observer.masks
+    )
 
 
 def _choose_parameters(stage: Stage) -> dict[Tensor, str]:

@@ -19,6 +19,8 @@ from gradsum.worker.model_parallel.pipeline.microbatches import (
     split_batch,
 )
 
+_CHOICE = ". gradsum 0.2 split it; choose with GRADSUM_BEHAVIOR=0.2 or 0.3"
+
 _log = logging.getLogger("gradsum.worker")
 
 
@@ -30,8 +32,8 @@ class Splitter:
     they shrink with the batch only in the first case.
     """
 
-    def __init__(self, chain: Chain, device: torch.device) -> None:
-        self._chain, self._device = chain, device
+    def __init__(self, chain: Chain, device: torch.device, behavior: str | None = None) -> None:
+        self._chain, self._device, self._behavior = chain, device, behavior
         self._tokens = find_placeholder_tokens(chain.model)
         self._is_one_row: dict[Any, bool] = {}
 
@@ -65,14 +67,25 @@ class Splitter:
             return False
         key = single, frozenset(sizes)
         if key not in self._is_one_row:
-            self._is_one_row[key] = not self._has_rows(batch, offsets)
-            if self._is_one_row[key]:
+            is_one_row = not self._has_rows(batch, offsets)
+            was_split = is_one_row and self.count_rows(batch) > 1  # by release 0.2
+            if was_split and self._behavior == "0.2":
+                is_one_row = False
                 _log.warning(
-                    "Pipeline does not split a batch with these sizes in dimension 0, so its "
-                    "stages do not overlap: %s; %s",
+                    "with GRADSUM_BEHAVIOR=0.2, Pipeline splits a batch with these sizes in "
+                    "dimension 0, which is wrong if it is one packed row: %s; %s",
                     sizes,
                     READY_MADE_HINT,
                 )
+            elif is_one_row:
+                _log.warning(
+                    "Pipeline does not split a batch with these sizes in dimension 0, so its "
+                    "stages do not overlap: %s; %s%s",
+                    sizes,
+                    READY_MADE_HINT,
+                    _CHOICE if was_split and self._behavior is None else "",
+                )
+            self._is_one_row[key] = is_one_row
         return self._is_one_row[key]
 
     def _has_rows(self, batch: Batch, offsets: dict[str, list[int]]) -> bool:

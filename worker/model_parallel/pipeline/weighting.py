@@ -57,6 +57,9 @@ class Weighting(NamedTuple):
         allows_masks: Whether it is known how masked labels count.
         samples: The path of a tensor with a row for each sample, if others may differ from it.
         count_fn: The user's replacement for this rule.
+        may_be_sum: Whether the denominator that was read may be a constant.
+        has_own_mask: Whether the loss counts or selects terms in a way that the rule may miss.
+        is_opaque: Whether a step cannot read the denominator of some term.
     """
 
     is_sum: bool = False
@@ -67,6 +70,9 @@ class Weighting(NamedTuple):
     allows_masks: bool = True
     samples: str | None = None
     count_fn: Callable[..., Any] | None = None
+    may_be_sum: bool = False
+    has_own_mask: bool = False
+    is_opaque: bool = False
 
     def count_terms(self, batch: Batch) -> float:
         """Return the denominator of the batch's mean loss, or 1 for a sum."""
@@ -144,7 +150,9 @@ class WeightingProbe:
         example: Batch,
         is_ready_made: bool,
         count_fn: Callable[..., Any] | None,
+        behavior: str | None,
     ) -> None:
+        self._behavior, self._has_warned = behavior, False
         self.rule, self.has_rule = Weighting(count_fn=count_fn), count_fn is not None
         self._exchange, self._splitter, self._example = exchange, splitter, example
         self._is_ready_made, self._has_checked_split = is_ready_made, False
@@ -162,6 +170,19 @@ class WeightingProbe:
             rule = self._require_rule()
         if rule is not None:
             self.rule, self.has_rule = rule, True
+            if rule.is_opaque:
+                self.warn_of_own_mask("for a fused loss, or a division that precedes the sum")
+
+    def warn_of_own_mask(self, where: str) -> None:
+        """Warn once if the loss may mask terms, in a situation that no step would detect."""
+        if self.rule.has_own_mask and self._loop.is_last and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "the loss seems to have its own mask, and Pipeline cannot check its denominator "
+                "%s. If micro-batches differ in their masks, they are weighted wrongly: %s",
+                where,
+                _HINT.partition(";")[0],
+            )
 
     def read_rule(self, *, strict: bool = False) -> Weighting | None:
         """Return the rule that the whole example shows. ``strict`` accepts only a plain mean."""
@@ -174,6 +195,16 @@ class WeightingProbe:
             rule = self.read_rule(strict=True) or self._run(
                 self._choose_if_splittable, self._try_rules
             )
+        if rule and rule.may_be_sum and self._behavior != "0.3":
+            tested = self._run(self._choose_if_splittable, self._try_rules)
+            if tested and tested.is_sum and self._behavior == "0.2":
+                rule = tested
+            elif tested and tested.is_sum and not self._exchange.group().index:
+                _log.warning(
+                    "the loss is a sum divided by a constant that equals the example's number of "
+                    "labels. Pipeline averages the losses of the pipelines, which gradsum 0.2 "
+                    "added; choose with GRADSUM_BEHAVIOR=0.2 or 0.3"
+                )
         rule = rule or self.read_rule() or self._run(self._choose_samples, self._try_rules)
         if rule is None:
             raise UsageError(
@@ -206,6 +237,7 @@ class WeightingProbe:
                 seen = [observe_loss(loop, batch) for batch in batches]
                 try:
                     rule = judge(batches, seen) if loop.is_last else None
+                    rule = rule and _note_own_mask(rule, seen[-1])
                 except UsageError as error:
                     failure = str(error)
             torch.clear_autocast_cache()
@@ -274,11 +306,16 @@ class WeightingProbe:
         counts = [rule._replace(allows_masks=True).count_terms(sample) for sample in samples]
         weights = counts if rule.is_sum else [count / (sum(counts) or 1) for count in counts]
         if self._differ(parts, weights, whole):
-            raise UsageError(
-                "cannot split the batch in dimension 0: rows of the example have another gradient "
-                "separately than together, so they are not independent samples",
-                hint=f"{READY_MADE_HINT}; or {_HINT}",
+            problem = (
+                "rows of the example have another gradient separately than together, so they are "
+                "not independent samples"
             )
+            if self._behavior != "0.2":
+                raise UsageError(
+                    f"cannot split the batch in dimension 0: {problem}",
+                    hint=f"{READY_MADE_HINT}; or {_HINT}. GRADSUM_BEHAVIOR=0.2 splits it anyway",
+                )
+            _log.warning("Pipeline: %s; %s", problem, READY_MADE_HINT)
         return rule
 
     def _compare_split(self, batches: list[Batch], seen: list[Observation]) -> None:
@@ -295,11 +332,13 @@ class WeightingProbe:
         if not self._differ(parts, [count / (sum(counts) or 1) for count in counts], whole):
             return
         if self._differ([swapped], [1], whole):
-            raise UsageError(
-                "cannot split the batch in dimension 0: the loss pairs rows by their positions, "
-                "and would pair others in a micro-batch",
-                hint=READY_MADE_HINT,
+            _log.warning(
+                "Pipeline: the loss pairs rows by their positions, and pairs other rows in a "
+                "micro-batch than in the batch. Training is wrong unless the rows are arranged "
+                "for each micro-batch, or any partner will do; %s",
+                READY_MADE_HINT,
             )
+            return
         _log.warning(
             "Pipeline: the micro-batches' gradients, weighted by count_fn, do not add up to that "
             "of their batch. A loss that compares samples sees one micro-batch at a time; %s",
@@ -325,6 +364,15 @@ class WeightingProbe:
         return float(error) > (0.15 if whole.tolerance > 1e-2 else 0.02) * scale + 1e-6
 
 
+def _note_own_mask(rule: Weighting, observed: Observation) -> Weighting:
+    is_explained = rule.is_sum or (rule.labels is not None and rule.allows_masks)
+    is_opaque = any(
+        term.kind == "other" and all(exponent > 0 for _, exponent in term.factors)
+        for term in observed.terms
+    )
+    return rule._replace(has_own_mask=observed.masks and not is_explained, is_opaque=is_opaque)
+
+
 def _read_rule(strict: bool, batches: list[Batch], seen: list[Observation]) -> Weighting | None:
     """Return the rule that the denominators of a micro-batch's loss show, if they show one."""
     (batch,), (observed,) = batches, seen
@@ -346,7 +394,8 @@ def _read_rule(strict: bool, batches: list[Batch], seen: list[Observation]) -> W
             if math.isclose(factors[0] * count, 1, rel_tol=1e-2):
                 # Without masked labels, the denominator may as well be the number of all labels.
                 total = by_label._replace(ignore_index=sys.maxsize, class_weights=None)
-                return by_label._replace(allows_masks=count != total.count_terms(batch))
+                is_masked = count != total.count_terms(batch)
+                return by_label._replace(allows_masks=is_masked, may_be_sum=True)
             return Weighting(is_sum=True) if factors[0] == 1 else None
         return None
     counts = set() if "other" in kinds else {term.read_denominator() for term in observed.terms}
