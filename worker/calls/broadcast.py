@@ -32,7 +32,7 @@ from gradsum.worker.compat.modules import EXTRA_STATE, plain_name
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
-from gradsum.worker.tensors.foreign import is_foreign
+from gradsum.worker.tensors.foreign import is_foreign, prepare_broadcast
 from gradsum.worker.tensors.holders import find_copied_slice, get_holders, group_by_holders
 from gradsum.worker.tensors.parameter_names import is_pair
 from gradsum.worker.tensors.saved_state import KEY, with_residuals, without_local
@@ -166,6 +166,7 @@ def begin(
 ) -> BroadcastHandle:
     """Start to broadcast named tensors."""
     policy = Policy(kind=BROADCAST, root=root, ranks=tuple(sorted(ranks)))
+    pairs = [(name, prepare_broadcast(t, client.session.rank == root)) for name, t in pairs]
     prefix = _name_prefix(root, *ranks)
     return BroadcastHandle(client, [(f"{prefix}/{name}", tensor) for name, tensor in pairs], policy)
 
@@ -299,7 +300,8 @@ def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:
             continue  # another stage's
         if item[1] is not None:
             pairs[name] = require_dense(item[1], name)
-            require_writable(item[1], name)
+            if not is_foreign(item[1]):  # see prepare_broadcast
+                require_writable(item[1], name)
     return list(pairs.items())
 
 

@@ -27,6 +27,7 @@ from gradsum.worker.calls.repeated_sum import RepeatedSum, is_repeatable
 from gradsum.worker.compat.profiler import profiled
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.tensors.compression import Compressor
+from gradsum.worker.tensors.foreign import read_all
 from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, require_writable, spec_of
 
 HIGHEST_PRIORITY: Final = -(2**31)
@@ -130,6 +131,8 @@ def start(
         client.session.mark_step(call=True)
     else:
         client.session.check()
+    if client.split:
+        tensors = read_all(tensors, in_place=inplace)
     if inplace:
         require_writable(tensors, name or "")
     order = HIGHEST_PRIORITY if priority is None else -require_int(priority, "priority")

@@ -31,6 +31,7 @@ class On(Enum):
     TABLE = "a hosted table"
     SHARD = "`moe.shard`"
     PIPELINE = "`Pipeline`"
+    STAGE_FILE = "`Pipeline`, or `torch.load` of an empty or single zero storage after `init()`"
     FREEZE = "`AutoFreeze`"
     CACHE = "`FeatureCache`"
 
@@ -129,6 +130,9 @@ FSDP_INITS = (
     Patch(f"{_FSDP}._fully_shard.{_GROUP}", On.SPLIT, _REFUSES, since="2.6"),
     Patch(f"torch.distributed._composable.fsdp.{_GROUP}", On.SPLIT, _REFUSES, before="2.6"),
 )
+TORCH_SAVE = Patch(
+    "torch:save", On.SPLIT, "warns of one rank's part, or refuses it if no job could load it"
+)
 # Libraries import save_file by name, so this is a function that every kind of save calls.
 SAFETENSORS_SAVE = Patch("safetensors.torch:_find_shared_tensors|save_file", On.SPLIT, _REFUSES)
 
@@ -205,6 +209,9 @@ BLOCK_CALL = Patch(
 )
 STAGE_CONVERT = Patch(
     f"{_MODULE}._apply", On.PIPELINE, "only on the model: `to()` must not allocate foreign weights"
+)
+STAGE_LOAD = Patch(
+    f"{_MODULE}._load_from_state_dict", On.STAGE_FILE, "loads a stage's file before the cut"
 )
 STAGE_UNSCALE = Patch(
     f"{_SCALER}._unscale_grads_", On.PIPELINE, "only on its scaler, during a step: saves a wait"
@@ -300,3 +307,5 @@ Need("the check of a split model's optimizer").add_patches(ADD_PARAM_GROUP)
 Need("the check for split tensors in safetensors").add_patches(SAFETENSORS_SAVE)
 Need("clipping of split or sparse gradients through torch").add_patches(CLIP_GRAD_NORM)
 Need("gradsum's entry in optimizer state dicts").add_patches(OPTIMIZER_SAVE, OPTIMIZER_LOAD)
+Need("the check for split tensors in torch.save").add_patches(TORCH_SAVE)
+Need("loading a stage's file before Pipeline").add_patches(STAGE_LOAD)

@@ -27,6 +27,7 @@ from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.profiler import is_profiling
 from gradsum.worker.interfaces import Session
+from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import clip_grad
 from gradsum.worker.steps.drift import is_enabled
@@ -69,6 +70,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
         config.require_known(overrides)
         settings = config.load(overrides, os.environ, Path(file) if file else None)
     observe_state_dicts()
+    watch_for_stage_files()
     default.open(settings)
     record_join()
     start_setting_checks(default.get())

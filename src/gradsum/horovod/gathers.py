@@ -21,6 +21,7 @@ from gradsum.worker.calls import broadcast as broadcasts
 from gradsum.worker.calls.negotiation import Call, Domain, Header, Stage
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.features.conflicts import FIXED_PARTS, require_compatible
+from gradsum.worker.tensors.foreign import prepare_broadcast
 from gradsum.worker.tensors.wire_bytes import VersionGuard, require_dense, require_writable
 
 
@@ -187,6 +188,7 @@ def start_broadcast(
     """Start an in-place broadcast."""
     domain, label = domain_of(process_set), label_of("broadcast", name)
     root = root_of(root_rank, domain)
+    tensor = prepare_broadcast(tensor, root == domain.client.session.rank)
     require_writable(require_dense(tensor, label), label)
     if domain.client.session.joined:  # sums have ended, broadcasts have not
         pending = broadcasts.begin(domain.client, [(label, tensor)], root, domain.policy.ranks)

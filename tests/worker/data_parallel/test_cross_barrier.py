@@ -469,6 +469,25 @@ def test_an_optimizer_with_a_global_norm_waits_for_all_sums():
     assert_equal(results(True, True, kind=Normalized), results(True, False, kind=Normalized))
 
 
+@pytest.mark.parametrize("flushes", [True, False])
+def test_a_write_through_data_before_a_delayed_step_warns(flushes, caplog):
+    def work(client):
+        model = nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        wrap(client, optimizer, model=model, cross_barrier=True)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.ones(4)).sum().backward()
+            optimizer.step()
+            if flushes:
+                optimizer.flush()
+            model.weight.data[1, 2] += 1
+        optimizer.flush()
+
+    NaiveCluster(2).run(work)
+    assert caplog.text.count("weight' was modified before") == (0 if flushes else 2)
+
+
 def test_a_delayed_step_is_not_applied_to_written_weights():
     def work(client):
         optimizer, model = train(client, True)

@@ -22,6 +22,7 @@ import torch
 from gradsum.errors import UsageError
 from gradsum.worker.compat.tensors import get_version
 from gradsum.worker.data_parallel.optimizer.parameters import GradientRound
+from gradsum.worker.steps.stale_writes import StaleWrites
 
 Group = dict[str, Any]
 StepFunction = Callable[[list[Group]], None]
@@ -100,6 +101,7 @@ class DelayedSteps:
     def __init__(self, step_groups: StepFunction) -> None:
         self._step_groups = step_groups
         self._pending: dict[int, DelayedStep] = {}
+        self._writes = StaleWrites()
 
     def defer(self, rounds: Iterable[GradientRound], groups: list[Group]) -> None:
         """Queue a parameter update for each gradient in flight, highest priority first."""
@@ -109,6 +111,7 @@ class DelayedSteps:
             if key in options:  # else the user has removed it from its group: no step
                 round_.tracked.step_pending = True
                 self._pending[key] = DelayedStep(round_, options[key])
+        self._writes.begin_step(due.round.tracked.parameter for due in self._pending.values())
 
     def apply_for(self, parameters: Iterable[torch.Tensor]) -> None:
         """Apply the pending updates of ``parameters``, waiting for their averaged gradients."""
@@ -152,6 +155,7 @@ class DelayedSteps:
             due.round.tracked.step_pending = False
             if due.round.wait():
                 due.require_unchanged()
+                self._writes.compare(due.round.tracked.parameter, due.round.tracked.spec.name)
                 updates.append((due, due.round.mean(), due.round.tracked.parameter.grad))
         for due, mean, _ in updates:
             due.round.tracked.parameter.grad = mean
