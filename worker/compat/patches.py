@@ -309,3 +309,4 @@ Need("clipping of split or sparse gradients through torch").add_patches(CLIP_GRA
 Need("gradsum's entry in optimizer state dicts").add_patches(OPTIMIZER_SAVE, OPTIMIZER_LOAD)
 Need("the check for split tensors in torch.save").add_patches(TORCH_SAVE)
 Need("loading a stage's file before Pipeline").add_patches(STAGE_LOAD)
+Need("loading meta tensors onto the GPU of an NCCL group").add_patches(GROUP_DEFAULT_DEVICE)
