@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from gradsum import log
+from gradsum.errors import UsageError
 
 
 @pytest.fixture(autouse=True)
@@ -82,3 +83,43 @@ def test_rate_limited_bounds_the_lines_of_many_keys() -> None:
     for now[0] in (0.0, 60.0):
         lines = [limited.log(logging.DEBUG, f"host {now} {n}", "refused") for n in range(100)]
         assert lines == [True] * 4 + [False] * 96
+
+
+def test_an_error_keeps_what_follows_a_long_name_and_its_hint() -> None:
+    name = "n" * 2**20
+    error = UsageError(f"table {name!r} is unlike {name!r}: rename it", hint=f"omit {name} here")
+    assert len(str(error)) < 1000
+    for words in ("table 'nnn", "n' is unlike 'n", "n': rename it\n  hint: omit n", "n here"):
+        assert words in str(error)
+    assert error.args == (error.message,)
+    assert str(error.renew()) == str(error)
+
+
+@pytest.mark.parametrize("fmt", ["text", "json"])
+def test_a_long_line_keeps_its_ends(fmt: str, capsys: pytest.CaptureFixture[str]) -> None:
+    names = ", ".join(map(str, range(100_000)))
+    log.setup("INFO", fmt, "").warning("unused: %s; freeze them", names, exc_info=KeyError(names))
+    text = capsys.readouterr().err
+    assert len(text) < 10_000
+    assert "unused: 0, 1" in text
+    assert "99999; freeze them" in text
+
+
+@pytest.mark.parametrize(("level", "lines"), [("INFO", 20), ("DEBUG", 200)])
+def test_warnings_of_a_kind_are_limited(
+    level: str, lines: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    logger = log.setup(level, "text", "")
+    for number in range(200):
+        logger.warning("%s", f"tensor {'x' * number!r} of rank {number} is late")
+    logger.warning("%s", "the disk is full")
+    text = capsys.readouterr().err
+    assert (text.count("is late"), text.count("is full")) == (lines, 1)
+    assert text.count("once a minute") == (level == "INFO")
+
+
+def test_dropped_warnings_are_counted() -> None:
+    limit = log.RepeatFilter(iter([0.0] * 25 + [log.REFILL]).__next__)
+    records = [logging.LogRecord("", logging.ERROR, "", 0, "late", (), None) for _ in range(26)]
+    assert list(map(limit.filter, records)) == [True] * 20 + [False] * 5 + [True]
+    assert log.TextFormatter("").format(records[-1]).endswith("late (and 5 more like it)")

@@ -148,11 +148,14 @@ class FailureDetector:
         config = self._config
         found = "busy" if member.busy else "silent"
         grace = self._silence + (config.beat if member.hello.pulse else 0.0)
+        if member.busy:  # pauses that recur, as for garbage collection, must be longer each time
+            grace *= 2 ** min(member.pauses, 4)
         if silent <= grace or found == member.told or member.told == "busy":
             return
         member.told = found
         text = f"no heartbeat from {member.title} for {silent:.1f} s"
         if member.busy:
+            member.pauses += 1
             text += f": {BUSY_CAUSE}. The job waits for it, up to {config.busy:g} s (stall_timeout)"
         self._outbox.log("warning", text)
 

@@ -54,6 +54,7 @@ class Member:
     alive: float = -math.inf  # last reply to a liveness probe during its current silence
     back: float = -math.inf  # when it last resumed after a silence
     told: str = ""  # the last warning logged about it: "silent" or "busy"
+    pauses: int = 0  # times that it was reported as busy
     proven: bool = False  # it has its token: a Hello without the token comes from another process
     ready: bool = False  # JOINING, and waits for the next fence
     step: int = 0

@@ -6,11 +6,36 @@ inside gradsum is a bug.
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
+MAX_MESSAGE: Final = 4000
+"""Characters of an error's message, and of its hint."""
+
+_MAX_WORD: Final = 400
+
+
+def shorten(text: str, limit: int = MAX_MESSAGE) -> str:
+    """Return at most ``limit`` characters of a message, with its subject and its remedy.
+
+    Overlong words, such as a name, lose their middle first. If that is not enough, the text does.
+    """
+    if len(text) <= limit:
+        return text
+    return _omit_middle(re.sub(r"\S+", lambda word: _omit_middle(word[0], _MAX_WORD), text), limit)
+
+
+def _omit_middle(text: str, limit: int) -> str:
+    if len(text) <= limit:
+        return text
+    kept = limit // 4
+    return f"{text[:kept]}[... {len(text) - 2 * kept} characters ...]{text[-kept:]}"
+
 
 class GradsumError(Exception):
     """Base class of gradsum's exceptions.
 
-    ``str()`` gives the message and, on a second line, the hint.
+    ``str()`` gives the message and, on a second line, the hint. Each is shortened if overlong.
 
     Attributes:
         message: what went wrong.
@@ -27,11 +52,13 @@ class GradsumError(Exception):
         tensor: str | None = None,
         hint: str | None = None,
     ) -> None:
+        if isinstance(message, str):  # a script may wrap another exception
+            message = shorten(message)
         super().__init__(message)
         self.message = message
         self.peer = peer
         self.tensor = tensor
-        self.hint = hint
+        self.hint = shorten(hint) if isinstance(hint, str) else hint
 
     def __str__(self) -> str:
         return f"{self.message}\n  hint: {self.hint}" if self.hint else self.message

@@ -5,19 +5,34 @@
 - A prefix such as ``[w3]`` names the process.
 - Lines that unknown or slow peers can cause go through RateLimited, so that they cannot fill a
   disk.
+- The handler shortens overlong texts, and limits the warnings and errors of each kind.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 import sys
 import time
 import traceback
 from collections.abc import Callable
-from typing import TextIO
+from typing import Final, TextIO
+
+from gradsum.errors import MAX_MESSAGE, shorten
 
 ROOT = "gradsum"
+
+MAX_TEXT: Final = 2 * MAX_MESSAGE
+"""Characters of a record's text, and of its traceback."""
+
+BURST: Final = 20
+"""Warnings of one kind that are logged at once. Each ``REFILL`` seconds allow one more."""
+
+REFILL: Final = 60.0
+
+_MAX_KINDS: Final = 1024
+_VALUES: Final = re.compile(r"""(?<!\w)(?:'[^']*'|"[^"]*")|\S*\d\S*""")
 
 
 class TextFormatter(logging.Formatter):
@@ -30,8 +45,10 @@ class TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         moment = f"{self.formatTime(record, self.datefmt)}.{int(record.msecs):03d}"
         name = record.name.removeprefix(ROOT + ".")
-        text = f"{self.prefix}{moment} {record.levelname} {name}: {record.getMessage()}"
-        return f"{text}\n{self.formatException(record.exc_info)}" if record.exc_info else text
+        text = f"{self.prefix}{moment} {record.levelname} {name}: {_format_text(record)}"
+        if record.exc_info:
+            text += "\n" + shorten(self.formatException(record.exc_info), MAX_TEXT)
+        return text
 
 
 class JsonFormatter(logging.Formatter):
@@ -47,11 +64,46 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname,
             "who": self.who,
             "name": record.name,
-            "text": record.getMessage(),
+            "text": _format_text(record),
         }
         if record.exc_info:
-            entry["error"] = self.formatException(record.exc_info)
+            entry["error"] = shorten(self.formatException(record.exc_info), MAX_TEXT)
         return json.dumps(entry, default=str)
+
+
+def _format_text(record: logging.LogRecord) -> str:
+    return shorten(record.getMessage(), MAX_TEXT) + getattr(record, "repeats", "")
+
+
+class RepeatFilter(logging.Filter):
+    """Limits the warnings and errors that differ only in numbers and quoted names."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__()
+        self._clock = clock
+        self._kinds: dict[int, tuple[float, float, int]] = {}  # credit, its time, dropped lines
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno < logging.WARNING:
+            return True
+        try:
+            kind = hash((record.levelno, _VALUES.sub("", shorten(record.getMessage(), 1000))))
+        except Exception:  # the handler reports it, without raising in the caller
+            return True
+        if kind not in self._kinds and len(self._kinds) >= _MAX_KINDS:
+            kind = hash((record.levelno, record.pathname, record.lineno))
+        now = self._clock()
+        credit, then, dropped = self._kinds.get(kind, (BURST, now, 0))
+        credit = min(credit + (now - then) / REFILL, BURST)
+        if credit < 1:
+            self._kinds[kind] = credit, now, dropped + 1
+            return False
+        self._kinds[kind] = credit - 1, now, 0
+        if dropped:
+            record.repeats = f" (and {dropped} more like it)"
+        elif credit < 2:
+            record.repeats = " (logged once a minute from now on, unless GRADSUM_LOG_LEVEL=DEBUG)"
+        return True
 
 
 class _Stderr(logging.StreamHandler[TextIO]):
@@ -72,6 +124,8 @@ def setup(level: str, fmt: str, prefix: str) -> logging.Logger:
     handler.setFormatter(JsonFormatter(prefix) if fmt == "json" else TextFormatter(prefix))
     logger.handlers[:] = [handler]
     logger.setLevel(level)
+    if logger.level > logging.DEBUG:
+        handler.addFilter(RepeatFilter())
     logger.propagate = False
     return logger
 

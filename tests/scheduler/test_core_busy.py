@@ -193,3 +193,10 @@ def test_a_busy_server_may_take_a_plan_late() -> None:
     driver.wait(5.0, beat=(b"w0", b"w1", b"s0"))
     driver.send(b"s1", PlanAck(driver.last(b"s1", PlanMessage).epoch))
     assert driver.last(b"w0", PlanMessage).members
+
+
+def test_recurring_pauses_are_logged_again_only_if_they_grow(driver: PulseDriver) -> None:
+    for seconds, warnings in ((4.0, 1), (4.0, 1), (4.0, 1), (8.0, 2)):
+        driver.wait_for(seconds)
+        driver.beat(b"w1")
+        assert len(driver.logs("warning")) == warnings

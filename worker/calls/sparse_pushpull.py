@@ -117,8 +117,8 @@ def _require_rows(tensor: object, name: str) -> None:
         require_dense(tensor, name)
     elif tensor.sparse_dim() != 1:
         raise TypeError(
-            f"{name!r} has {tensor.sparse_dim()} sparse dimensions, but only whole rows can be "
-            "sparse: create it with to_sparse(1)"
+            f"{name!r:.300} has {tensor.sparse_dim()} sparse dimensions, but only whole rows "
+            "can be sparse: create it with to_sparse(1)"
         )
 
 

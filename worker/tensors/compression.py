@@ -106,8 +106,8 @@ def require_compressor(value: object, default: str = "none") -> Compressor:
         return value
     if not isinstance(value, str):
         raise TypeError(
-            f"compression={value!r}: use Compression.none, Compression.fp16, Compression.bf16, or "
-            'a string such as "int8" or "topk:0.01+ef"'
+            f"compression={value!r:.300}: use Compression.none, Compression.fp16, "
+            'Compression.bf16, or a string such as "int8" or "topk:0.01+ef"'
         )
     found = getattr(Compression, value, None) if value in CASTS else None
     if isinstance(found, Compressor):

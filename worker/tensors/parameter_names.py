@@ -133,7 +133,9 @@ def _checked(named: Iterable[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, t
             )
         name = plain_name(item[0])
         if name in seen:
-            raise ValueError(f"named_parameters names {name!r} twice: give each model a prefix")
+            raise ValueError(
+                f"named_parameters names {name!r:.300} twice: give each model a prefix"
+            )
         seen.add(name)
         yield name, item[1]
 

@@ -65,7 +65,7 @@ def _tag(value: Any, path: str, sparse: bool = False) -> Any:
         tag = "array" if isinstance(value, np.ndarray) else "number"
         return (tag, value.dtype.str, list(value.shape), value.tobytes())
     raise TypeError(
-        f"broadcast_object cannot send {path} of type {kind.__module__}.{kind.__qualname__}: "
+        f"broadcast_object cannot send {path:.300} of type {kind.__module__}.{kind.__qualname__}: "
         "use None, bool, int, float, str, bytes, list, tuple, dict, tensors or numpy arrays"
     )
 
@@ -91,7 +91,7 @@ def _untag(raw: Any) -> Any:
         )
         return mark_coalesced(tensor, coalesced)
     if tag not in ("array", "number"):
-        raise ValueError(f"the encoded object has an unknown type tag {tag!r}")
+        raise ValueError(f"the encoded object has an unknown type tag {tag!r:.300}")
     dtype, shape, data = rest
     array = np.frombuffer(data, dtype=dtype).reshape(shape).copy()
     return array if tag == "array" else array[()]
@@ -100,7 +100,7 @@ def _untag(raw: Any) -> Any:
 def _tensor(name: str, shape: tuple[int, ...], data: bytes) -> torch.Tensor:
     dtype = getattr(torch, name)
     if not isinstance(dtype, torch.dtype):
-        raise ValueError(f"the encoded tensor has an unknown dtype {name!r}")
+        raise ValueError(f"the encoded tensor has an unknown dtype {name!r:.300}")
     tensor = torch.empty(shape, dtype=dtype, device="cpu")
     wire_bytes(tensor)[:] = data
     return tensor

@@ -58,15 +58,18 @@ def require_dense(tensor: object, name: str) -> torch.Tensor:
     """Return the tensor. Raise TypeError for non-tensors and sparse, quantized or meta tensors."""
     if not isinstance(tensor, torch.Tensor):
         raise TypeError(
-            f"{name!r} is a {type(tensor).__name__}, not a tensor: convert a number or array with "
-            "torch.tensor(); to copy a Python value from one rank to all, use broadcast_object()"
+            f"{name!r:.300} is a {type(tensor).__name__}, not a tensor: convert a number or array "
+            "with torch.tensor(); to copy a Python value from one rank to all, use "
+            "broadcast_object()"
         )
     if tensor.layout != torch.strided:
-        raise TypeError(f"{name!r} is a {tensor.layout} tensor: call .to_dense() first")
+        raise TypeError(f"{name!r:.300} is a {tensor.layout} tensor: call .to_dense() first")
     if tensor.is_quantized:
-        raise TypeError(f"{name!r} is a quantized tensor: call .dequantize() first")
+        raise TypeError(f"{name!r:.300} is a quantized tensor: call .dequantize() first")
     if tensor.is_meta:
-        raise TypeError(f"{name!r} is on the meta device and holds no values: materialize it first")
+        raise TypeError(
+            f"{name!r:.300} is on the meta device and holds no values: materialize it first"
+        )
     return tensor
 
 
@@ -117,8 +120,8 @@ def spec_of(
         )
     remedy = "uint8 to count True values" if tensor.dtype == torch.bool else "float32 or int64"
     raise TypeError(
-        f"tensor {name!r} is {dtype_name(tensor.dtype)}, which cannot be summed: convert it with "
-        f".to(torch.{remedy.split()[0]}) ({remedy})"
+        f"tensor {name!r:.300} is {dtype_name(tensor.dtype)}, which cannot be summed: "
+        f"convert it with .to(torch.{remedy.split()[0]}) ({remedy})"
     )
 
 
