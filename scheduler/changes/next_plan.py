@@ -21,8 +21,8 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.placement import weights
 from gradsum.scheduler.plan.table import Table
 
-MAX_FENCED: Final = 30_000
-"""Maximum tensors for which a plan with versions and packing fits in a control message."""
+MAX_FENCED: Final = 250_000
+"""Maximum tensors for which a plan's compressed versions and packing fit in a control message."""
 
 MAX_SLICES: Final = 1 << 20
 """Maximum slices per job. Setting up state for more would take longer than a lease."""

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.changes.next_plan import machines, server_info
 from gradsum.scheduler.members.job_settings import Config
@@ -89,7 +90,8 @@ class Rollout:
 
     def send(self, now: float) -> None:
         """Send the plan to the servers that have not acknowledged it."""
-        self._repeat = now + self._resend
+        keys = 0 if self.pending is None else len(self.pending.versions)
+        self._repeat = now + self._resend * scale_retry(keys)
         if self.pending is not None:
             for server in self._members.everyone():
                 if not (server.is_worker or server.incarnation in self._acked):
@@ -105,7 +107,9 @@ class Rollout:
 
         Time during which a server was busy does not count.
         """
-        if self.pending is None or now - self._since < limit:
+        if self.pending is None:
+            return []
+        if now - self._since < limit * scale_retry(len(self.pending.versions)):
             return []
         late = self._named(self.pending).keys() - self._acked
         servers = [self._named(self.pending)[life] for life in sorted(late)]

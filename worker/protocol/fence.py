@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import IMMEDIATE, AtFence, Consume, Consumed, Fence
 from gradsum.scheduler.plan.policy import SUM
 from gradsum.worker.protocol.core import Core
@@ -133,5 +134,5 @@ class FenceProgress:
             return None  # called again when an acknowledgment arrives
         else:
             message = AtFence(number, core.operations.submitted())
-        self.due = now + RETRY_INTERVAL
+        self.due = now + RETRY_INTERVAL * scale_retry(len(core.table))
         return message
