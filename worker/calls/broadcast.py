@@ -32,6 +32,7 @@ from gradsum.worker.compat.modules import EXTRA_STATE, plain_name
 from gradsum.worker.interfaces import Handle
 from gradsum.worker.protocol.rounds import Ready, Sink
 from gradsum.worker.tensors.broadcast_batches import Batch, split_batches
+from gradsum.worker.tensors.bulk import defer_collection
 from gradsum.worker.tensors.foreign import is_foreign, prepare_broadcast
 from gradsum.worker.tensors.holders import find_copied_slice, get_holders, group_by_holders
 from gradsum.worker.tensors.parameter_names import is_pair
@@ -90,7 +91,8 @@ def tensors(
     client: Client, pairs: list[tuple[str, torch.Tensor]], root: int, ranks: tuple[int, ...] = ()
 ) -> None:
     """Broadcast named tensors in place among ``ranks``, or among all ranks if it is empty."""
-    begin(client, pairs, root, ranks).wait()
+    with defer_collection(len(pairs)):
+        begin(client, pairs, root, ranks).wait()
 
 
 class BroadcastHandle:
@@ -295,7 +297,7 @@ def _pairs(params: Named) -> list[tuple[str, torch.Tensor]]:
         if name.endswith(EXTRA_STATE) and not isinstance(item[1], torch.Tensor):
             continue  # values of get_extra_state() are not broadcast, as under torch's DDP
         if name in pairs:
-            raise ValueError(f"broadcast_parameters got the name {name!r} twice")
+            raise ValueError(f"broadcast_parameters got the name {name!r:.300} twice")
         if is_foreign(item[1]) and get_holders(item[1]):
             continue  # another stage's
         if item[1] is not None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import weakref
+from collections import OrderedDict
+from typing import Final
 
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.entry import Entry
 from gradsum.worker.features.conflicts import ALL_REDUCES
 from gradsum.worker.interfaces import Handle
+
+_MAX_PENDING: Final = 128  # unfinished sums that one search passes; the next continues from there
 
 
 class MemoryReservation:
@@ -26,7 +30,7 @@ class MemoryReservation:
         self._reserved = 0
         self._used = 0
         # Weak references, since a handle keeps its tensor alive.
-        self._sums: dict[str, tuple[int, weakref.ref[Handle]]] = {}
+        self._sums: OrderedDict[str, tuple[int, weakref.ref[Handle]]] = OrderedDict()
 
     def enter(self, spec: TensorSpec) -> Entry:
         """Register a tensor if it is new, and reserve server memory for its next sum.
@@ -55,11 +59,16 @@ class MemoryReservation:
         self._sums[spec.name] = nbytes, weakref.ref(handle)
 
     def _drop_completed(self) -> None:
-        for name, (nbytes, reference) in list(self._sums.items()):
+        pending = 0
+        while pending < min(len(self._sums), _MAX_PENDING):
+            name, (nbytes, reference) = next(iter(self._sums.items()))
             handle = reference()
             if handle is None or handle.done():
                 del self._sums[name]
                 self._used -= nbytes
+            else:
+                self._sums.move_to_end(name)
+                pending += 1
 
 
 class _Pools(dict[str, MemoryReservation]):

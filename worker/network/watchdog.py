@@ -1,6 +1,8 @@
 """Watchdog: warns of stalled operations, and writes flight records of stalls and failures.
 
-- A warning names the oldest open round and the ranks that it waits for.
+- A warning names the oldest open round and the ranks that it waits for. Overdue rounds that follow
+  each other without a break count as one wait, whose warnings back off. A long queue that
+  advances is no stall.
 - After a stall all processes of the job write their records, since others may know the reason.
 - The record is written before the error is raised, which may end the process.
 """
@@ -20,6 +22,7 @@ from gradsum.worker.network.server_io import ServerIO
 from gradsum.worker.protocol.coordinator_protocol import WorkerProtocol
 from gradsum.worker.protocol.core import Core
 from gradsum.worker.protocol.handle import describe_missing
+from gradsum.worker.protocol.operations import MAX_SCANNED
 
 WARNING_BACKOFF: Final = (1.0, 6.0, 24.0, 120.0)
 """Intervals between warnings about the same wait, in units of the setting ``stall_warning``."""
@@ -49,10 +52,13 @@ class Watchdog:
         self._reminder = Reminder(tuple(stall * times for times in WARNING_BACKOFF))
         self._mark: tuple[float, ...] = ()
         self._moved = 0.0
+        self._late_since: float | None = None  # the start of the current wait, if it is overdue
+        self._first: tuple[int, int] | None = None  # key and version at the head of a long queue
+        self._skips = 0  # checks until all operations are searched for timeouts again
 
     def last_progress(self, core: Core, now: float) -> float:
         """Return when transfers last made progress or were idle, in monotonic seconds."""
-        waiting = core.operations.waiting()
+        waiting = core.operations.list_oldest()
         counters = core.counters
         mark: tuple[float, ...] = (
             counters["pushed"],
@@ -68,9 +74,20 @@ class Watchdog:
 
         The timeout in ``Handle.wait`` does not cover operations that only have a callback.
         """
-        waiting = core.operations.waiting()
-        late = waiting and now - waiting[0].since >= self._stall
-        if late and self._reminder.due(waiting[0].since, now):
+        waiting = core.operations.list_oldest()
+        if not waiting or now - waiting[0].since < self._stall:
+            self._late_since = None
+        elif self._late_since is None:
+            self._late_since = waiting[0].since
+        first = (waiting[0].key, waiting[0].version) if len(waiting) >= MAX_SCANNED else None
+        advances, self._first = first != self._first, first
+        since = self._late_since
+        warns = since is not None and not advances and self._reminder.due(since, now)
+        self._skips -= 1
+        if warns or self._skips < 0:
+            waiting = core.operations.waiting()
+            self._skips = len(waiting) // MAX_SCANNED
+        if warns:
             oldest = waiting[0]
             others = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
             warning = (

@@ -273,6 +273,7 @@ class Core:
         if event.start > len(operations.table):
             self._actions.append(FetchPlan(len(operations.table)))
             return
+        known = len(operations.table)
         operations.table.extend(event.start, event.specs)
         if operations.layout is not None:
             operations.layout.extend()
@@ -280,7 +281,10 @@ class Core:
         if coming is not None:
             self._adopt(coming, now)
         self._failover.report_all()
-        self._open_all(now)
+        for key in filter(operations.is_pending, range(known, len(operations.table))):
+            self._open_round(key, now)
+        for key in sorted(self._receiver.unknown):
+            self._receiver.replay(key, now)
 
     def _resume(self, event: Resume, now: float) -> None:
         for op in self.operations.resume():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
+from itertools import islice
 from typing import Final, NamedTuple
 
 from gradsum.errors import GradsumError, PeerLost, ProtocolError
@@ -22,6 +23,9 @@ from gradsum.worker.protocol.rounds import Op, Progress, Stream, UnitRound
 
 LONG: Final = 1.0
 """Seconds after which an open operation is reported as a wait. Shorter ones are part of a step."""
+
+MAX_SCANNED: Final = 1024
+"""Tensors that a periodic check looks at, so that its cost does not grow with the model."""
 
 MAX_NAME_CHARS: Final = 80
 MAX_LISTED_RANKS: Final = 16
@@ -237,9 +241,14 @@ class Operations:
         begun = [op for ops in self._ops.values() for op in ops.values()]
         return sorted([*begun, *self._held], key=lambda op: op.since)
 
+    def list_oldest(self) -> list[Op]:
+        """Return ``waiting()`` for the ``MAX_SCANNED`` tensors that have been pending longest."""
+        begun = [op for ops in islice(self._ops.values(), MAX_SCANNED) for op in ops.values()]
+        return sorted([*begun, *self._held[:MAX_SCANNED]], key=lambda op: op.since)
+
     def longest_wait(self, now: float) -> LongestWait | None:
         """Describe the oldest pending operation, or return None if it is younger than LONG."""
-        begun = (op for ops in self._ops.values() for op in ops.values())
+        begun = (op for ops in islice(self._ops.values(), MAX_SCANNED) for op in ops.values())
         oldest = min(begun, key=lambda op: op.since, default=None)
         if oldest is None or now - oldest.since < LONG:
             return None
@@ -268,6 +277,10 @@ class Operations:
     def keys(self) -> list[int]:
         """Return the keys of the tensors that have pending operations."""
         return list(self._ops)
+
+    def is_pending(self, key: int) -> bool:
+        """Return whether a tensor has a pending operation."""
+        return key in self._ops
 
     def stream(self, key: int) -> Stream | None:
         """Return the transfer state of a tensor's buffer, creating it on first use.

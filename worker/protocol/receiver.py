@@ -42,6 +42,7 @@ class Receiver:
         delivery: Delivery,
     ) -> None:
         self.parked: dict[int, dict[tuple[int, int, int], Frame]] = {}
+        self.unknown: set[int] = set()  # keys whose sums were parked for lack of a plan or table
         self._operations = operations
         self._sender = sender
         self._spares = spares
@@ -58,6 +59,7 @@ class Receiver:
         """
         self._spares.guard(event.ranks - self._left, event.ranks)
         self._left, self._least = event.ranks, event.least
+        self._sender.pulls_all = True
         for stream in self._operations.streams.values():
             if stream.round is not None:
                 stream.round.pull_due = stream.round.pull_wait = 0.0
@@ -75,6 +77,7 @@ class Receiver:
             stream = operations.streams.get(header.key) or operations.stream(header.key)
         if stream is None:
             self._actions.append(FetchPlan(len(operations.table)))
+            self.unknown.add(header.key)
             self._park(frame)
             return
         unit, index = stream.unit, header.slice
@@ -141,6 +144,7 @@ class Receiver:
 
     def replay(self, key: int, now: float) -> None:
         """Process the sums of a tensor that were buffered because they arrived too early."""
+        self.unknown.discard(key)
         for _, frame in sorted(self.parked.pop(key, {}).items()):
             if lane := self._sender.links.queue.lanes.get(frame.peer):  # a push may have followed
                 lane.unanswered.remove(frame.header[2:4], now)

@@ -16,6 +16,7 @@ from gradsum.scheduler.transfer.queue_presets import Schedule
 from gradsum.worker.protocol.operations import Operations
 from gradsum.worker.protocol.phases import Phase, Trigger
 from gradsum.worker.protocol.rounds import Allocate, Flight, ReturnedSum, Stream, UnitRound
+from gradsum.worker.protocol.stall_scan import StallScan
 
 MIN_PRIORITY: Final = -(1 << 62)  # lower than any tensor's: sums that a server waits for go first
 PULL_FIRST: Final = 0.25  # seconds without progress before asking who is missing (S5)
@@ -37,6 +38,8 @@ class Sender:
         self._operations = operations
         self._counters = counters
         self._allocate = allocate
+        self._scan = StallScan(operations)
+        self.pulls_all = False  # once a rank has left, since the replies then fail operations
         self._group: tuple[object, ...] = ()  # of the tensors that use the window
         self.links: Links[Flight | ReturnedSum] = Links(
             self._build_frame, bounds, schedule, is_server=False
@@ -127,7 +130,8 @@ class Sender:
 
     def pull_stalled(self, now: float) -> None:
         """Ask the servers which ranks each stalled sum waits for, one slice per server (S5)."""
-        for stream in self._operations.streams.values():
+        streams = self._operations.streams
+        for stream in streams.values() if self.pulls_all else self._scan.select_streams():
             round_ = stream.round
             if round_ is None or not stream.reads or now < round_.pull_due:
                 continue

@@ -57,6 +57,7 @@ from gradsum.worker.steps.wrapping import (
     require_passes,
     require_wrappable,
 )
+from gradsum.worker.tensors.bulk import defer_collection
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.parameter_names import ParameterNames
 
@@ -164,7 +165,8 @@ class Distributed(WrappedOptimizer):
     @profiled("gradsum::synchronize")
     def _synchronize(self, *, stepping: bool) -> None:
         self._apply_delayed_steps()
-        self._gradients.close(self.param_groups, stepping=stepping)
+        with defer_collection(sum(len(group["params"]) for group in self.param_groups)):
+            self._gradients.close(self.param_groups, stepping=stepping)
 
     @property
     def windows(self) -> int:
@@ -408,7 +410,8 @@ def wrap(
         average=average,
         sparse_model=model if sparse_gradients else None,
     )
-    gradients.track_parameters(groups)
+    with defer_collection(sum(len(group["params"]) for group in groups)):
+        gradients.track_parameters(groups)
     observe_scalers("unscale_", "step")
     patches.SCALER_READ.install(_unscale_means)
     patched = optimizer.__dict__.pop("step", None)
