@@ -17,6 +17,10 @@ from gradsum.proto.limits import MAX_NAME
 MAX_KEPT: Final = 65_536
 """Fingerprints that a job keeps for comparison. The oldest are dropped."""
 
+MAX_EXTRA: Final = 1 << 19
+"""Further ones for a model whose fingerprints fill many messages. If one rank's did not fit, each
+would be dropped just before that of the next rank arrives."""
+
 _HINT: Final = (
     "likely causes are an optimizer that is not wrapped, a parameter that was unfrozen after the "
     "model was wrapped (as by peft's disable_adapter()), nn.Embedding(max_norm=), weights that "
@@ -37,6 +41,8 @@ class DriftDetector:
     def __init__(self) -> None:
         self._first: OrderedDict[int, _Report] = OrderedDict()  # by hash, since keys may be long
         self._drifted: set[int] = set()
+        self._latest: dict[int, tuple[int, int]] = {}  # by rank: a point, and its fingerprints
+        self._extra = 0
 
     def compare(self, rank: int, message: Fingerprints) -> Drift | None:
         """Record a rank's fingerprints, and return the difference that they reveal, if any."""
@@ -49,7 +55,11 @@ class DriftDetector:
             first = self._first.setdefault(hash((message.point, name, part)), own)
             if _is_drift(*sorted((first, own))):
                 different.append((name, first.rank))
-        while len(self._first) > MAX_KEPT:
+        point, count = self._latest.get(rank, (0, 0))
+        count = count if point == hash(message.point) else 0
+        self._latest[rank] = hash(message.point), count + len(message.parameters)
+        self._extra = min(max(self._extra, 2 * count), MAX_EXTRA)  # a rank may be a point ahead
+        while len(self._first) > MAX_KEPT + self._extra:
             self._first.popitem(last=False)
         if not different:
             return None

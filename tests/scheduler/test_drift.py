@@ -40,3 +40,11 @@ def test_old_fingerprints_are_forgotten(monkeypatch):
     detector.compare(0, report(1, 2, point="2"))
     assert detector.compare(1, report(9)) is None
     assert detector.compare(1, report(1, 9, point="2")) is not None
+
+
+def test_a_model_with_more_fingerprints_than_are_usually_kept_is_compared(monkeypatch):
+    monkeypatch.setattr(drift, "MAX_KEPT", 4)
+    detector = DriftDetector()
+    for part in "abcde":
+        detector.compare(0, report(1, 2, part=part))
+    assert detector.compare(1, report(1, 3, part="a")).tensor == "p1"

@@ -7,6 +7,8 @@ tells it where each of its synchronized steps begins and ends.
   operations, which ranks agree on even if they have taken different numbers of steps.
 - They are taken when a step begins. By then all optimizers have finished the previous one, and
   weights that were swapped for an evaluation are back.
+- A step reads one section of a large parameter, since it may itself use only a few rows. The
+  comparison continues in the next steps until it has covered all sections.
 - The last ones are taken when the process leaves the job, or when the front end is freed. They say
   what was written since the last step, since rank 0 may have loaded other weights to save them.
 - A parameter that one rank leaves out, or has in another shape or dtype, is not compared there.
@@ -38,7 +40,14 @@ from gradsum.worker.interfaces import ReportingSession
 from gradsum.worker.steps.weights import WriteProbe, to_local
 from gradsum.worker.tensors import accelerators
 from gradsum.worker.tensors.anchors import list_tables
-from gradsum.worker.tensors.checksums import Checksums, can_checksum
+from gradsum.worker.tensors.bulk import defer_collection
+from gradsum.worker.tensors.checksums import (
+    CPU_SECTION,
+    Checksums,
+    can_checksum,
+    count_sections,
+    select_section,
+)
 from gradsum.worker.tensors.holders import Holders, Named, find_holders
 
 MAX_INTERVAL: Final = 1024
@@ -52,6 +61,7 @@ class _Sample(NamedTuple):
 
     parameters: list[tuple[str, str, int]]  # name, part and writes
     checksums: Checksums  # one more at the end, if it says whether the weights were overwritten
+    sections: int  # of the largest parameter
 
 
 class _Reporter(Resource):
@@ -156,6 +166,8 @@ class DriftCheck:
         self._clock = self._step = self._steps = 0
         self._started = 0  # the reporter's count at the last step
         self._due = self._keeps_sample = False
+        self._first_section = 0  # of the current comparison
+        self._covered = self._sections = 0  # the steps that it has taken, and that it needs
         self._sample: _Sample | None = None
         self._trained: Named = []  # kept for the last comparison, which the model may not live to
         self._holders: dict[int, Holders | None] = {}  # by ID; their records die with the model
@@ -179,9 +191,14 @@ class DriftCheck:
             return
         if not self._started:
             self._started = reporter.started = reporter.started + 1
-        if self._due and not self._keeps_sample:
-            named = self._list_parameters()
-            self._sample, self._listed = self._take_sample(named), _select_trainable(named)
+        if (self._due or self._covered < self._sections) and not self._keeps_sample:
+            with defer_collection(len(self._trained)):
+                named = self._list_parameters()
+                if self._due:
+                    self._listed = _select_trainable(named)
+                else:  # a DTensor counts as a whole here
+                    named = [(n, p) for n, p in named if p.numel() * p.element_size() > CPU_SECTION]
+                self._sample = self._take_sample(named, in_sections=True)
         self._keeps_sample = accumulates
 
     def end_step(self, clock: int, step: int) -> None:
@@ -197,11 +214,14 @@ class DriftCheck:
             reporter.queue.append(
                 (f"{self._name} {clock}", self._subject, self._step, self._sample)
             )
+            self._covered, self._sections = self._covered + 1, self._sample.sections
         if self._listed is not None:
             self._hold(reporter, self._listed)
         elif not self._steps:
             self._hold(reporter, _select_trainable(self._list_parameters()))
         self._due = self._is_due(clock)
+        if self._due:  # about the step's number, so an unfinished comparison is continued
+            self._first_section, self._covered = clock // (clock - self._clock) - 1, 0
         self._sample = self._listed = None
         self._keeps_sample, self._started = False, reporter.started
         self._clock, self._step, self._steps = clock, step, self._steps + 1
@@ -247,10 +267,11 @@ class DriftCheck:
         if reporter is not None and self._steps and self._started == reporter.started:
             # Frozen weights are left out: merging adapters writes them through ``.data``.
             is_freed = self._model is not None and self._model() is None
-            current = [] if is_freed else _select_trainable(self._list_parameters())
-            named = list({id(p): (name, p) for name, p in (*self._trained, *current)}.values())
-            probes = [self._probe.detect_change()] if self._probe else []
-            sample = self._take_sample(named, self._count_writes(), probes)
+            with defer_collection(len(self._trained)):
+                current = [] if is_freed else _select_trainable(self._list_parameters())
+                named = list({id(p): (name, p) for name, p in (*self._trained, *current)}.values())
+                probes = [self._probe.detect_change()] if self._probe else []
+                sample = self._take_sample(named, self._count_writes(), probes)
             point = f"{self._name} {self._clock} end"
             reporter.queue.append((point, self._subject, self._step, sample))
         self.cancel()
@@ -300,6 +321,8 @@ class DriftCheck:
         named: Named,
         writes: dict[int, int] | None = None,
         probes: Iterable[torch.Tensor] = (),
+        *,
+        in_sections: bool = False,
     ) -> _Sample:
         client = self._reporter.client() if self._reporter else None
         parameters, tensors = [], []
@@ -309,6 +332,7 @@ class DriftCheck:
                 skipped.update(map(id, steps.parameters.values()))
         rank = client.session.rank if client else -1
         counts: dict[tuple[str, str], int] = {}
+        most = 0
         for (name, p), recorded in zip(named, find_holders(p for _, p in named), strict=True):
             holders = recorded or self._holders.get(id(p))
             if id(p) in skipped or is_ignored_by_ddp(p):
@@ -318,11 +342,20 @@ class DriftCheck:
             if can_checksum(local := to_local(p)):
                 label = holders.label if holders else name
                 part = _describe_part(name, p, local, holders)
+                if in_sections:
+                    sections = count_sections(local)
+                    most = max(most, sections)
+                    if sections <= self._covered:
+                        continue
+                    if sections > 1:
+                        index = (self._first_section + self._covered) % sections
+                        local = select_section(local, index, sections)
+                        part += f" {index}/{sections}"
                 written = writes.get(id(p), 0) if writes else 0
                 counts[label, part] = count = counts.get((label, part), 0) + 1  # several models
                 parameters.append((label[-MAX_NAME:], f"{part} #{count}", written))
                 tensors.append(local)
-        return _Sample(parameters, Checksums([*tensors, *probes]))
+        return _Sample(parameters, Checksums([*tensors, *probes]), most)
 
 
 def _select_trainable(named: Named) -> Named:

@@ -5,6 +5,7 @@ import copy
 import gc
 import itertools
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ import gradsum
 import gradsum.horovod as hvd
 import gradsum.torch
 from gradsum.errors import MismatchError
+from gradsum.worker.tensors import checksums
 from tests.e2e.stage import scenario
 from tests.support.polling import until
 from tests.support.process_groups import process_group
@@ -289,3 +291,22 @@ def drift_fails_the_job_or_is_ignored_as_the_setting_says(stage):
         gradsum.shutdown()
         stage.meet()
     del optimizer
+
+
+@scenario()
+def drift_of_a_large_parameter_is_found_section_by_section(stage):
+    size = checksums.CPU_SECTION
+    for way, where, step in (("model", ..., 1), ("model", -1, 7), ("backend", 5 * size // 4, 6)):
+        backend, wrap = WAYS[way]
+        words = f"'large' differs between ranks 0 and 1 after step {step};"
+        spy = mock.patch.object(checksums, "_sum_bits", wraps=checksums._sum_bits)
+        with expect(stage, words, backend=backend), spy as read:
+            model = Net()
+            model.large = nn.Parameter(torch.zeros(7 * size // 4), requires_grad=False)
+            forward, optimizer = wrap(model, sgd(model.table, model.body, model.head))
+            model.large[where] = stage.rank
+            for _ in range(16):
+                read.reset_mock()
+                train(stage, forward, [optimizer], 1)
+                assert sum(call.args[0].nbytes for call in read.call_args_list) < 1.1 * size
+            assert not read.called  # the comparison that began after step 8 is complete
