@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, TypeAlias
 
-from gradsum.proto.codec import Codec
+from gradsum.proto.key_lists import KeyListCodec
 from gradsum.proto.plans import (
     AtFence,
     Consume,
@@ -340,7 +340,7 @@ class TableServers(NamedTuple):
     servers: tuple[TableServerReport, ...]
 
 
-CONTROL = Codec(
+CONTROL = KeyListCodec(
     (
         Hello,
         Welcome,

@@ -8,6 +8,7 @@ import pytest
 from gradsum.proto import peer
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.calls.reservations import MemoryReservation
+from gradsum.worker.embeddings.module import HostedTable
 from gradsum.worker.network import watchdog
 from gradsum.worker.protocol import events
 from gradsum.worker.protocol.sender import PULL_FIRST
@@ -97,6 +98,11 @@ def test_a_growing_reservation_checks_a_bounded_number_of_sums():
     handle.done.return_value = True
     pool.enter(spec("large", 1001 * 4))
     assert client.session.register.call_count == 1
+
+
+def test_an_error_shortens_the_name_of_a_table():
+    with pytest.raises(ValueError, match=r"1 to 128 bytes, got 'n{299}$"):
+        HostedTable(Mock(), "n" * 2**20, 4, 4)
 
 
 def test_collection_is_deferred_for_many_tensors_and_restored():

@@ -63,11 +63,15 @@ class HostedTable(Anchored):
         super().__init__()
         is_text = isinstance(name, str)
         if not is_text or not 0 < len(name.encode()) <= MAX_NAME // 2:
-            raise ValueError(f"name must be a string of 1 to {MAX_NAME // 2} bytes, got {name!r}")
+            raise ValueError(
+                f"name must be a string of 1 to {MAX_NAME // 2} bytes, got {name!r:.300}"
+            )
         kind = "sgd" if optimizer is None else str(optimizer).lower()
         kind = kind.replace("sparseadam", "sparse_adam")
         if kind not in FIELDS:
-            raise ValueError(f"optimizer must be one of {', '.join(FIELDS)}, got {optimizer!r}")
+            raise ValueError(
+                f"optimizer must be one of {', '.join(FIELDS)}, got {optimizer!r:.300}"
+            )
         self.name, lr = name, None if lr is None else _require_number(lr, "lr")
         self.num_embeddings = rows = require_int(num_embeddings, "num_embeddings", 1, MAX_ROWS)
         self.embedding_dim = require_int(embedding_dim, "embedding_dim", 1, MAX_DIM)
@@ -289,7 +293,7 @@ class EmbeddingBag(HostedTable):
         self, *args: Any, mode: str = "mean", include_last_offset: bool = False, **options: Any
     ) -> None:
         if mode not in ("sum", "mean", "max"):
-            raise ValueError(f"mode must be 'sum', 'mean' or 'max', got {mode!r}")
+            raise ValueError(f"mode must be 'sum', 'mean' or 'max', got {mode!r:.300}")
         super().__init__(*args, **options)
         self.mode, self.include_last_offset = mode, include_last_offset
 
@@ -311,5 +315,5 @@ class EmbeddingBag(HostedTable):
 
 def _require_number(value: object, name: str, limit: float = math.inf) -> float:
     if isinstance(value, bool) or not isinstance(value, Real) or not 0 <= float(value) < limit:
-        raise ValueError(f"{name} must be at least 0 and below {limit}, got {value!r}")
+        raise ValueError(f"{name} must be at least 0 and below {limit}, got {value!r:.300}")
     return float(value)

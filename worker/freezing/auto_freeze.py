@@ -79,7 +79,7 @@ class AutoFreeze(StepListener):
         if not isinstance(optimizer, Optimizer | None):
             raise TypeError(f"{type(optimizer).__name__} is not a torch.optim.Optimizer")
         if not isinstance(cache, FeatureCache | str | os.PathLike | None):
-            raise TypeError(f"cache must be a directory or a FeatureCache, got {cache!r}")
+            raise TypeError(f"cache must be a directory or a FeatureCache, got {cache!r:.300}")
         check_model(model, client := find_client())
         if client is not None:
             client.features.enabled.add(FREEZING)

@@ -28,7 +28,7 @@ class Rule:
     ) -> None:
         is_number = isinstance(alpha, Real | float)
         if not is_number or not 0 < alpha < 1:
-            raise ValueError(f"alpha must be between 0 and 1 (exclusive), got {alpha!r}")
+            raise ValueError(f"alpha must be between 0 and 1 (exclusive), got {alpha!r:.300}")
         self._blocks, self._limit, self._alpha = blocks, limit, float(alpha)
         self._every = require_int(every, "every", 1)
         self.uses_norms = schedule is None
@@ -66,7 +66,7 @@ class Rule:
         if not isinstance(schedule, Mapping):
             raise ValueError(
                 "schedule must be 'geometric', a list of block counts or a dict from steps to "
-                f"block counts, got {schedule!r}"
+                f"block counts, got {schedule!r:.300}"
             )
         pairs = sorted(
             (require_int(step, "a schedule's step", 1), require_int(count, "a schedule's count", 0))

@@ -73,7 +73,7 @@ def require_passes(passes: object) -> int:
     """Return ``backward_passes_per_step``, or raise ValueError if it is not a positive integer."""
     count = index(passes)
     if count is None or count < 1:
-        raise ValueError(f"backward_passes_per_step={passes!r}: it must be a positive integer")
+        raise ValueError(f"backward_passes_per_step={passes!r:.300}: it must be a positive integer")
     return count
 
 

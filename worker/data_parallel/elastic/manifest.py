@@ -85,7 +85,8 @@ class Packer:
                 replicated = [place.is_replicate() for place in tensor.placements]
                 return index, replicated, tuple(tensor.shape), tensor.stride()
         raise TypeError(
-            f"State cannot send {path!r}, a DTensor that is not placed like any parameter: store "
+            f"State cannot send {path!r:.300}, "
+            "a DTensor that is not placed like any parameter: store "
             "its full_tensor()"
         )
 

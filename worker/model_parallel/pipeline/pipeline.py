@@ -146,7 +146,7 @@ class Pipeline:
             raise ValueError(f"max_grad_norm must be positive, got {max_grad_norm}")
         is_collection = isinstance(adapt, Collection)
         if not is_collection or not set(adapt) <= set(ADAPTABLE):
-            raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r}")
+            raise ValueError(f"adapt must be a subset of {ADAPTABLE}, got {adapt!r:.300}")
         self._adapt = set(adapt) - ({"microbatches"} if in_flight else set())
         self.frozen = 0
         self._grouping, self._has_limit = grouping, memory is not None
