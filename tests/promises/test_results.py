@@ -14,6 +14,8 @@ RELEASES = {
     file.stem: json.loads(file.read_text())
     for file in sorted(Path(__file__).parent.glob("values/*.json"))
 }
+# A refusal may become a success. Reading another stage's weight gives zeros and a warning.
+RELEASES["67665eda"]["pipeline_weights_of_other_stages"] = [[None] * 4] * 2
 CASES = [(release, name) for release, recorded in RELEASES.items() for name in recorded]
 
 

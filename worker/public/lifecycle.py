@@ -95,7 +95,8 @@ def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     # A larger job includes workers that this one's launcher has not started.
     run = Run() if world > (settings.world_size or 0) else settings.run
     default.open(dataclasses.replace(settings, world_size=world, rank=rank, run=run))
-    start_setting_checks(default.get())
+    if default.client is not None:
+        start_setting_checks(default.client)
     default.suspended = None
     for optimizer in before.optimizers():
         cast(Distributed, optimizer).move(default.get())

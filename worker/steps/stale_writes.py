@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
+from gradsum.worker.tensors.anchors import find_tables
 from gradsum.worker.tensors.checksums import Checksums, can_checksum
 
 _log = logging.getLogger("gradsum.worker")
@@ -38,7 +39,11 @@ class StaleWrites:
                 )
         self._steps += 1
         checked = parameters if self._steps.bit_count() == 1 and not self._has_warned else ()
-        self._before = {id(p): Checksums([p.detach()]) for p in checked if can_checksum(p.detach())}
+        self._before = {
+            id(p): Checksums([p.detach()])
+            for p in checked
+            if can_checksum(p.detach()) and not find_tables([p])  # a table rewrites its anchor
+        }
 
     def compare(self, parameter: Tensor, name: str) -> None:
         """Start the comparison of a parameter that is about to be updated."""
