@@ -273,6 +273,18 @@ class Settings:
         "release whose results a script gets where releases differ; if unset, those of 0.3, "
         "with a warning",
     )
+    drop_in: bool = _option(
+        False,
+        FLAG,
+        "set by gradsum run: a process group's timeout holds even if it is short, and a group "
+        "within one of several machines keeps its own backend",
+    )
+    compare: bool = _option(
+        False,
+        FLAG,
+        "time the first steps through the service and through the script's own backend, which is "
+        "not encrypted, and continue with the faster",
+    )
 
     @property
     def ranks_per_node(self) -> int:
