@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from gradsum.errors import ConfigError
 from gradsum.settings.values import port_numbers
 
+DEFAULT_PORT: Final = 7700  # of the coordinator
 _ADVERTISED: Final = re.compile(
     r"(?P<host>\[[^][]+\]|[^][:]+)(:(?P<first>[0-9]{1,9})(-(?P<last>[0-9]{1,9}))?)?"
 )

@@ -24,13 +24,12 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from pathlib import Path
 from typing import IO, Protocol
 
 import psutil
 
 from gradsum.deploy.launch.output import Lines
+from gradsum.system.held_signal import has_signal, hold_sigterm
 from gradsum.system.parent_death import end_with_parent
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -113,6 +112,11 @@ class Child:
         return not self.daemon and any(map(_STOPPED.search, self.tail))
 
     @property
+    def failed_to_preload(self) -> bool:
+        """Whether the worker could not import a module of ``--preload``, as no restart would."""
+        return self.code == 2 and "--preload failed" in self.cause
+
+    @property
     def crashed(self) -> bool:
         """Whether the child printed a traceback; exit code 1 alone does not imply an exception."""
         return any(line.startswith("Traceback (most recent call last)") for line in self.tail)
@@ -155,9 +159,21 @@ def become_reaper() -> None:
 
 
 def start_process(
-    command: Sequence[str], env: Mapping[str, str], stdin: bool, pass_fds: Sequence[int] = ()
+    command: Sequence[str],
+    env: Mapping[str, str],
+    stdin: bool,
+    pass_fds: Sequence[int] = (),
+    *,
+    holds_sigterm: bool = False,
 ) -> Process:
     """Start a process in a session of its own, with its output in pipes. Raises OSError."""
+    parent = os.getpid()
+
+    def prepare() -> None:
+        end_with_parent(parent)
+        if holds_sigterm:
+            hold_sigterm()
+
     return subprocess.Popen(
         list(command),
         env=dict(env),
@@ -166,7 +182,7 @@ def start_process(
         stderr=subprocess.PIPE,
         pass_fds=pass_fds,
         start_new_session=True,
-        preexec_fn=partial(end_with_parent, os.getpid()),
+        preexec_fn=prepare,
     )
 
 
@@ -264,7 +280,7 @@ def listeners(processes: Iterable[psutil.Process], number: int) -> list[psutil.P
     inherited the handler.
     """
     among = {process.pid: process for process in processes}
-    handling = {pid for pid in among if _handles(pid, number)}
+    handling = {pid for pid in among if has_signal(pid, "SigCgt", number)}
 
     def first(process: psutil.Process) -> bool:
         parent = among.get(process.ppid())
@@ -276,15 +292,6 @@ def listeners(processes: Iterable[psutil.Process], number: int) -> list[psutil.P
             if first(among[pid]):
                 found.append(among[pid])
     return found
-
-
-def _handles(pid: int, number: int) -> bool:
-    try:
-        status = Path(f"/proc/{pid}/status").read_text()
-    except OSError:  # it has exited
-        return False
-    caught = re.search(r"^SigCgt:\s*(\w+)", status, re.MULTILINE)
-    return caught is not None and bool(int(caught[1], 16) >> (number - 1) & 1)
 
 
 def send(processes: Iterable[psutil.Process], number: signal.Signals) -> None:

@@ -77,8 +77,13 @@ class Console:
     """Writes child processes' lines and progress bars to the launcher's stdout and stderr."""
 
     def __init__(
-        self, stdout: BinaryIO, stderr: BinaryIO, clock: Callable[[], float] = time.monotonic
+        self,
+        stdout: BinaryIO,
+        stderr: BinaryIO,
+        clock: Callable[[], float] = time.monotonic,
+        command: str = "launch",
     ) -> None:
+        self._command = command
         self._streams = {1: stdout, 2: stderr}
         self._terminal = {number: stream.isatty() for number, stream in self._streams.items()}
         self._clock = clock
@@ -126,7 +131,7 @@ class Console:
         if self._bar:
             self._write(self._bar[0], _CLEAR)
             self._bar = None
-        self._write(2, f"gradsum launch: {text}\n".encode())
+        self._write(2, f"gradsum {self._command}: {text}\n".encode())
 
     def _write(self, number: int, data: bytes) -> None:
         try:

@@ -1,4 +1,4 @@
-"""``gradsum launch``: runs a job's workers on this host, with --standalone also its daemons.
+"""``gradsum launch``: runs a job's workers on this host, and the daemons beside them.
 
 Rules for failures:
 
@@ -15,7 +15,8 @@ Rules for failures:
 
 Rules for the end of a job:
 
-- Workers are terminated before daemons, so that they do not report a lost daemon.
+- Workers are terminated before daemons, which they may need to finish a step and save. With
+  --serve, the daemons also stay for the workers of other machines.
 - A worker is terminated before its own children: a clean exit may need them, for example to load
   data.
 - After ``grace`` seconds all remaining processes are killed, also those that a script has left in
@@ -27,18 +28,18 @@ The first worker gets the launcher's standard input.
 from __future__ import annotations
 
 import argparse
+import math
 import signal
 import sys
 import time
 import uuid
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
 
 import psutil
 
-from gradsum.deploy.commands.local_jobs import ADDRESS, PREFIX
+from gradsum.deploy.commands.local_jobs import PREFIX
 from gradsum.deploy.launch import spares, unmodified_scripts, worker_environment
 from gradsum.deploy.launch.child_processes import (
     Child,
@@ -52,22 +53,28 @@ from gradsum.deploy.launch.child_processes import (
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.serve import plan_service
+from gradsum.deploy.launch.service import (
+    COORDINATOR,
+    DAEMON,
+    RELAY,
+    TABLE,
+    Service,
+    ServicePlan,
+    fetch_status,
+)
 from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
 from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings.runs import DEFAULT_JOB, FALLBACK_VARIABLE, RUN_VARIABLE
+from gradsum.settings.table import Settings
 from gradsum.system.service_notify import VARIABLE
 
 ROOT_CAUSE_TIMEOUT = 3.0  # seconds to wait for the process that has caused the failure of others
-RELAY = "relay"  # label of the relay's lines; shards add their number
-TABLE = "table"  # label of a table server's lines, followed by its number
-MAX_RELAY_RESTARTS = 20  # maximum restarts of a relay; more failures indicate a persistent cause
 KILL_TIMEOUT = 5.0  # seconds to wait for killed processes to disappear
-
-
-DAEMON = (sys.executable, "-P", "-m", "gradsum")  # -P: the user's directory must not shadow modules
+EXIT_BARRIER = 300.0  # seconds for which servers wait for the end of a job, as torchrun does
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +106,19 @@ class Launch:
     table_servers: int = 0  # to start in a standalone job
     override_backend: bool = False
     preload: tuple[str, ...] = ()  # modules that a restarted worker need not import again
+    serve: Settings | None = (
+        None  # with --serve, the settings of this machine's part of the service
+    )
+
+    def list_sizes(self, servers: int) -> tuple[str, ...]:
+        """Return the options of a coordinator for this job that waits for ``servers``."""
+        _require_sizes(self.layout.world, self.min_workers, self.max_workers)
+        options = ["--workers", str(self.layout.world), "--servers", str(servers)]
+        if self.min_workers:
+            options += ["--min-workers", str(self.min_workers)]
+        if self.max_workers:
+            options += ["--max-workers", str(self.max_workers)]
+        return tuple(options)
 
     @property
     def job_variables(self) -> dict[str, str]:
@@ -125,9 +145,11 @@ def validate_options(args: argparse.Namespace) -> None:
             "--coordinator",
             hint="remove --coordinator",
         )
+    if args.standalone and args.serve:
+        raise ConfigError("--serve cannot be combined with --standalone", hint="remove one of them")
     if args.servers and not args.standalone:
         raise ConfigError("--servers needs --standalone", hint="add --standalone")
-    if args.http and not args.standalone:
+    if args.http and not (args.standalone or args.serve):
         raise ConfigError(
             "--http needs --standalone: the coordinator serves the monitoring page and metrics",
             hint="pass --http to gradsum coordinator instead",
@@ -146,28 +168,39 @@ def validate_options(args: argparse.Namespace) -> None:
 def run(launch: Launch) -> int:
     """Run the job to its end. Returns 0, the exit code of the child that has caused the failure, or
     128 + N after signal N."""
-    if not launch.servers and not launch.coordinator and launch.layout.world > 1:
+    if not (launch.servers or launch.serve or launch.coordinator) and launch.layout.world > 1:
         raise ConfigError(
             f"{launch.layout.world} workers need a coordinator",
             hint="--standalone starts one here, --coordinator HOST:PORT joins a running one",
         )
-    if launch.servers:
-        _require_sizes(launch.layout.workers, launch.min_workers, launch.max_workers)
     if launch.relay_shards != 1 and not launch.relayed:
         raise ConfigError(
             f"--relay-shards cannot be combined with --local {launch.local}, which has no relay",
             hint="remove one of the two options",
         )
-    shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
-    require_ports(launch.port_range, launch.servers + launch.table_servers + shards)
     console = Console(sys.stdout.buffer, sys.stderr.buffer)
     if launch.preload:
         spares.validate_command(launch.command)
         if warning := spares.describe_late_setup(launch.command):
             console.note(warning)
+    shards = count_shards(launch.relay_shards, relay=True) if launch.relayed else 0
+    plan = ServicePlan(
+        launch.coordinator,
+        servers=launch.servers,
+        table_servers=launch.table_servers,
+        relays=shards,
+        verbose=launch.verbose,
+        daemon=launch.daemon,
+    )
+    if launch.servers:
+        options = launch.list_sizes(launch.servers)
+        plan = replace(plan, coordinator="127.0.0.1:0", coordinator_options=options)
+    elif launch.serve:
+        launch, plan = plan_service(launch, launch.serve, plan, console.note)
+    require_ports(launch.port_range, plan.servers + plan.table_servers + plan.relays)
     become_reaper()
     with scratch(PREFIX) as folder:
-        return _Launcher(launch, console, folder, shards).run()
+        return _Launcher(launch, console, folder, plan).run()
 
 
 def _require_sizes(workers: int, least: int, most: int) -> None:
@@ -190,10 +223,6 @@ def _require_sizes(workers: int, least: int, most: int) -> None:
         )
 
 
-NO_HTTP: Final = ("--http", "off")
-"""Flags that disable monitoring on servers and relays: the coordinator owns the ``http`` port."""
-
-
 def _daemon_environment(launch: Launch) -> dict[str, str]:
     """Return the daemons' environment, without rank variables and those already warned about."""
     env = worker_environment.clean(launch.env) | launch.job_variables
@@ -201,64 +230,17 @@ def _daemon_environment(launch: Launch) -> dict[str, str]:
     return {name: value for name, value in env.items() if name not in excluded}
 
 
-def _coordinator_command(launch: Launch, port_file: Path) -> tuple[str, ...]:
-    """Return the coordinator's command line. It writes its address to ``port_file`` when it is
-    ready."""
-    options = ["--workers", str(launch.layout.world), "--servers", str(launch.servers)]
-    if launch.min_workers:
-        options += ["--min-workers", str(launch.min_workers)]
-    if launch.max_workers:
-        options += ["--max-workers", str(launch.max_workers)]
-    where = ("--bind", "127.0.0.1:0", "--port-file", str(port_file))
-    return (
-        *launch.daemon,
-        "coordinator",
-        *where,
-        *options,
-        *_log_options(launch.env, launch.verbose),
-    )
-
-
-def _server_command(launch: Launch, address: str) -> tuple[str, ...]:
-    """Return a server's command line.
-
-    Args:
-        address: the coordinator's address.
-    """
-    options = ("--coordinator", address, "--shards", "1", *NO_HTTP)
-    return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
-
-
-def _table_server_command(launch: Launch, address: str) -> tuple[str, ...]:
-    """Return the command line of a table server for the coordinator at ``address``."""
-    options = ("--coordinator", address, *_log_options(launch.env, launch.verbose))
-    return (*launch.daemon, "table-server", *options)
-
-
-def _relay_command(launch: Launch, address: str, shard: int, shards: int) -> tuple[str, ...]:
-    """Return the command line of a shard of this machine's relay; only the workers here connect to
-    it."""
-    options = ["--relay", "--once", "--coordinator", address, "--bind", "127.0.0.1", *NO_HTTP]
-    if shards > 1:
-        options += ["--shards", str(shards), "--shard", str(shard)]
-    return (*launch.daemon, "server", *options, *_log_options(launch.env, launch.verbose))
-
-
-def _log_options(env: Mapping[str, str], verbose: bool) -> tuple[str, ...]:
-    """Return flags that limit a daemon's log to warnings, unless the user asked for more."""
-    return () if verbose or "GRADSUM_LOG_LEVEL" in env else ("--log-level", "WARNING")
-
-
 class _Launcher:
-    def __init__(self, launch: Launch, console: Console, folder: Path, shards: int) -> None:
-        self._shards = shards  # of the relay
+    def __init__(self, launch: Launch, console: Console, folder: Path, plan: ServicePlan) -> None:
         self._launch = launch
         self._console = console
         self._folder = folder
         self._monitor = ChildMonitor(console, verbose=launch.verbose)
         self._failed: list[Child] = []  # in the order in which the failures were noticed
         self._restarts = 0
-        self._relays = 0  # restarts of the relay, which are not counted as the others
+        self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
+        self._id = uuid.uuid4().hex
+        self._finished_relays: list[tuple[float, Child]] = []  # with the time of their exit
         self._table_restarts = TableRestarts()
         self._node = NodeDirectory(folder)
         self._workers: list[Child] = []  # of the first start
@@ -281,22 +263,19 @@ class _Launcher:
 
     def _start(self) -> bool:
         """Start all processes. Return False if one has failed or a signal has arrived meanwhile."""
-        address = self._launch.coordinator
-        if self._launch.servers:
-            address = self._start_daemons()
-            if address is None:
-                return False
+        service, timeout = self._service, self._launch.start_timeout
+        service.start_coordinator(self._id)
+        if service.plan.coordinator_options and not self._wait(service.read_address, timeout):
+            if not self._failed and not self._monitor.signals:
+                self._console.note(f"the coordinator is not ready after {timeout:g} s")
+                self._failed.append(self._monitor.children[0])
+            return False
+        address = service.read_address()
         base = worker_environment.clean(self._launch.env) | self._common(address)
-        if address is not None and self._launch.relayed:
-            base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
-            env = _daemon_environment(self._launch)
-            env["GRADSUM_LAUNCHER"] = base["GRADSUM_LAUNCHER"]  # where several launch, it may wait
-            for shard in range(self._shards):
-                label, name = RELAY, "the relay of this machine"
-                if self._shards > 1:
-                    label, name = f"{label}{shard}", f"shard {shard} of {name}"
-                command = _relay_command(self._launch, address, shard, self._shards)
-                self._spawn(command, env, label, name, daemon=True)
+        if address is not None:
+            service.start_members(address, self._id)
+            if service.plan.relays:
+                base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
             env = base | worker_environment.worker_variables(self._launch.layout, local)
@@ -321,7 +300,7 @@ class _Launcher:
         # TORCHELASTIC_RUN_ID tells frameworks to use torchrun's variables, not those of Slurm.
         common["TORCHELASTIC_RUN_ID"] = launch.job
         common |= launch.job_variables
-        common["GRADSUM_LAUNCHER"] = uuid.uuid4().hex
+        common["GRADSUM_LAUNCHER"] = self._id
         common["GRADSUM_NODE"] = self._node.renew()
         common["GRADSUM_NODE_SIZE"] = str(launch.layout.workers)
         common |= unmodified_scripts.prepare_workers(
@@ -335,27 +314,6 @@ class _Launcher:
             common["OMP_NUM_THREADS"] = "1"  # as torchrun does; else each worker uses all cores
         return common
 
-    def _start_daemons(self) -> str | None:
-        """Start the coordinator and then the servers. Returns the coordinator's address, or None if
-        it is not ready in time."""
-        launch, file = self._launch, self._folder / ADDRESS
-        env = _daemon_environment(launch)
-        command = _coordinator_command(launch, file)
-        self._spawn(command, env, "coordinator", "the coordinator", daemon=True)
-        if not self._wait(file.exists, launch.start_timeout):
-            if not self._failed and not self._monitor.signals:
-                self._console.note(f"the coordinator is not ready after {launch.start_timeout:g} s")
-                self._failed.append(self._monitor.children[0])
-            return None
-        address = file.read_text().strip()
-        for index in range(launch.servers):
-            command = _server_command(launch, address)
-            self._spawn(command, env, f"s{index}", f"server {index}", daemon=True)
-        for index in range(launch.table_servers):
-            command = _table_server_command(launch, address)
-            self._spawn(command, env, f"{TABLE}{index}", f"table server {index}", daemon=True)
-        return address
-
     def _spawn(
         self,
         command: tuple[str, ...],
@@ -363,7 +321,6 @@ class _Launcher:
         label: str,
         name: str,
         *,
-        daemon: bool = False,
         has_stdin: bool = False,
     ) -> None:
         start = self._spares[label].start_process if label in self._spares else start_process
@@ -373,7 +330,7 @@ class _Launcher:
                 env,
                 label=label,
                 name=name,
-                daemon=daemon,
+                daemon=False,
                 has_stdin=has_stdin,
                 start=start,
             )
@@ -402,6 +359,10 @@ class _Launcher:
         for child in self._monitor.tick():
             if child.label.startswith(TABLE):
                 self._replace_table_server(child)
+            elif child.label.startswith(RELAY) or (child.daemon and self._service.plan.is_shared):
+                self._replace_daemon(child)
+            elif child.failed_to_preload:
+                self._failed.append(child)
             elif not child.daemon and self._node_killed_at is not None:
                 continue
             elif not child.daemon and child.code and self._has_lost_its_node(child):
@@ -416,6 +377,9 @@ class _Launcher:
                 self._failed.append(child)
             elif not child.daemon and not child.left:
                 self._done = True
+        self._service.pass_on_signals()
+        while self._finished_relays and self._finished_relays[0][0] + 1 < time.monotonic():
+            self._service.start_again(self._finished_relays.pop(0)[1])  # for the script's next job
         workers = self._monitor.running(daemons=False)
         if self._node_killed_at is not None:
             self._restart_node(workers, time.monotonic() - self._node_killed_at)
@@ -423,6 +387,14 @@ class _Launcher:
             self._fail_node(workers[0], "the job has evicted this node, whose workers do not exit")
         else:
             self._close_unneeded_spares(workers)
+
+    def _replace_daemon(self, child: Child) -> None:
+        """Restart a daemon whose restarts ``max_restarts`` does not count, or fail the job."""
+        if not child.code:
+            if child.label.startswith(RELAY):
+                self._finished_relays.append((time.monotonic(), child))
+        elif child.victim or not self._service.replace(child, self._console.note):
+            self._failed.append(child)
 
     def _close_unneeded_spares(self, workers: list[Child]) -> None:
         needed = {worker.label for worker in workers if self._restartable}
@@ -475,7 +447,7 @@ class _Launcher:
             self._console.note(what)
         elif self._table_restarts.allow(child):
             self._console.note(f"{what}; starting it again")
-            self._spawn(child.command, child.env, child.label, child.name, daemon=True)
+            self._service.start_again(child)
         else:
             self._console.note(f"{what}; restarted too often, so the job continues without it")
 
@@ -488,13 +460,11 @@ class _Launcher:
           done.
         - Never a child that has failed because the job has, or because the job was stopped.
         """
-        if self._monitor.signals or child.victim or child.stopped or child.label == "coordinator":
+        if self._monitor.signals or child.victim or child.stopped or child.label == COORDINATOR:
             return False
-        if child.label.startswith(RELAY):  # its workers wait for the next one
-            return self._relays < MAX_RELAY_RESTARTS * self._shards
         if child.daemon:
             running = self._monitor.running(daemons=True)
-            others = any(not c.label.startswith(("coordinator", RELAY, TABLE)) for c in running)
+            others = any(not c.label.startswith((COORDINATOR, RELAY, TABLE)) for c in running)
             return others or self._restarts < self._launch.max_restarts
         others = bool(self._monitor.running(daemons=False))
         return self._launch.min_workers > 0 and (others or self._restartable)
@@ -509,25 +479,19 @@ class _Launcher:
 
     def _restart(self, child: Child) -> bool:
         """Start a replacement for a failed child if possible."""
-        if child.label.startswith(RELAY):
-            self._relays += 1
-        elif not self._restartable:
+        if not self._restartable:
             return False
-        else:
-            self._restarts += 1
+        self._restarts += 1
         self._spawn_again(child)
         return True
 
     def _spawn_again(self, child: Child, **variables: str) -> None:
-        env = {**child.env, "GRADSUM_RESTART_COUNT": str(self._restarts), **variables}
-        self._spawn(
-            child.command,
-            env,
-            child.label,
-            child.name,
-            daemon=child.daemon,
-            has_stdin=child.has_stdin,
-        )
+        variables["GRADSUM_RESTART_COUNT"] = str(self._restarts)
+        if child.daemon:
+            self._service.start_again(child, **variables)
+        else:
+            env = {**child.env, **variables}
+            self._spawn(child.command, env, child.label, child.name, has_stdin=child.has_stdin)
 
     # shutdown
 
@@ -554,11 +518,15 @@ class _Launcher:
             if note := unmodified_scripts.describe_unused_service(envs, override):
                 self._console.note(note)
             return 0
-        root_cause = min(
-            self._failed, key=lambda child: (child.victim, child.label != "coordinator")
-        )
+        root_cause = min(self._failed, key=lambda child: (child.victim, child.label != COORDINATOR))
         if "MASTER_ADDR" in (root_cause.cause or "") and "MASTER_ADDR" not in root_cause.env:
             self._console.note("torch.distributed needs --master-addr, the address of node 0")
+        is_fixed = not (self._launch.min_workers or self._node.is_elastic or root_cause.daemon)
+        if is_fixed and self._restartable and not root_cause.failed_to_preload:
+            self._console.note(
+                "--max-restarts restarts only servers and the workers of an elastic job; to "
+                "restart all workers as torchrun does, use gradsum run"
+            )
         self._console.note(root_cause.describe_failure())
         return root_cause.launcher_code
 
@@ -568,6 +536,7 @@ class _Launcher:
         monitor.ending = True
         for spare in self._spares.values():
             spare.close()
+        is_needed = self._service.plan.is_shared and bool(self._workers)
         signaled: set[psutil.Process] = set()
         while (left := descendants()) or any(child.running for child in monitor.children):
             late = time.monotonic() - start - self._launch.grace
@@ -575,11 +544,38 @@ class _Launcher:
                 pids = ", ".join(str(process.pid) for process in left)
                 self._console.note(f"could not kill these processes: {pids}")
                 break
-            if late > 0 or len(monitor.signals) > self._answered:
+            workers = descendants(excluded=monitor.running(daemons=True))
+            if len(monitor.signals) > self._answered or (late > 0 and not is_needed):
                 send(left, signal.SIGKILL)
-            else:
-                turn = set(tree_roots(descendants(excluded=monitor.running(daemons=True)) or left))
+            elif late > 0 and workers:
+                send(workers, signal.SIGKILL)
+            elif turn := set(tree_roots(workers)):
                 send(turn - signaled, signal.SIGTERM)
                 signaled |= turn
+            elif is_needed:
+                self._serve_other_machines(start + self._launch.grace)
+                start, is_needed = time.monotonic(), False
+            else:
+                self._service.stop()
             monitor.tick(0.05)
         monitor.close()
+
+    def _serve_other_machines(self, grace_deadline: float) -> None:
+        """Wait for the end of the job, unless it is elastic and needs nothing of this machine."""
+        launch, monitor, address = self._launch, self._monitor, self._service.read_address()
+        is_host = bool(self._service.plan.coordinator_options)
+        is_elastic = launch.min_workers or launch.join or self._node.is_elastic
+        if launch.serve is None or address is None or (is_elastic and not is_host):
+            return
+        start, has_said = time.monotonic(), False
+        deadline = math.inf if is_host else start + EXIT_BARRIER  # the job has its own deadlines
+        while time.monotonic() < (grace_deadline if monitor.signals else deadline):
+            status = fetch_status(launch.serve, address)
+            is_here = any(child.label == COORDINATOR for child in monitor.running(daemons=True))
+            is_running = is_here if status is None else status.get("state") == "running"
+            if not is_running or len(monitor.signals) > self._answered:
+                return
+            if not has_said and time.monotonic() - start > launch.serve.stall_warning:
+                self._console.note("the workers here have exited; serving the rest of the job")
+                has_said = True
+            monitor.tick(1.0 if has_said else 0.1)

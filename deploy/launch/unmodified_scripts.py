@@ -69,14 +69,16 @@ def _has_autoload(env: Mapping[str, str]) -> bool:
     return not is_old and env.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") == "1"
 
 
-def describe_unused_service(envs: Iterable[Mapping[str, str]], override: bool) -> str | None:
+def describe_unused_service(
+    envs: Iterable[Mapping[str, str]], override: bool, means: str = "--override-backend"
+) -> str | None:
     """Return a note if the workers with these environments should have joined, but none has."""
     folders = {Path(env[NODE_VARIABLE]) for env in envs if NODE_VARIABLE in env}
     if any((folder / JOINED).exists() for folder in folders):
         return None
     if override:
         return (
-            "no worker joined the job, so gradsum was not used; --override-backend needs a script "
+            f"no worker joined the job, so gradsum was not used; {means} needs a script "
             "that calls init_process_group() for all workers, in an environment with gradsum"
         )
     if any((folder / STARTED).exists() for folder in folders):

@@ -254,6 +254,7 @@ class CoordinatorDaemon:
             _LOG.warning("listening on %s without authentication (--insecure)", self._address)
         self._config = config
         self._once = once
+        self._origin = {"launched": True} if settings.launcher else {}  # by node 0 of its job
         self._tune_file = tune_file
         self._journal = journal
         self._limits = None if service is None else ConnectionLimits()
@@ -398,7 +399,7 @@ class CoordinatorDaemon:
             for action in actions:
                 match action:
                     case Send(peer, StatusReply(req, status)):
-                        reply = StatusReply(req, self._monitoring.extend(status))
+                        reply = StatusReply(req, self._monitoring.extend(status) | self._origin)
                         self._send(peer, CONTROL.encode(reply))
                     case Send(peer, message):
                         data = encoded.get(id(message)) or CONTROL.encode(message)

@@ -9,20 +9,21 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from gradsum import __version__
+from gradsum.proto.address import DEFAULT_PORT as DEFAULT_PORT
 from gradsum.settings.table import options
 from gradsum.settings.values import Kind, automatic, count, seconds, size
 from gradsum.system.paths import typed
 
-DEFAULT_PORT = 7700
 DEVICE_DEADLINE = 120.0
 _LAZY_COMMANDS = ("bench", "plan")
 """Commands whose options are defined in their own module, which is imported only for them."""
-
+_TORCHRUN_ONLY = ("--rdzv", "--tee", "--redirects", "--log-dir", "--log_dir", "--monitor")
 
 LOGGING = ("log_level", "log_format")
 LIVENESS = ("heartbeat", "suspect", "lease")
@@ -86,6 +87,10 @@ def add_settings(parser: argparse.ArgumentParser, names: Sequence[str]) -> None:
         "settings", "can also be set as GRADSUM_<NAME> or in gradsum.toml"
     )
     group.add_argument("--config", metavar="FILE", help="TOML file with settings")
+    _add_flags(group, names)
+
+
+def _add_flags(group: argparse._ActionsContainer, names: Sequence[str]) -> None:
     for option in options():
         if option.name not in names:
             continue
@@ -175,12 +180,21 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     if not words[0].startswith("-") and words[0] not in _COMMANDS:
         names = ", ".join(_COMMANDS)
         parser.error(f"no command {words[0]!r}{_suggest(words[0], _COMMANDS)} (commands: {names})")
+    if words[0] == "run":
+        from gradsum.deploy.torchrun.agent import split_arguments
+
+        own, others = split_arguments(words[1:], parsers["run"])
+        args = parser.parse_args(["run", *own])
+        args.words = others
+        return args
     args, unknown = parser.parse_known_args(words)
     if args.command == "coordinator" and not (args.workers or args.jobs or unknown):
         parsers["coordinator"].error("the following arguments are required: --workers")
     if unknown:
         sub = parsers[args.command]
         suggestion = _suggest(unknown[0], sub._option_string_actions)
+        if args.command == "launch" and unknown[0].startswith(_TORCHRUN_ONLY):
+            suggestion = "; gradsum run takes torchrun's options, and launch meets at --coordinator"
         sub.error(f"unrecognized arguments: {' '.join(unknown)}{suggestion}")
     return args
 
@@ -318,6 +332,43 @@ def _parse_modules(text: str) -> tuple[str, ...]:
     return names
 
 
+def _count_workers(text: str) -> object:
+    if text not in ("auto", "gpu", "cpu"):
+        return checked(count(1))(text)
+    # In a process of its own, since the launcher must stay small and without threads.
+    script = f"import torch.distributed.run as r; print(r.determine_local_world_size({text!r}))"
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", script], capture_output=True, text=True, timeout=600
+    )
+    if done.returncode:
+        cause = done.stderr.strip().rpartition("\n")[2]
+        raise argparse.ArgumentTypeError(f"torch cannot count {text!r}: {cause}")
+    return int(done.stdout.split()[-1])
+
+
+def _count_nodes(text: str) -> object:
+    if ":" in text:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is a range: use gradsum run, which restarts the workers as torchrun does, "
+            "or --min-workers and --max-workers for an elastic job"
+        )
+    return checked(count(1))(text)
+
+
+def _run_options(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "gradsum run [options] [torchrun's options] train.py [arguments]"
+    parser.epilog = (
+        "All other options are torchrun's, such as --standalone, --nnodes, --nproc-per-node, "
+        "--rdzv-endpoint and --max-restarts: see torchrun --help. Several machines need keys: run "
+        "gradsum keygen keys once, and copy that directory to each."
+    )
+    _add_flags(parser, ("keys", "insecure", "compare"))
+    parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
+    parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
+    network = ("coordinator", "bind", "advertise", "port_range", "encrypt", *MONITORING)
+    add_settings(parser, (*network, "local", "deterministic", "trace", "log_level"))
+
+
 def _launch_options(parser: argparse.ArgumentParser) -> None:
     number, index, port = checked(count(1)), checked(count(0)), checked(count(1))
     parser.usage = "gradsum launch [options] -- python train.py [arguments]"
@@ -329,22 +380,25 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         "--table-servers table servers",
     )
     add(
-        "--servers", type=number, metavar="K", help="servers to start with --standalone (default 1)"
+        "--serve",
+        action="store_true",
+        help="start servers on this machine and, on node 0, the coordinator at --coordinator",
     )
     add(
         "--nproc-per-node",
-        type=number,
+        type=_count_workers,
         default=1,
         metavar="P",
-        help="number of workers on this machine (default 1)",
+        help="number of workers on this machine, or auto (default 1)",
     )
     add(
-        "--relay-shards",
-        type=checked(automatic(count(1))),
-        default=1,
-        metavar="S",
-        help="number of relay processes, or auto to choose from the core count (default 1)",
+        "--nnodes",
+        type=_count_nodes,
+        metavar="N",
+        help="number of launchers (default 1, or Slurm's)",
     )
+    add("--node-rank", type=index, metavar="R", help="rank of this launcher, from 0")
+    _add_flags(parser, ("coordinator", "keys", "override_backend"))
     add_elastic(parser)
     add(
         "--max-restarts",
@@ -362,8 +416,16 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         "restarted workers are forked",
     )
     add("--join", action="store_true", help="join a running elastic job, taking free ranks")
-    add("--nnodes", type=number, metavar="N", help="number of launchers (default 1, or Slurm's)")
-    add("--node-rank", type=index, metavar="R", help="rank of this launcher, from 0")
+    add(
+        "--servers", type=number, metavar="K", help="servers to start with --standalone (default 1)"
+    )
+    add(
+        "--relay-shards",
+        type=checked(automatic(count(1))),
+        default=1,
+        metavar="S",
+        help="number of relay processes, or auto to choose from the core count (default 1)",
+    )
     add("--master-addr", metavar="HOST", help="MASTER_ADDR for torch.distributed")
     add("--master-port", type=port, metavar="PORT", help="MASTER_PORT for torch.distributed")
     add("-m", "--module", action="store_true", help="the command is a Python module")
@@ -377,7 +439,7 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
     )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")
-    names = ("coordinator", "job", "keys", "port_range", "override_backend")
+    names = ("job", "bind", "advertise", "insecure", "port_range")
     add_settings(parser, (*names, *TUNING, *WORKER, *MONITORING))
 
 
@@ -526,10 +588,12 @@ def _files_options(parser: argparse.ArgumentParser) -> None:
 
 
 _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
+    "run": ("Run a script as torchrun does, and sum its gradients in a service.", _run_options),
+    "keygen": ("Create the keys of a service.", _keygen_options),
+    "launch": ("Run a training script on several workers.", _launch_options),
     "coordinator": ("Run the coordinator of a service.", _coordinator_options),
     "server": ("Run summation servers that join a coordinator.", _server_options),
     "table-server": ("Run a server that hosts embedding tables.", _table_server_options),
-    "launch": ("Run a training script on several workers.", _launch_options),
     "status": ("Show the state of a running service.", add_job_status),
     "jobs": ("List the jobs of a service.", _jobs_options),
     "stop": ("Stop a running job.", add_stop),
@@ -539,7 +603,6 @@ _COMMANDS: dict[str, tuple[str, Callable[[argparse.ArgumentParser], None]]] = {
     "bench": ("Measure the speed of the service, with every sum checked.", _bench_options),
     "plan": ("Recommend a number of CPU machines for a job.", _plan_options),
     "trace": ("Merge timelines that GRADSUM_TRACE has written.", _trace_options),
-    "keygen": ("Create the keys of a service.", _keygen_options),
     "completion": ("Print a shell completion script.", _completion_options),
     "man": ("Print the manual page gradsum(1).", _man_options),
     "files": ("Copy deployment templates or the Grafana dashboard.", _files_options),

@@ -36,6 +36,7 @@ from gradsum.proto.address import Address, is_unspecified, parse_address, parse_
 from gradsum.proto.transport.ports import numeric
 from gradsum.settings.table import Settings, options
 from gradsum.settings.values import PATHS
+from gradsum.system.held_signal import accept_release
 from gradsum.system.paths import typed
 from gradsum.tracing.recorder import default_folder
 from gradsum.tracing.trace import require_writable
@@ -128,8 +129,9 @@ def _ignore_user_signals() -> None:
 
     The daemon installs its own handler of SIGUSR1 once it has started.
     """
-    for number in (signal.SIGUSR1, signal.SIGUSR2):
-        with contextlib.suppress(ValueError):  # not the main thread
+    with contextlib.suppress(ValueError):  # not the main thread
+        accept_release()
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, lambda *_: None)
 
 
@@ -197,6 +199,22 @@ def _table_server(args: argparse.Namespace) -> int:
     return run(settings, args.memory, args.port_file)
 
 
+def _require_directories(settings: Settings) -> None:
+    """Report a directory that cannot be written once, and not in every child."""
+    for name in ("trace", "flight"):
+        if (folder := getattr(settings, name)) is not None:
+            require_writable(Path(folder), name)
+
+
+def _torchrun(args: argparse.Namespace) -> int:
+    from gradsum.deploy.launch.worker_environment import without_ranks
+    from gradsum.deploy.torchrun.run import run
+
+    settings = load(vars(args), without_ranks(os.environ))
+    _require_directories(settings)
+    return run(args.words, settings, _child_variables(args, settings), args.verbose)
+
+
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
     from gradsum.deploy.launch.run import Launch, run, validate_options
@@ -208,15 +226,13 @@ def _launch(args: argparse.Namespace) -> int:
     if args.standalone and where.launchers > 1:
         raise ConfigError(
             f"--standalone is for one launcher, not {where.launchers}",
-            hint="run gradsum coordinator and gradsum server, and launch with --coordinator",
+            hint="launch with --coordinator, and add --serve or run gradsum coordinator",
         )
     settings = load(vars(args), without_ranks(os.environ))
     _start_log(settings, "[launch]", *_list_unused_flags(args, settings))
     if args.join:
         settings.require("coordinator")
-    for name in ("trace", "flight"):  # report a directory once, not in every child
-        if (folder := getattr(settings, name)) is not None:
-            require_writable(Path(folder), name)
+    _require_directories(settings)
     return run(
         Launch(
             command=tuple(command),
@@ -243,6 +259,7 @@ def _launch(args: argparse.Namespace) -> int:
             verbose=args.verbose,
             override_backend=settings.override_backend,
             preload=args.preload,
+            serve=settings if args.serve else None,
         )
     )
 
@@ -253,7 +270,7 @@ def _list_unused_flags(args: argparse.Namespace, settings: Settings) -> list[str
         f"{option.flag} has no effect without --standalone; pass it to gradsum coordinator"
         for option in options()
         if option.name in COORDINATOR_ONLY and getattr(args, option.name) is not None
-        if settings.coordinator and not args.standalone
+        if settings.coordinator and not (args.standalone or args.serve)
     ]
 
 
@@ -406,6 +423,7 @@ _COMMANDS: Mapping[str, Callable[[argparse.Namespace], int]] = MappingProxyType(
         "coordinator": _coordinator,
         "server": _server,
         "table-server": _table_server,
+        "run": _torchrun,
         "launch": _launch,
         "status": _status,
         "top": _top,

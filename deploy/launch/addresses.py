@@ -1,0 +1,77 @@
+"""Finds the addresses by which the machines of a job reach each other. Nothing is sent."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+from gradsum.errors import ConfigError, Unreachable
+from gradsum.proto.address import is_loopback
+from gradsum.settings.table import Settings
+
+LOOPBACK: Final = "127.0.0.1"
+ANY_REMOTE: Final = "192.0.2.1"
+"""An address that is reserved for documentation, so that the default route leads to it."""
+
+
+def look_up(host: str) -> str | None:
+    """Return the IP address of a host, or None if it has none now."""
+    from gradsum.proto.transport.sockets import resolve
+
+    with suppress(Unreachable):
+        return resolve(host)
+    return None
+
+
+def find_source(address: str) -> str | None:
+    """Return this machine's address on the route to an IP address, or None without a route."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((address, 9))
+        return str(probe.getsockname()[0])
+    return None
+
+
+def find_interface(address: str) -> str | None:
+    """Return the name of this machine's interface that has an IP address, if there is one."""
+    interfaces = psutil.net_if_addrs().items()
+    return next(
+        (name for name, each in interfaces if any(a.address == address for a in each)), None
+    )
+
+
+def is_own(address: str | None) -> bool:
+    """Return whether an IP address belongs to this machine."""
+    return address is not None and (is_loopback(address) or find_interface(address) is not None)
+
+
+def read_bind(settings: Settings) -> str | None:
+    """Return the setting ``bind`` if the user has set it."""
+    return None if settings.origin("bind") == "default" else settings.bind
+
+
+def choose_gloo_interface(address: str, env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that leads Gloo to ``address``, if it would listen on loopback."""
+    if "GLOO_SOCKET_IFNAME" in env or is_loopback(address):
+        return {}
+    named, interface = look_up(socket.gethostname()) or LOOPBACK, find_interface(address)
+    is_right = is_own(named) and not is_loopback(named)
+    return {} if is_right or interface is None else {"GLOO_SOCKET_IFNAME": interface}
+
+
+def require_protection(settings: Settings, address: str) -> None:
+    """Raise ConfigError unless the service may listen on ``address``, and has its keys."""
+    from gradsum.proto.transport.keys import keys_of
+
+    for role in "worker", "server":
+        keys_of(settings, role)
+    if not (settings.keys or settings.insecure or is_loopback(address)):
+        raise ConfigError(
+            f"the service would listen on {address} ({socket.gethostname()}) without keys",
+            hint="run gradsum keygen keys once, copy that directory to every machine, and add "
+            "--keys keys; or add --insecure if you trust every machine on the network",
+        )

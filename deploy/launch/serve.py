@@ -1,0 +1,78 @@
+"""``gradsum launch --serve``: decides which daemons run on this machine, and where they listen."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from gradsum.deploy.launch import addresses
+from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
+from gradsum.deploy.launch.worker_environment import master_address
+from gradsum.errors import ConfigError, Unreachable
+from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
+from gradsum.proto.transport.ports import reachable
+from gradsum.repeated_warning import Reminder
+from gradsum.settings.table import Settings
+
+if TYPE_CHECKING:
+    from gradsum.deploy.launch.run import Launch
+
+RETRY_INTERVAL: Final = 0.2
+
+
+def plan_service(
+    launch: Launch, settings: Settings, plan: ServicePlan, note: Callable[[str], None]
+) -> tuple[Launch, ServicePlan]:
+    """Add servers to ``plan``, and on node 0 the coordinator if the address is that machine's.
+
+    Other nodes wait here until the coordinator listens.
+
+    Returns:
+        The launch with the addresses that torch.distributed needs, and the plan.
+    """
+    layout = launch.layout
+    master = master_address(layout, launch.env, launch.master_addr, None).get("MASTER_ADDR")
+    if launch.coordinator is None and master is None:
+        raise ConfigError(
+            f"--serve needs the address of node 0 to connect {layout.launchers} launchers",
+            hint=f"add --coordinator HOST:{DEFAULT_PORT} on every machine",
+        )
+    is_alone = layout.launchers == 1 and launch.master_addr is None
+    named = launch.coordinator or str(Address(master or "", 0 if is_alone else DEFAULT_PORT))
+    host, port = parse_addresses(named, "--coordinator")[0]
+    chosen, found = addresses.read_bind(settings), addresses.look_up(host)
+    if found and is_loopback(found) and not is_loopback(host):  # as in Debian's /etc/hosts
+        found = chosen or addresses.find_source(addresses.ANY_REMOTE) or found
+        named = str(Address(found, port))
+    addresses.require_protection(settings, chosen or addresses.find_source(found or host) or host)
+    if is_on_node_0 := layout.launcher == 0 and not launch.join and addresses.is_own(found):
+        plan = replace(plan, coordinator_options=launch.list_sizes(1))
+    else:
+        _wait_for_coordinator(named, settings, note)
+        found = found or addresses.look_up(host)
+        is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
+    bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
+    env = {**launch.env, **addresses.choose_gloo_interface(bind, launch.env)}
+    launch = replace(launch, env=env, master_addr=master or (found if is_on_node_0 else None))
+    servers = count_processes(layout.workers * layout.host_launchers)
+    if plan.relays and launch.relay_shards == 1:
+        plan = replace(plan, relays=servers)
+    tables = settings.table_servers if plan.coordinator_options else 0
+    return launch, replace(
+        plan, coordinator=named, servers=servers, table_servers=tables, bind=bind, is_shared=True
+    )
+
+
+def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], None]) -> None:
+    start, reminder = time.monotonic(), Reminder()
+    hint = "start node 0 on the machine with that address, or run gradsum coordinator there"
+    while all(causes := [reachable(*each, settings.suspect) for each in parse_addresses(named)]):
+        waited = time.monotonic() - start
+        if waited > settings.start_timeout:
+            text = f"no coordinator at {named} after {waited:.0f} s (start_timeout): {causes[0]}"
+            raise Unreachable(text, peer=named, hint=hint)
+        if waited > settings.stall_warning and reminder.due(0, waited):
+            note(f"waiting for the coordinator at {named}; {hint}")
+        time.sleep(RETRY_INTERVAL)

@@ -1,0 +1,165 @@
+"""The part of a service that runs beside a machine's workers, for ``launch`` and ``run``.
+
+Its daemons outlive the workers. SIGTERM reaches one only if the launcher is not signaled too.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from gradsum.deploy.commands.local_jobs import ADDRESS
+from gradsum.deploy.launch.addresses import LOOPBACK
+from gradsum.deploy.launch.child_processes import Child, spawn, start_process
+from gradsum.deploy.launch.events import TICK, ChildMonitor
+from gradsum.errors import Unreachable
+from gradsum.settings.table import Settings
+from gradsum.system import machine_limits
+from gradsum.system.held_signal import has_signal, release_sigterm
+
+COORDINATOR: Final = "coordinator"
+RELAY: Final = "relay"  # label of the relay's lines; shards add their number
+TABLE: Final = "table"  # label of a table server's lines, followed by its number
+MAX_RESTARTS: Final = 20  # of one daemon; more failures indicate a persistent cause
+SIGNAL_SPREAD: Final = 1.0  # seconds within which a scheduler signals all processes of a machine
+DAEMON: Final = (sys.executable, "-P", "-m", "gradsum")  # -P: no module of the user's directory
+NO_HTTP: Final = ("--http", "off")  # the coordinator owns the ``http`` port
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePlan:
+    """The daemons to run on this machine."""
+
+    coordinator: str | None = None  # HOST:PORT; port 0: any free one
+    coordinator_options: tuple[str, ...] = ()  # none: it runs elsewhere
+    servers: int = 0
+    table_servers: int = 0
+    relays: int = 0
+    bind: str | None = None  # of the servers; None: as in the settings
+    is_shared: bool = False  # other machines use them: they get a journal and free restarts
+    verbose: bool = False
+    daemon: tuple[str, ...] = DAEMON
+
+
+def count_processes(workers: int) -> int:
+    """Return how many servers, and as many relay shards, fit beside this machine's workers.
+
+    Each needs two cores, and together they take at most half of those that the workers leave.
+    """
+    return max(1, min(int(machine_limits.cores() - workers) // 8, 8))
+
+
+def fetch_status(settings: Settings, address: str) -> dict[str, Any] | None:
+    """Return the status of a coordinator of one job, or None if it does not answer."""
+    from gradsum.deploy.commands.status import ask
+    from gradsum.proto.address import parse_addresses
+    from gradsum.proto.transport.keys import keys_of
+    from gradsum.proto.transport.ports import reachable
+
+    if all(reachable(*each, settings.suspect) for each in parse_addresses(address)):
+        return None
+    try:
+        return ask(address, settings.suspect, keys_of(settings, "worker"))
+    except Unreachable:
+        return None
+
+
+class Service:
+    """Starts, replaces and stops the daemons of a plan, as children of ``monitor``."""
+
+    def __init__(
+        self, plan: ServicePlan, env: Mapping[str, str], folder: Path, monitor: ChildMonitor
+    ) -> None:
+        self.plan = plan
+        self._env, self._folder, self._monitor = env, folder, monitor
+        self._restarts: Counter[str] = Counter()
+        self._signaled: dict[int, float] = {}  # when a held SIGTERM was noticed, by PID
+        self._released: set[int] = set()
+        self._due = 0.0
+
+    def read_address(self) -> str | None:
+        """Return the coordinator's address, or None while this machine's is not ready."""
+        if not self.plan.coordinator_options:
+            return self.plan.coordinator
+        file = self._folder / ADDRESS
+        return file.read_text().strip() if file.exists() else None
+
+    def start_coordinator(self, launcher: str) -> None:
+        """Start the coordinator, if it runs on this machine."""
+        plan = self.plan
+        if plan.coordinator_options:
+            where = ("--bind", str(plan.coordinator), "--port-file", str(self._folder / ADDRESS))
+            journal = ("--journal", str(self._folder / "journal")) if plan.is_shared else ()
+            words = (COORDINATOR, *where, *plan.coordinator_options, *journal)
+            self._start(COORDINATOR, "the coordinator", *words, GRADSUM_LAUNCHER=launcher)
+
+    def start_members(self, address: str, launcher: str) -> None:
+        """Start the servers, table servers and relay shards, for the coordinator at ``address``."""
+        plan, where = self.plan, ("--coordinator", address)
+        options = (*where, *(("--bind", plan.bind) if plan.bind else ()))
+        for i in range(plan.servers):
+            self._start(f"s{i}", f"server {i}", "server", *options, "--shards", "1", *NO_HTTP)
+        for i in range(plan.table_servers):
+            self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)
+        for i in range(plan.relays):
+            label, name = RELAY, "the relay of this machine"
+            words = ["server", "--relay", *where, "--bind", LOOPBACK, "--advertise", LOOPBACK]
+            words += NO_HTTP if plan.is_shared else (*NO_HTTP, "--once")
+            if plan.relays > 1:
+                label, name = f"{label}{i}", f"shard {i} of {name}"
+                words += ["--shards", str(plan.relays), "--shard", str(i)]
+            self._start(label, name, *words, GRADSUM_LAUNCHER=launcher)  # so it may stand by
+
+    def _start(self, label: str, name: str, *words: str, **variables: str) -> None:
+        is_quiet = not self.plan.verbose and "GRADSUM_LOG_LEVEL" not in self._env
+        command = (*self.plan.daemon, *words, *(("--log-level", "WARNING") if is_quiet else ()))
+        self._spawn(command, {**self._env, **variables}, label, name)
+
+    def _spawn(self, words: tuple[str, ...], env: Mapping[str, str], label: str, name: str) -> None:
+        start = partial(start_process, holds_sigterm=True)
+        self._monitor.add(spawn(words, env, label=label, name=name, daemon=True, start=start))
+
+    def start_again(self, child: Child, **variables: str) -> None:
+        """Start a daemon that has exited. A coordinator gets the port that it had."""
+        where = ("--bind", str(self.read_address())) if child.label == COORDINATOR else ()
+        self._spawn((*child.command, *where), {**child.env, **variables}, child.label, child.name)
+
+    def replace(self, child: Child, note: Callable[[str], None]) -> bool:
+        """Restart a failed daemon, unless it cannot start or fails again and again."""
+        self._restarts[child.label] += 1
+        if self._restarts[child.label] > MAX_RESTARTS or child.code == 2 or not self.read_address():
+            return False
+        note(f"{child.describe_failure()}; starting it again")
+        self.start_again(child)
+        return True
+
+    def pass_on_signals(self) -> None:
+        """Release each SIGTERM that was meant for one daemon alone. Call it after every tick."""
+        now = time.monotonic()
+        if now < self._due or self._monitor.signals:
+            return
+        self._due = now + TICK
+        for child in self._monitor.running(daemons=True):
+            pid = child.process.pid
+            if has_signal(pid, "ShdPnd", signal.SIGTERM):
+                if now - self._signaled.setdefault(pid, now) >= SIGNAL_SPREAD:
+                    self._release(pid)
+
+    def stop(self) -> None:
+        """Ask the daemons to exit, a shared coordinator last. Call it until all have."""
+        running = self._monitor.running(daemons=True)
+        members = [child for child in running if self.plan.is_shared and child.label != COORDINATOR]
+        for child in members or running:
+            self._release(child.process.pid)
+
+    def _release(self, pid: int) -> None:
+        if pid not in self._released:
+            self._released.add(pid)
+            release_sigterm(pid)

@@ -1,0 +1,1 @@
+"""``gradsum run``: torchrun, with a service beside its workers."""
