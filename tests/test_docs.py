@@ -27,6 +27,7 @@ import pytest
 
 from gradsum import config
 from gradsum.cli.arguments import _COMMANDS, parse
+from gradsum.proto.transport.ports import find_lasting_port
 from gradsum.settings.table import options
 from tests.device.budgets import format_table
 from tests.support import warm
@@ -137,6 +138,8 @@ class Reader:
         assert child.returncode in allowed, f"{title(self.page)}: {what}\n{output}"
 
     def machines(self, lines: list[str]) -> None:
+        ports = f"--master-port {find_lasting_port()} --coordinator 127.0.0.1:{self.port}"
+        lines = [line.replace("gradsum run", f"gradsum run {ports}") for line in lines]
         running = [(line, self.start(["bash", "-c", f"exec {line}"])) for line in lines]
         daemons = [pair for pair in running if pair[0].split()[1] in ("coordinator", "server")]
         try:

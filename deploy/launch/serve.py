@@ -12,7 +12,6 @@ from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_st
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
-from gradsum.proto.transport.ports import reachable
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.table import Settings
 
@@ -66,13 +65,19 @@ def plan_service(
 
 
 def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], None]) -> None:
-    start, reminder = time.monotonic(), Reminder()
+    from gradsum.deploy.commands.status import query_coordinator
+    from gradsum.proto.control import ListTableServers, TableServers
+    from gradsum.proto.transport.keys import keys_of
+
+    start, reminder, keys = time.monotonic(), Reminder(), keys_of(settings, "worker")
     hint = "start node 0 on the machine with that address, or run gradsum coordinator there"
-    while all(causes := [reachable(*each, settings.suspect) for each in parse_addresses(named)]):
-        waited = time.monotonic() - start
-        if waited > settings.start_timeout:
-            text = f"no coordinator at {named} after {waited:.0f} s (start_timeout): {causes[0]}"
-            raise Unreachable(text, peer=named, hint=hint)
+    while (waited := time.monotonic() - start) < settings.start_timeout:
         if waited > settings.stall_warning and reminder.due(0, waited):
             note(f"waiting for the coordinator at {named}; {hint}")
-        time.sleep(RETRY_INTERVAL)
+        try:  # every coordinator answers this to a worker's key
+            query_coordinator(named, ListTableServers(1), TableServers, settings.suspect, keys)
+            return
+        except Unreachable:
+            time.sleep(RETRY_INTERVAL)
+    text = f"no coordinator answers at {named} after {waited:.0f} s (start_timeout)"
+    raise Unreachable(text, peer=named, hint=hint)

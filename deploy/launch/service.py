@@ -59,12 +59,8 @@ def count_processes(workers: int) -> int:
 def fetch_status(settings: Settings, address: str) -> dict[str, Any] | None:
     """Return the status of a coordinator of one job, or None if it does not answer."""
     from gradsum.deploy.commands.status import ask
-    from gradsum.proto.address import parse_addresses
     from gradsum.proto.transport.keys import keys_of
-    from gradsum.proto.transport.ports import reachable
 
-    if all(reachable(*each, settings.suspect) for each in parse_addresses(address)):
-        return None
     try:
         return ask(address, settings.suspect, keys_of(settings, "worker"))
     except Unreachable:

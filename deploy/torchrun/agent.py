@@ -7,6 +7,7 @@ only in the launcher's process.
 from __future__ import annotations
 
 import argparse
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -80,7 +81,10 @@ def run_torchrun(words: Sequence[str], listener: Listener, note: Callable[[str],
     torchrun = _import_torchrun()
     registry: Any = import_module("torch.distributed.elastic.rendezvous.registry")
     utils = import_module("torch.distributed.elastic.rendezvous.utils")
-    create = registry.get_rendezvous_handler
+    create, args = registry.get_rendezvous_handler, torchrun.parse_args(words)
+    if ":" in args.nnodes or args.max_restarts:
+        # Else old nodes keep the first round's store, and new ones get another (torch 2.13).
+        os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
 
     def create_handler(parameters: Any) -> Any:
         is_file = parameters.get("store_type") == "file"

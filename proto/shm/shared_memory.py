@@ -73,8 +73,9 @@ class SharedMemory:
         try:
             self.read(peer, probe, 1)
         except ProtocolError as error:
-            cause = f"for rank {peer}, {error.message}"
-            self._warn_of_tcp(cause, "run workers and servers as the same user")
+            if "another user" in error.message or isinstance(error.__context__, PermissionError):
+                cause = f"for rank {peer}, {error.message}"  # otherwise it has left meanwhile
+                self._warn_of_tcp(cause, "run workers and servers as the same user")
             return None
         return decode_reference(probe).pid
 

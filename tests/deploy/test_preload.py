@@ -225,3 +225,8 @@ def test_setup_is_found_in_a_module_and_in_its_neighbours(tmp_path, monkeypatch)
     assert describe_late_setup(["python", "-m", "app"]) is None
     (tmp_path / "app/settings.py").write_text("import dotenv\ndotenv.load_dotenv()")
     assert describe_late_setup(["python", "-m", "app"]).startswith("line 2 of app/settings.py")
+
+
+def test_a_failed_import_uses_no_restart(stubs):
+    status, _, err = finish(stubs, launch(stubs, preload="libary", restarts=3))
+    assert status == 2 and err.count("Traceback") == 1 and "again" not in err
