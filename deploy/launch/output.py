@@ -22,9 +22,7 @@ from gradsum.deploy.terminal_text import width
 MAX_LINE = 1 << 20  # bytes after which a line is cut, to limit memory
 BAR_INTERVAL = 10.0  # seconds between states of a progress bar where there is no terminal
 _NAMED = re.compile(rb"\[(w\d+|s\d+|coordinator)\] ")
-_UNNUMBERED = re.compile(
-    rb"\[(w|server|relay)\] "
-)  # from a process that does not know its number yet
+_UNNUMBERED = re.compile(rb"\[(w|server|relay)\] ")  # from a process that does not know its number
 _TORCH_PREFIX = re.compile(rb"\[rank(\d+)\]: ?")  # which torch puts before each line of a traceback
 _CLEAR = b"\r\x1b[K"
 

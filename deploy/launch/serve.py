@@ -5,18 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from gradsum.deploy.launch import addresses
+from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
 from gradsum.repeated_warning import Reminder
 from gradsum.settings.table import Settings
-
-if TYPE_CHECKING:
-    from gradsum.deploy.launch.run import Launch
 
 RETRY_INTERVAL: Final = 0.2
 

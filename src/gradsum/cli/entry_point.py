@@ -217,7 +217,8 @@ def _torchrun(args: argparse.Namespace) -> int:
 
 def _launch(args: argparse.Namespace) -> int:
     from gradsum.deploy.launch.command import resolve
-    from gradsum.deploy.launch.run import Launch, run, validate_options
+    from gradsum.deploy.launch.options import Launch, validate_options
+    from gradsum.deploy.launch.run import run
     from gradsum.deploy.launch.worker_environment import choose_run_id, layout, without_ranks
 
     validate_options(args)
