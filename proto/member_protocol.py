@@ -42,6 +42,7 @@ class MemberProtocol(ABC):
         self.outbox: list[Any] = []
         self.notes: list[str] = []
         self.lookup_error = ""  # why the coordinator's host name cannot be resolved
+        self.key_error: tuple[str, str] | None = None  # why its keys are refused, and the remedy
         self.last_heard = 0.0  # infinite while waiting for a new coordinator, without a timeout
         self._connect_timeout = connect_timeout
         self._suspect = suspect
@@ -151,6 +152,10 @@ class MemberProtocol(ABC):
         state = f"does not answer ({seconds:.0f} s)"
         if self.welcome is not None:
             state = f"has been silent for {seconds:.1f} s"
+        if self.key_error is not None and self.welcome is None:
+            cause, remedy = self.key_error
+            text = f"the coordinator at {self.address} {state}: {cause}"
+            return Unreachable(text, peer=self.address, hint=f"{remedy} (the setting keys)")
         cause = self.lookup_error and f": {self.lookup_error}"
         return Unreachable(
             f"the coordinator at {self.address} {state}{cause}",

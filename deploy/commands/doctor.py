@@ -36,6 +36,7 @@ from gradsum.proto.address import (
 )
 from gradsum.proto.ciphers import list_ciphers
 from gradsum.proto.shm.shared_memory import SharedMemory
+from gradsum.proto.transport.client import NoReply
 from gradsum.proto.transport.keys import ROLES, keys_of
 from gradsum.proto.transport.ports import free_port, reachable
 from gradsum.proto.transport.slow_paths import find_slow_path, uses_native_aegis
@@ -244,19 +245,34 @@ def _keys(context: CheckContext) -> Iterator[Finding]:
             yield Finding("keys", FAIL, error.message, error.hint or "")
 
 
+def _choose_role(settings: Settings) -> str:
+    """Return the role with the most rights whose secret key is on this machine."""
+    roles = ("admin", "worker", "server", "coordinator") if settings.keys else ()
+    found = (role for role in roles if Path(settings.keys or "", f"{role}.secret").exists())
+    return next(found, "admin")
+
+
 def _service(context: CheckContext) -> Iterator[Finding]:
     """Check that the coordinator responds and that servers are reachable from it and from here."""
     address = context.settings.coordinator
     if address is None:
         yield Finding("coordinator", OK, "not set, so no connection was tested")
         return
-    start = time.monotonic()
+    start, role = time.monotonic(), _choose_role(context.settings)
+    if role == "coordinator":
+        text = "not tested, since the coordinator's own key cannot connect to it"
+        yield Finding("coordinator", WARN, text, "run gradsum doctor on a worker's machine")
+        return
     try:
-        status = ask(address, context.timeout, keys_of(context.settings, "admin"))
+        status = ask(address, context.timeout, keys_of(context.settings, role))
         took = (time.monotonic() - start) * 1000
         statuses = list(_job_statuses(status, address, context))
     except GradsumError as error:
-        yield Finding("coordinator", FAIL, error.message, error.hint or "")
+        if isinstance(error, NoReply) and role != "admin":  # as a service of several jobs does
+            text = f"{address} accepts the {role} key; testing its servers needs admin.secret"
+            yield Finding("coordinator", OK, text)
+        else:
+            yield Finding("coordinator", FAIL, error.message, error.hint or "")
         return
     count = len(status.get("jobs", ()))
     job = f"job {status['job']}" if status["job"] else f"{count} jobs" if count else "no job"

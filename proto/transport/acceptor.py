@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -34,6 +35,7 @@ class Acceptor(Generic[Peer]):
         self._admissions: dict[Peer, _Admission] = {}
         self._issued: dict[bytes, tuple[Peer, int]] = {}  # by ticket
         self._redeemed: dict[bytes, tuple[Peer, int]] = {}  # until the proof arrives
+        self._revoked: deque[bytes] = deque(maxlen=4096)  # the latest that were never used
 
     def admit(
         self, peer: Peer, endpoints: Sequence[Endpoint], control: tuple[Pipe, bytes] | None = None
@@ -53,6 +55,10 @@ class Acceptor(Generic[Peer]):
             return False
         self._redeemed[ticket] = self._issued.pop(ticket)
         return True
+
+    def is_revoked(self, ticket: bytes) -> bool:
+        """Return whether a ticket's peer was released while it was still connecting."""
+        return ticket in self._revoked
 
     def bind(self, route: bytes, head: bytes, body: memoryview | None) -> tuple[Peer, int] | None:
         """Handle a message of an unassigned connection. If it is a proof, answer with this end's.
@@ -82,7 +88,8 @@ class Acceptor(Generic[Peer]):
         for route in admission.routes:
             self.bound.pop(route, None)
         for endpoint in admission.endpoints:
-            self._issued.pop(endpoint.ticket, None)
+            if self._issued.pop(endpoint.ticket, None) is not None:
+                self._revoked.append(endpoint.ticket)
             self._redeemed.pop(endpoint.ticket, None)
         if self._guard is not None:
             self._guard.release(peer, now)

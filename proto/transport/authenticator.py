@@ -19,7 +19,7 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from gradsum.errors import GradsumError
 from gradsum.log import RateLimited
-from gradsum.proto.transport.keys import ADMITS, Keys
+from gradsum.proto.transport.keys import ADMITS, ENDED, Keys
 
 _EVERY: Final = 60.0  # seconds between two log lines about the same host and reason
 _MOST: Final = 10  # of such lines in that time, since strangers can have many hosts
@@ -97,8 +97,10 @@ class Authenticator:
     def record_rejection(self, host: str, outcome: str, remedy: str) -> None:
         """Count and log a connection that was not authenticated."""
         self.refused += 1
+        # A worker may leave while it connects, and one without keys never gets to a server.
+        is_harmless = outcome == ENDED and self.keys.role != "coordinator"
         self._limited.log(
-            logging.WARNING,
+            logging.INFO if is_harmless else logging.WARNING,
             f"refused {host} {remedy}",
             "a connection from %s %s (%d so far); %s",
             host or "an unknown address",

@@ -6,7 +6,8 @@ coordinator's host name resolves to a new address, and forked children close the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmq
@@ -16,11 +17,14 @@ from gradsum.proto.control import CONTROL
 from gradsum.proto.member_protocol import MemberProtocol
 from gradsum.proto.transport.dealer import Dealer
 from gradsum.proto.transport.fork_safety import close_in_forked_children
+from gradsum.proto.transport.key_check import KeyCheck
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import Liveness
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Mode, Poller
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, Context, Socket
+
+log = logging.getLogger("gradsum.keys")
 
 
 class CoordinatorLink:
@@ -38,6 +42,7 @@ class CoordinatorLink:
         pulse: bytes,
         heartbeat: float,
         keys: Keys | None,
+        prepare: Callable[[Socket], object] = id,
     ) -> None:
         """Open the connections to the coordinator.
 
@@ -46,7 +51,13 @@ class CoordinatorLink:
         """
         self._pulse = Liveness(pulse, heartbeat, keys)
         self._dealer = Dealer(
-            context, addresses, names, max_message=CONTROL_LIMIT, heartbeat=heartbeat, keys=keys
+            context,
+            addresses,
+            names,
+            max_message=CONTROL_LIMIT,
+            heartbeat=heartbeat,
+            keys=keys,
+            prepare=prepare,
         )
         self._moved()
         if len(self._dealer.places) > 1:
@@ -100,8 +111,15 @@ class CoordinatorClient:
         self._protocol = protocol
         self._poller = poller
         self._names = names
+        self._key_check = KeyCheck(keys, "server" if protocol.hello.role == "server" else "worker")
         self._link = CoordinatorLink(
-            context, addresses, names, pulse=protocol.hello.pulse, heartbeat=heartbeat, keys=keys
+            context,
+            addresses,
+            names,
+            pulse=protocol.hello.pulse,
+            heartbeat=heartbeat,
+            keys=keys,
+            prepare=self._key_check.watch,
         )
         self.socket = self._link.socket
         poller.register(self.socket, mode=Mode.LOSSY)
@@ -112,6 +130,20 @@ class CoordinatorClient:
             self._protocol.resend_hello()  # messages sent on the old connection are lost
             self._poller.used.add(self.socket)
         self._protocol.lookup_error = self._link.missing
+        self._check_keys()
+
+    def _check_keys(self) -> None:
+        """Warn of refused keys. They may still be allowed within the connect timeout."""
+        protocol, check = self._protocol, self._key_check
+        is_member = protocol.welcome is not None
+        check.update(probe=not is_member)
+        refusal = None if is_member else check.refusal
+        if refusal and refusal != protocol.key_error:
+            log.warning("cannot join the coordinator at %s: %s; %s", protocol.address, *refusal)
+        protocol.key_error = refusal
+        if is_member and protocol.hello.role == "worker" and check.monitors:
+            check.close()  # a worker never joins another coordinator
+            self._poller.used.add(self.socket)
 
     def flush(self) -> None:
         """Send the protocol's outbox without blocking, since the coordinator may be down."""
@@ -128,5 +160,6 @@ class CoordinatorClient:
     def close(self, linger_ms: int) -> None:
         """Stop name lookups and disconnect, allowing ``linger_ms`` to send queued messages."""
         self._names.close()
+        self._key_check.close()
         self._poller.unregister(self.socket)
         self._link.close(linger_ms)

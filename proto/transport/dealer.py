@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import zmq
 
 from gradsum.proto.address import Address
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.sockets import Context, connect, new_dealer
+from gradsum.proto.transport.sockets import Context, Socket, connect, new_dealer
 
 
 class Dealer:
     """A DEALER socket that reconnects when DNS results change.
 
     ``places`` holds the IP addresses that it is connected to; while that is empty, sending fails.
+    ``prepare`` is called with the socket before it connects.
     """
 
     def __init__(
@@ -29,6 +30,7 @@ class Dealer:
         heartbeat: float,
         keys: Keys | None,
         to: str = "coordinator",
+        prepare: Callable[[Socket], object] = id,
     ) -> None:
         self.places: tuple[Address, ...] = ()
         self._addresses = addresses
@@ -42,6 +44,7 @@ class Dealer:
             to=to,
             several=len(addresses) > 1,
         )
+        prepare(self.socket)
         self.follow(silent=False)
 
     def follow(self, *, silent: bool) -> bool:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from gradsum.proto.transport.descriptors import borrow_socket
+from gradsum.proto.transport.keys import ENDED
 from gradsum.proto.transport.sockets import Socket
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ _FOREIGN: Final = (
 )
 _NONE: Final = "without keys was refused", "if it belongs to gradsum, start it with --keys DIR"
 _CLOSED: Final = (
-    "ended during the handshake",
+    ENDED,
     "the peer may have exited or only probed the port; if it has no keys, start it with --keys DIR",
 )
 """A peer without keys may close the connection before its greeting is read."""

@@ -37,6 +37,9 @@ ADMITS: Final = {
 }
 """Roles that may connect to a coordinator, to a server, and to a relay."""
 
+ENDED: Final = "ended during the handshake"
+"""The outcome of a connection that closed before it had shown a key."""
+
 _KEY: Final = re.compile(rb"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
 _ALLOWED: Final = "allowed"
 _File: TypeAlias = tuple[Path, int, int, int, int]

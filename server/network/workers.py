@@ -204,7 +204,10 @@ class Workers:
 
     def redeem_ticket(self, ticket: bytes, host: str) -> bool:
         """Consume a new data connection's single-use ticket, and return whether it is valid."""
-        if not (is_valid := self._acceptor.redeem_ticket(ticket)):
+        is_valid = self._acceptor.redeem_ticket(ticket)
+        if not is_valid and self._acceptor.is_revoked(ticket):
+            self._engine.counters["rejected"] += 1
+        elif not is_valid:
             text = "a peer opened a data connection without a valid ticket from the handshake"
             self._report(host, ProtocolError(text))
         return is_valid

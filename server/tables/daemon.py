@@ -37,6 +37,7 @@ from gradsum.proto.tables import (
 )
 from gradsum.proto.transport.acceptor import Acceptor
 from gradsum.proto.transport.dealer import Dealer
+from gradsum.proto.transport.key_check import KeyCheck
 from gradsum.proto.transport.keys import keys_of
 from gradsum.proto.transport.listeners import Listeners
 from gradsum.proto.transport.name_lookup import NameLookup
@@ -96,6 +97,7 @@ class TableServer:
         self.address = self._listeners.control_address
         self._control = Pipe(self._listeners.control, self._poller)
         self._data = Pipe(self._listeners.data, self._poller)
+        self._key_check = KeyCheck(keys, "server")
         self._coordinator = Dealer(
             self._context,
             addresses,
@@ -103,6 +105,7 @@ class TableServer:
             max_message=CONTROL_LIMIT,
             heartbeat=settings.suspect,
             keys=keys,
+            prepare=self._key_check.watch,
         )
         self._coordinator.socket.setsockopt(zmq.SNDHWM, 4)  # old reports are of no use
         self._poller.register(self._coordinator.socket)
@@ -148,6 +151,7 @@ class TableServer:
     def close(self) -> None:
         """Close all sockets."""
         self._names.close()
+        self._key_check.close()
         self._coordinator.socket.close(0)
         self._listeners.close()
         self._poller.close()
@@ -206,7 +210,8 @@ class TableServer:
         return Granted(self._id, self._listeners.data_address.port, permit)
 
     def _redeem(self, ticket: bytes, host: str) -> bool:
-        if not (is_valid := self._acceptor.redeem_ticket(ticket)):
+        is_valid = self._acceptor.redeem_ticket(ticket)
+        if not is_valid and not self._acceptor.is_revoked(ticket):
             self._limited.log(logging.WARNING, "ticket", "refused %s: it has no valid ticket", host)
         return is_valid
 
@@ -257,6 +262,10 @@ class TableServer:
         engine, silence = self._engine, now - self._heard
         self._next_report, self._reported = now + self._settings.heartbeat, engine.used
         self._coordinator.follow(silent=silence > self._settings.suspect)
+        self._key_check.update(probe=not self._by_control)
+        if (refusal := self._key_check.refusal) and not self._key_check.is_accepted:
+            text = "cannot join the coordinator at %s: %s; %s"
+            self._limited.log(logging.WARNING, "keys", text, self._settings.coordinator, *refusal)
         if silence > self._settings.lease:
             self._limited.log(
                 logging.WARNING,

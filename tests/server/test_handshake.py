@@ -405,3 +405,11 @@ def test_a_worker_without_free_files_names_the_remedy(start):
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
         job.dialer.dial_data(job.ports["data"], bytes(16))
+
+
+def test_a_worker_that_leaves_while_it_connects_causes_no_warning(start, caplog):
+    job = start()
+    (ticket,) = job.attach().permit.tickets
+    job.shard._workers.disconnect(1, 0.0)
+    job.read_until(job.dial_raw("data", hello(ticket.ticket)), REFUSED)
+    assert "valid ticket" not in caplog.text

@@ -178,7 +178,8 @@ class Mailbox:
         os.eventfd_write(self._wake, 1)
 
     def _redeem_ticket(self, ticket: bytes, host: str) -> bool:
-        if not (is_valid := self._acceptor.redeem_ticket(ticket)):
+        is_valid = self._acceptor.redeem_ticket(ticket)
+        if not is_valid and not self._acceptor.is_revoked(ticket):
             text = "refused a connection from %s to this worker: it has no valid ticket"
             self._limited.log(logging.WARNING, "ticket", text, host)
         return is_valid
