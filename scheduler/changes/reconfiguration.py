@@ -67,6 +67,9 @@ ANSWER_TIMEOUT: Final = 2.0
 FIRST_RETRY: Final = 0.5
 """Seconds until an abandoned immediate fence is tried again. It doubles, up to ``fence_limit``."""
 
+SERVER_ATTEMPTS: Final = 3
+"""Fences that ranks may miss before a change of servers is given up. Each may stall the job."""
+
 
 class Reconfiguration:
     """Manages a running job's active plan and the transition to the next one."""
@@ -91,6 +94,7 @@ class Reconfiguration:
         self._retry_at = (
             0.0  # when a new fence may be requested after one that a rank did not reach
         )
+        self._missed_fences = 0  # since the last completed one
         self._stopped_steps = StoppedSteps()
         self._immediate_at = 0.0  # when the next immediate fence may open
         self._immediate_delay = FIRST_RETRY
@@ -146,6 +150,7 @@ class Reconfiguration:
         if self.fences.overdue(now, self._config.fence_limit):
             awaited = format_ranges(self.fences.awaited(training_ranks))
             self.abandon(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
+            self._missed_fences += 1
             self._retry_at = self._immediate_at = now + self._config.fence_limit
         elif training_ranks and not frozen_reason(self._table):
             workers = [self._members.workers[rank] for rank in sorted(training_ranks)]
@@ -223,10 +228,17 @@ class Reconfiguration:
         """
         if any(worker.info.get(LEAVES) for worker in workers):
             return True
-        if now >= self._retry_at and self._can_release_server():
+        if now >= self._retry_at and (self._can_release_server() or self._has_stale_shares()):
             return True
         loops = all(worker.info.get(LOOPS) for worker in workers)
         return self._needs_rebalance and loops and now >= self._retry_at
+
+    def _has_stale_shares(self) -> bool:
+        """Return whether servers have come or gone, and another fence is worth trying."""
+        plan, members = self.current, self._members
+        if self._missed_fences >= SERVER_ATTEMPTS or (members.left and not self._config.elastic):
+            return False
+        return bool(plan.lost) or any(i >= len(plan.servers) for i in members.staying_servers)
 
     def _can_release_server(self) -> bool:
         """Return whether a server of the plan is draining and a fence can relieve it."""
@@ -281,6 +293,7 @@ class Reconfiguration:
             step = self.fences.top if immediate else plan.step
             self.auto_replan.on_plan_adopted(plan._replace(step=step))
             self.fences.close()
+            self._missed_fences = 0
         self._outbox.workers(Go(max(plan.fence, self._abandoned), plan))
         self._abandoned = 0
         for rank in () if forced else plan.joined:

@@ -26,8 +26,10 @@ from gradsum.proto.control import (
     StatusReply,
     StopJob,
     Stopped,
+    Waiting,
 )
 from gradsum.proto.plans import FetchPlan, PlanAck, Replan
+from gradsum.scheduler.changes.layout_check import LayoutCheck
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.failure_detector import FailureDetector
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -56,6 +58,7 @@ from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.rendezvous import Rendezvous
+from gradsum.scheduler.members.spare_servers import explain_eviction
 
 DUMP_INTERVAL: Final = 5.0
 """Minimum seconds between job-wide flight record dumps, since every stalled member requests one."""
@@ -81,6 +84,7 @@ class CoordinatorCore:
         self._detector = FailureDetector(
             config, members, outbox, self._phases, self._departures, make_token
         )
+        self._layout_check = LayoutCheck(members, outbox)
         self._now = 0.0
         self._next_dump = 0.0
         self._next_tick: float | None = None
@@ -269,6 +273,7 @@ class CoordinatorCore:
         self._departures.release_drained(self._now)
         self._phases.resend_if_due(self._now)
         if self.phase is JobPhase.RUNNING:
+            self._layout_check.update(self._now)
             self._detector.check_reachability(self._now)
         if self.phase is JobPhase.RUNNING and self._config.elastic:
             self._detector.check_progress(self._now)
@@ -288,6 +293,7 @@ class CoordinatorCore:
             self._finish(failed=True)
 
     def _finish(self, *, failed: bool) -> None:
+        self._layout_check.finish(failed=failed)
         self._phases.finish(failed=failed)
         self._retry_deferred()
 
@@ -300,6 +306,9 @@ class CoordinatorCore:
 
     def _on_hello(self, peer: bytes, hello: Hello) -> None:
         """Handle a Hello: register the sender, start a job if needed, and bring it up to date."""
+        if self._detector.spares.is_delayed(hello, self._now):
+            self._outbox.peer(peer, Waiting(explain_eviction(hello)))
+            return
         self._departures.evict_replaced_relay(hello, self._now)
         member = self._rendezvous.receive(peer, hello, self._now)
         if member is None:

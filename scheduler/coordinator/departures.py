@@ -122,7 +122,8 @@ class Departures:
         phases = self._phases
         text = f"{member.title} ended: {cause}"
         self._outbox.log("info" if phases.phase is JobPhase.FAILED else "warning", text)
-        drained = member.is_draining and self._is_spare(member)
+        unused = self._is_spare(member)
+        drained = member.is_draining and unused
         took_part = member.state in PARTICIPATING and not drained
         runs = member.is_worker and took_part and phases.phase is JobPhase.RUNNING
         lost = list_node(self._members, member) if runs else [member]
@@ -150,7 +151,7 @@ class Departures:
             self._evict(job, lost, now)
         elif not member.is_worker and (not job.left or job.registry.table.running):
             self._recover_from_server_loss(job, member, error, now)
-        elif not self._done_without(member):
+        elif not self._done_without(member) and not unused:
             phases.fail(failed(0, error), now)
 
     def _lose_relay(self, job: RunningJob, text: str, now: float, *, awaited: bool) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from gradsum.errors import Unreachable
-from gradsum.proto.control import Pulse
+from gradsum.proto.control import Pulse, Waiting
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
@@ -27,6 +27,7 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_hung_workers
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import find_partitions
+from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
 
 OUTAGE_FACTOR: Final = 4  # times the usual time to reconnect, after all connections have closed
 BUSY_CAUSE: Final = (
@@ -47,6 +48,7 @@ class FailureDetector:
         departures: Departures,
         make_nonce: Callable[[], bytes],
     ) -> None:
+        self.spares = SpareServers(members)
         self._config = config
         self._silence = config.silence
         self._reconnect = config.reconnect
@@ -174,8 +176,9 @@ class FailureDetector:
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
         connected = members.relays.senders(job.plans.current, workers)
-        for server, off, evict_server in find_partitions(
-            connected, members.servers, self._config.lease, now
+        for server, off, evict_server in (
+            *self.spares.find_unreachable(connected, self._config.lease, now),
+            *find_partitions(connected, members.servers, self._config.lease, now),
         ):
             info = members.servers[server]
             if info.closed is not None:
@@ -187,6 +190,8 @@ class FailureDetector:
             ]
             ranks = format_ranges(worker.rank for worker in cut)
             if evict_server:
+                self.spares.delay_return(info.hello, now)
+                self._outbox.peer(info.peer, Waiting(explain_eviction(info.hello)))
                 self._departures.lose(info, f"it cannot be reached from rank {ranks}", now)
                 return  # other servers may share the cause; check again under the next plan
             text = f"server {server} at {info.hello.data} cannot be reached from worker "

@@ -325,5 +325,6 @@ class Membership:
         more = len(self.workers) - len(shown)
         ranks = ", ".join(shown) + (f" and {more} more" if more else "")
         workers = f"worker rank{'s' if len(self.workers) > 1 else ''} {ranks}" if shown else ""
-        servers = f"servers {format_ranges(self.servers)}" if self.servers else ""
+        noun = "servers" if len(self.servers) > 1 else "server"
+        servers = f"{noun} {format_ranges(self.servers)}" if self.servers else ""
         return ", ".join(filter(None, (workers, servers))) or "none"

@@ -14,6 +14,7 @@ SILENT: Final = "silent"  # counter of a worker: {number of a server: seconds wi
 LOOPS: Final = "loops"  # counter: whether its training loop can hand over its state
 LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so at the next fence
 PAUSED: Final = "paused"  # counter: the immediate fence for which it holds back operations, if any
+UNREACHED: Final = "workers cannot reach this server"  # begins the Waiting that tells it so
 
 
 class Partition(NamedTuple):

@@ -59,6 +59,13 @@ def slowest(
     )
 
 
+def compare_with_ring(worker_hosts: Sequence[str], server_hosts: Sequence[str]) -> float:
+    """Return a layout's speed relative to a ring of its several worker hosts, on equal links."""
+    n, rates = len(set(worker_hosts)), dict.fromkeys((*worker_hosts, *server_hosts), 1.0)
+    parts = weights(worker_hosts, server_hosts)
+    return 2 * (n - 1) / n / slowest(worker_hosts, server_hosts, rates, parts)
+
+
 def _machines(
     worker_hosts: Sequence[str], server_hosts: Sequence[str]
 ) -> tuple[list[str], list[str]]:

@@ -348,6 +348,10 @@ class Shard:
             log.info("%s", note)
             notify(status=note)
         protocol.notes.clear()
+        for warning in protocol.warnings:
+            log.warning("%s", warning)
+            notify(status=warning)
+        protocol.warnings.clear()
         if protocol.state != self._told:
             self._told = protocol.state
             self._tell(self._told)

@@ -20,6 +20,7 @@ from gradsum.proto import control, plans
 from gradsum.proto.member_protocol import MISSED_HEARTBEATS, MemberProtocol
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.members.member import DRAINS
+from gradsum.scheduler.members.reachability import UNREACHED
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import parse_spec
@@ -62,6 +63,7 @@ class ServerProtocol(MemberProtocol):
         super().__init__(hello, address, connect, suspect)
         self.events: list[Event] = []
         self.over: control.JobEnd | None = None
+        self.warnings: list[str] = []  # for the caller to log
         self.dump = ""  # why a flight record was requested
         self.state = ""  # reported to the agent
         self._once = once
@@ -118,7 +120,7 @@ class ServerProtocol(MemberProtocol):
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info)
 
     def _handle_connect_timeout(self, now: float) -> None:
-        if self.state != WAITS:
+        if self.state != WAITS and (self._once or not self.state):
             raise self._timeout_error(now)
         self._await_next_coordinator(now)
 
@@ -188,6 +190,10 @@ class ServerProtocol(MemberProtocol):
                 self._members = frozenset()
                 self.events.append(Reset())
                 self.notes.append(f"job {message.job!r} {'failed' if message.failed else 'ended'}")
+            case control.Waiting() if message.text.startswith(UNREACHED):
+                if self.welcome is not None or self._noted != UNREACHED:
+                    self._noted = UNREACHED
+                    self.warnings.append(message.text)
             case control.Waiting() if self.welcome is None and self.hello.role == "server":
                 self.state = WAITS  # only a service of several jobs lets a server wait
                 self._log_once("idle", message.text)

@@ -59,7 +59,7 @@ def test_the_daemons_say_when_they_are_ready_who_is_missing_and_that_they_stop(
     server = processes.gradsum("server", "--coordinator", address, NOTIFY_SOCKET=of_server.name)
     of_server.wait_for("READY=1")
     assert of_server.wait_for("server 0 ready on tcp://127.0.0.1:")
-    assert of_coordinator.wait_for("waiting for worker ranks 0-1; here: servers 0")
+    assert of_coordinator.wait_for("waiting for worker ranks 0-1; here: server 0")
     for process, manager in ((server, of_server), (coordinator, of_coordinator)):
         process.send_signal(signal.SIGTERM)
         assert manager.wait_for("STOPPING") == "STOPPING=1"

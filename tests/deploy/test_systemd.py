@@ -45,12 +45,12 @@ def _play(processes: Processes, address: str, folder: Path) -> None:
     running = []
     start(COORDINATOR)
     start(SERVER)
-    manager.wait_for("waiting for worker ranks 0-1; here: servers 0")
+    manager.wait_for("waiting for worker ranks 0-1; here: server 0")
     coordinator = running.pop(0)
     coordinator.send_signal(signal.SIGTERM)
     assert coordinator.finish()[0] == 0
     start(COORDINATOR)
-    manager.wait_for("waiting for worker ranks 0-1; here: servers 0")
+    manager.wait_for("waiting for worker ranks 0-1; here: server 0")
     for process in running:
         process.send_signal(signal.SIGTERM)
         assert process.finish()[0] == 0

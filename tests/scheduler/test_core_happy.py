@@ -129,7 +129,7 @@ def test_waiting_says_who_is_missing_at_once_and_every_two_seconds() -> None:
     driver.send(b"w2", hello("worker", 2))
     text = (
         "waiting for 1 of 2 servers and for worker ranks 0-1; "
-        "here: worker rank 2 (host pid 102), servers 0"
+        "here: worker rank 2 (host pid 102), server 0"
     )
     assert driver.last(b"w2", Waiting) == Waiting(text)
     assert driver.logs("info").count(text) == 1
