@@ -1,6 +1,6 @@
 """The coordinator and the servers of a job as actors of Ray.
 
-    with start(workers=4, servers=2) as service:
+    with start(workers=4, servers=4) as service:
         ...                   # start the workers, as tasks or by ray.train, and give them `service`
 
 Each worker trains inside ``with service.joined(rank, size):``. A machine with several workers gets
@@ -150,7 +150,8 @@ def start(
 
     Args:
         workers: the number of workers in a job.
-        servers: the number of servers.
+        servers: the number of servers. Use one for each training machine: with fewer, a job can be
+            slower than a ring all-reduce.
         resources: the Ray resources of each actor. Defaults to one CPU.
         strategy: the placement group strategy; ``STRICT_SPREAD`` uses one node per actor.
         timeout: seconds to wait for the resources.

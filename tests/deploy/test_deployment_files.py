@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from gradsum.cli.entry_point import main
 from gradsum.deploy.files.run import FOLDERS
+from gradsum.scheduler.plan.placement import compare_with_ring
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -39,3 +41,10 @@ def test_the_wheel_has_every_file() -> None:
     folders = [folder for folder in (ROOT / "deploy/files").iterdir() if folder.name in FOLDERS]
     assert len(folders) == len(FOLDERS)
     assert packed == {file for folder in folders for file in folder.rglob("*") if file.is_file()}
+
+
+@pytest.mark.parametrize("name", ["service", "jobset", "trainjob-runtime"])
+def test_four_worker_pods_are_not_slower_than_a_ring(name: str) -> None:
+    text = (ROOT / f"deploy/files/kubernetes/{name}.yaml").read_text()
+    (count,) = re.findall(r"--servers=(\d+)", text)
+    assert compare_with_ring("abcd", [f"cpu{i}" for i in range(int(count))]) >= 1

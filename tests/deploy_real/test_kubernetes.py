@@ -31,7 +31,12 @@ FILES = ROOT / "deploy" / "files" / "kubernetes"
 BIN = ROOT / ".venv-deploy" / "bin"
 SCHEMA = Path(__file__).with_name("kubeflow_schema.py")
 JOBS = ("jobset.yaml", "trainjob-runtime.yaml", "trainjob.yaml")
-SMALLER = {"--nnodes=4": "--nnodes=2", "--workers=8": "--workers=4", "train.py": str(STOCK_DDP)}
+SMALLER = {
+    "--servers=4": "--servers=2",
+    "--nnodes=4": "--nnodes=2",
+    "--workers=8": "--workers=4",
+    "train.py": str(STOCK_DDP),
+}
 SMALLER["lost_node.py"] = str(Path(__file__).with_name("lost_node.py"))
 LABELS = ("jobset.sigs.k8s.io/jobset-name", "batch.kubernetes.io/job-name")
 HOSTS = {

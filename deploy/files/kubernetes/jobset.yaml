@@ -3,7 +3,8 @@
 #   4 worker pods     parallelism, completions and --nnodes
 #   2 GPUs per pod    nvidia.com/gpu and --nproc-per-node
 #   8 workers         the coordinator's --workers: pods times GPUs
-#   2 servers         parallelism, completions and the coordinator's --servers
+#   4 servers         parallelism, completions and the coordinator's --servers
+# Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -27,7 +28,7 @@ spec:
               - coordinator
               - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
               - --workers=8
-              - --servers=2
+              - --servers=4
               - --journal=/state/journal
               - --port-file=/tmp/address
               env:
@@ -57,8 +58,8 @@ spec:
     dependsOn: [{name: coordinator, status: Ready}]
     template:
       spec:
-        parallelism: 2
-        completions: 2
+        parallelism: 4
+        completions: 4
         template:
           spec:
             restartPolicy: OnFailure

@@ -5,4 +5,4 @@ images:
   newTag: latest
 replicas:
 - name: gradsum-server
-  count: 2
+  count: 4

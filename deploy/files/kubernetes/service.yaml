@@ -3,6 +3,7 @@
 #   kubectl create secret generic gradsum-keys --from-file keys
 #   kubectl create configmap gradsum-allowed --from-file keys/allowed
 # Edit the image, and the numbers of workers and servers. job.yaml is a job for this service.
+# Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 #
 # Mount gradsum-allowed without `items` or `subPath`. Otherwise, running pods do not see that a key
 # was added or revoked.
@@ -37,7 +38,7 @@ spec:
         - coordinator
         - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
         - --workers=8
-        - --servers=2
+        - --servers=4
         # - --min-workers=2  # for elastic-job.yaml: a job goes on while one pod is left
         - --journal=/state/journal
         - --port-file=/tmp/address
@@ -89,7 +90,7 @@ metadata:
   name: gradsum-server
 spec:
   serviceName: gradsum-server
-  replicas: 2
+  replicas: 4
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: gradsum-server}

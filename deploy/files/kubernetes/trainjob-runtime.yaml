@@ -1,6 +1,7 @@
-# For Kubeflow Trainer: jobs of 4 nodes with 2 GPUs each that bring a coordinator and 2 servers;
+# For Kubeflow Trainer: jobs of 4 nodes with 2 GPUs each that bring a coordinator and 4 servers;
 # trainjob.yaml uses it. Needs the keys (see service.yaml) in the namespace of each job. Edit the
 # images, the resources and the numbers: the coordinator's --workers is numNodes times the GPUs.
+# Keep one server for each worker pod: with fewer, a job can be slower than a ring all-reduce.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
@@ -30,7 +31,7 @@ spec:
                   - coordinator
                   - "--bind=[$(POD_IP)]:7700"  # the brackets suit IPv4 and IPv6
                   - --workers=8
-                  - --servers=2
+                  - --servers=4
                   - --journal=/state/journal
                   - --port-file=/tmp/address
                   env:
@@ -60,8 +61,8 @@ spec:
         dependsOn: [{name: coordinator, status: Ready}]
         template:
           spec:
-            parallelism: 2
-            completions: 2
+            parallelism: 4
+            completions: 4
             template:
               spec:
                 restartPolicy: OnFailure

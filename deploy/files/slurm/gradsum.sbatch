@@ -4,7 +4,8 @@
 # The first group of nodes runs the coordinator and one server each, the second one a worker for
 # each GPU. Edit the partitions and the resources. Without free CPU nodes, remove the lines of the
 # first group and "hetjob": each node then runs both. Activate the environment in which gradsum is
-# installed before sbatch. This directory must be shared by the nodes.
+# installed before sbatch. This directory must be shared by the nodes. If the second group is the
+# larger one, its nodes run a server too, so that the job is never slower than a ring all-reduce.
 #
 # An elastic job outlives the loss of any node but the first one, which has the coordinator:
 #   MIN_NODES=1 sbatch --no-kill gradsum.sbatch python -m gradsum.examples.elastic_finetune
@@ -91,11 +92,13 @@ if [ -n "${MIN_NODES:-}" ]; then
     servers+=("${tolerant[@]}") workers+=("${tolerant[@]}")
 fi
 
+colocated=$((server_count < worker_nodes ? worker_nodes : 0))
 first=$(first_of "$cpu_nodes")
 srun "${servers[@]}" --nodes=1 --ntasks=1 --nodelist="$first" \
     bash -c 'find_address; exec gradsum coordinator --bind "[$address]:0" "$@"' - \
     --port-file "$folder/address" \
-    --workers $((worker_nodes * workers_per_node)) --servers "$server_count" ${elastic[@]+"${elastic[@]}"} &
+    --workers $((worker_nodes * workers_per_node)) --servers $((server_count + colocated)) \
+    ${elastic[@]+"${elastic[@]}"} &
 for ((tenths = 0; tenths < 600; tenths++)); do
     [ -s "$folder/address" ] && break
     kill -0 $! 2>/dev/null || break
@@ -107,6 +110,11 @@ export GRADSUM_COORDINATOR
 
 srun "${servers[@]}" --nodes="$server_count" --ntasks-per-node=1 \
     bash -c 'find_address; exec gradsum server --bind "$address"' &
+if ((colocated)); then
+    workers+=(--overlap)
+    srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
+        bash -c 'find_address; exec gradsum server --bind "$address"' &
+fi
 if [ -n "${MIN_NODES:-}" ]; then   # srun reports its worst task, but one that finishes is enough
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
         bash -c 'find_address; gradsum launch "$@" && touch "$0"' "$folder/finished" \
