@@ -31,6 +31,9 @@ STARTUP_GRACE: Final = 1.5
 """Seconds after startup during which missing members are logged at INFO rather than WARNING level,
 since processes never start at exactly the same time."""
 
+RENDEZVOUS_GRACE: Final = 30.0
+"""The same before the job has started, when other ranks may still be importing or loading."""
+
 
 log = logging.getLogger("gradsum.worker")
 
@@ -48,6 +51,7 @@ class CoordinatorHandler:
         server_io: ServerIO,
         watchdog: Watchdog,
         refresh_address: Callable[[float], None],
+        start_timeout: float,
     ) -> None:
         self._coordinator_protocol = coordinator_protocol
         self._job = job
@@ -57,6 +61,7 @@ class CoordinatorHandler:
         self._fence_progress = FenceProgress()
         self._reached_fence = self._refused_fence = 0
         self._started_at = time.monotonic()
+        self._rendezvous_grace = min(RENDEZVOUS_GRACE, start_timeout / 4)
         self._reminder = Reminder()
         self._expert_reporter = ExpertReporter()
 
@@ -150,7 +155,10 @@ class CoordinatorHandler:
         """Log which members the coordinator is waiting for, and report a stall if it persists."""
         self._job.set_wait_reason(text)
         if self._reminder.due(self._job.called, now):
-            early = now - self._started_at < STARTUP_GRACE
+            member = self._coordinator_protocol
+            is_starting = member.welcome is not None and not member.epoch
+            grace = self._rendezvous_grace if is_starting else STARTUP_GRACE
+            early = now - self._started_at < grace
             log.log(logging.INFO if early else logging.WARNING, "%s", text)
         self._watchdog.report_stall(now - self._job.idle_for(now), text, now)
 

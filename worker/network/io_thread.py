@@ -111,7 +111,12 @@ class IOThread(threading.Thread):
             settings.stall_warning, recorder, self.server_io, coordinator_protocol, job
         )
         self._coordinator = CoordinatorHandler(
-            coordinator_protocol, job, self.server_io, self._watchdog, self._follow
+            coordinator_protocol,
+            job,
+            self.server_io,
+            self._watchdog,
+            self._follow,
+            settings.start_timeout,
         )
         self._client: CoordinatorClient | None = None  # created on this thread
         self._watches: list[tuple[Condition, Future]] = []

@@ -193,6 +193,7 @@ class TableNetwork:
             except Unreachable:
                 if time.monotonic() > deadline:
                     raise
+                time.sleep(_POLL_SECONDS)  # refused keys fail at once
 
     def poll_servers(self) -> Sequence[TableServerReport]:
         """Return the result of the last background lookup once, and start another. Never blocks."""
