@@ -65,6 +65,7 @@ def plan_service(
 def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], None]) -> None:
     from gradsum.deploy.commands.status import query_coordinator
     from gradsum.proto.control import ListTableServers, TableServers
+    from gradsum.proto.transport.client import KeysRefused
     from gradsum.proto.transport.keys import keys_of
 
     start, reminder, keys = time.monotonic(), Reminder(), keys_of(settings, "worker")
@@ -75,6 +76,8 @@ def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], 
         try:  # every coordinator answers this to a worker's key
             query_coordinator(named, ListTableServers(1), TableServers, settings.suspect, keys)
             return
+        except KeysRefused:
+            raise
         except Unreachable:
             time.sleep(RETRY_INTERVAL)
     text = f"no coordinator answers at {named} after {waited:.0f} s (start_timeout)"
