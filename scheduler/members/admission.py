@@ -44,6 +44,9 @@ OWN_RANK: Final = "every process its own RANK"
 IN_ALL: Final = "processes in all"
 """Fragments of hints, which workers replace with the options that the user actually set."""
 
+OTHER_SIZE: Final = "the coordinator expects"
+"""The fragment by which workers recognize the refusal of their world size."""
+
 CHILD_HINT: Final = (
     "that process started this one, and only one of the two may join; to run standalone, "
     "for example for evaluation, start this one with GRADSUM_COORDINATOR= GRADSUM_RANK=0 "
@@ -237,8 +240,7 @@ def _refuse_mismatch(members: Membership, hello: Hello) -> Refusal | None:
         return Refusal(text, hint) if outside else None
     if hello.world is not None and hello.world != size:
         return Refusal(
-            f"this process has a world size of {hello.world}, the coordinator expects "
-            f"{size} workers",
+            f"this process has a world size of {hello.world}, {OTHER_SIZE} {size} workers",
             f"start {size} {IN_ALL}, or the coordinator with --workers {hello.world}",
         )
     if hello.rank is not None and not 0 <= hello.rank < size:
@@ -281,6 +283,8 @@ def _admit_during_job(members: Membership, hello: Hello) -> Decision:
     if holder is None:
         return _refuse_full(members)
     if holder.state is MemberState.LEFT:
+        if (hello.launcher or hello.run) and hello.launcher == holder.hello.launcher:
+            return None  # the next process of this rank, as for another trial of a search
         return Refusal(
             f"rank {holder.rank} has left job {members.job!r}, whose members are fixed",
             "start all ranks again",

@@ -3,7 +3,8 @@
 - A waiting process is told at once, and again every two seconds in case the message is lost, which
   members are missing.
 - The log gets a line whenever the list of missing members changes.
-- The start has a deadline, counted from the job's first worker.
+- The start has a deadline, counted from the job's first worker. A longer timeout of a script
+  extends it while workers are missing.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.nodes import find_node_size
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.waits import extend_timeout
 
 MAX_DEFERRED: Final = 4096  # maximum processes awaiting admission
 
@@ -58,8 +60,10 @@ class Rendezvous:
 
     def announce(self, now: float) -> StallTimeout | None:
         """Periodically tell all members who is missing. Return an error after ``start_timeout``."""
-        if now >= self._deadline:
-            limit = self._config.start_timeout
+        limit, workers = self._config.start_timeout, self._members.workers
+        if now >= self._deadline and len(workers) < self._members.size:
+            limit = extend_timeout(limit, workers.values())
+        if now >= self._deadline + (limit - self._config.start_timeout):
             return StallTimeout(
                 f"the job did not start within {limit:g} s: {self.text}",
                 hint="start the missing processes, or raise start_timeout",

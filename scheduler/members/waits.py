@@ -16,6 +16,11 @@ from gradsum.scheduler.members.member import Member
 WAITS: Final = "waits"
 """Counter of a worker: (seconds, tensor, missing ranks)."""
 
+TIMEOUT: Final = "timeout"
+"""Counter of a worker: the longest timeout that its script has given to a process group."""
+
+MAX_TIMEOUT: Final = 1e8  # seconds; locks and clocks overflow on much more
+
 SHOWN: Final = 20
 """Maximum entries in the status, longest wait first."""
 
@@ -38,6 +43,12 @@ def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
         if seconds > entry["seconds"]:
             entry |= {"seconds": round(seconds, 3), "tensor": tensor}
     return sorted(found.values(), key=lambda entry: -entry["seconds"])[:SHOWN]
+
+
+def extend_timeout(limit: float, workers: Iterable[Member]) -> float:
+    """Return ``limit``, or the longest timeout of the workers' scripts if that is longer."""
+    asked = (worker.info.get(TIMEOUT) for worker in workers)
+    return max([limit, *(each for each in asked if type(each) is float and each <= MAX_TIMEOUT)])
 
 
 def _report(raw: Any) -> Report | None:

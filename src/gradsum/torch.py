@@ -11,12 +11,15 @@ importing this module registers it in any version.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from gradsum import config
 from gradsum.errors import UsageError
 from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.client import Client
@@ -24,6 +27,7 @@ from gradsum.worker.compat.fsdp import is_fsdp_module
 from gradsum.worker.data_parallel import node_group
 from gradsum.worker.data_parallel import sparse_option as sparse
 from gradsum.worker.data_parallel.backend import override, process_group
+from gradsum.worker.data_parallel.backend.timeouts import find_script_timeout
 from gradsum.worker.data_parallel.ddp import ddp_hook, fsdp_hook
 from gradsum.worker.features.conflicts import FSDP, SPARSE, refuse
 from gradsum.worker.public import api
@@ -118,16 +122,23 @@ def attach(
     return model
 
 
-def _join(rank: int, size: int) -> tuple[Client, Callable[[], None] | None]:
+def _join(
+    rank: int, size: int, timeout: timedelta | None
+) -> tuple[Client, Callable[[], None] | None]:
     if api.is_initialized():
         return default.get(), None
-    api.init(rank=rank, world_size=size)
+    settings = config.load({"rank": rank, "world_size": size}, os.environ)
+    default.join_timeout = find_script_timeout(timeout, settings)
+    try:
+        api.init(settings)
+    finally:
+        default.join_timeout = 0.0
     return default.get(), api.shutdown
 
 
 def _create_group(options: Any, pg_options: Any) -> process_group.GradsumGroup:
     """Create a process group for torch; also called by ``_gradsum_autoload``."""
-    return process_group.create_group(options, pg_options, _join)
+    return process_group.create_group(options, pg_options, _override.join_job)
 
 
 _override = override.BackendOverride(api.load_settings, _join)  # for ``_gradsum_autoload``

@@ -128,7 +128,7 @@ dist.init_process_group("gradsum", store=store, rank=gradsum.rank(), world_size=
 
 def test_the_launcher_names_its_flag_for_a_missing_master_address(daemons, tmp_path):
     daemons.start(2, 1)
-    options = ("--coordinator", daemons.address, "--nnodes", 2, "--node-rank", 0, FLAG)
+    options = ("--coordinator", daemons.address, "--nnodes", 2, "--node-rank", 0)
     code, _, err = launch(tmp_path, *options, "--", "python", "-c", PLAIN)
     assert code == 1 and "torch.distributed needs --master-addr" in err
 

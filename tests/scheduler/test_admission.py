@@ -291,3 +291,15 @@ def test_leaving_before_the_start_does_not_block_a_relaunch() -> None:
     members.depart(members.workers[0], MemberState.LEFT)
     members.reset(failed=True)
     assert members.over == {}
+
+
+def test_the_next_process_of_a_launchers_rank_waits_for_the_next_job() -> None:
+    driver = CoreDriver(workers=2, servers=1)
+    for rank, peer in enumerate(driver.worker_peers):
+        driver.send(peer, hello("worker", rank, launcher="L"))
+    driver.start()
+    driver.send(b"w0", Leave("done"))
+    driver.send(b"next", hello("worker", 0, launcher="L", pid=999))
+    driver.send(b"w1", Leave("done"))
+    driver.wait(1.0, beat=(b"s0",))
+    assert driver.last(b"next", Welcome).rank == 0

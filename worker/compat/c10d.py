@@ -46,9 +46,16 @@ class GroupRequest:
         self.backend = str(given["backend"]).lower()
         self.rank: int = given["group_rank"]
         self.size: int = given["group_size"]
+        self.ranks: list[int] = given["global_ranks_in_group"]
+        self.store: Store = given["store"]
+        self.timeout: timedelta | None = given.get("timeout")
         self.is_default = not given["global_ranks_in_group"]
         self.is_for_compiler = given.get("pg_tag") == "pt2_compile_pg"
         """Whether Dynamo creates the group for itself. It requires a single device type."""
+
+    def create_on(self, store: Store) -> Any:
+        """Make the call with another store. Return the group and its store."""
+        return self.function(**(self.arguments | {"store": store}))
 
     def create(self, backend: str, options: Any) -> Any:
         """Make the call with another backend and options. Return the group and its store."""

@@ -32,6 +32,7 @@ _FSDP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 
 GROUP_BACKEND: Final = Variable(C10D, "_new_process_group_helper", "backend")
 GROUP_DEVICE: Final = GROUP_BACKEND._replace(name="device_id")
+GROUP_TIMEOUT: Final = GROUP_BACKEND._replace(name="timeout")
 P2P_BATCH: Final = Variable(C10D, "batch_isend_irecv", "p2p_op_list")
 FSDP_GROUP: Final = Variable(_FSDP, "FSDPParamGroup.post_backward", "self")
 STEPPING_OPTIMIZER: Final = Variable(
@@ -42,14 +43,15 @@ LOADED_TENSOR: Final = Variable("torch.nn.modules.module", "Module._load_from_st
 _FEATURES: Final = {
     GROUP_BACKEND: 'the backend "gradsum"',
     GROUP_DEVICE: 'device_id= with the backend "gradsum"',
+    GROUP_TIMEOUT: 'a long timeout= with the backend "gradsum"',
     P2P_BATCH: 'send or recv with the backend "gradsum"',
     FSDP_GROUP: "the drift check of FSDP2",
     STEPPING_OPTIMIZER: "an optimizer whose step() calls super().step() or has raised",
     LOADED_TENSOR: "load_state_dict of a split model",
 }
-_DISPENSABLE: Final = (GROUP_DEVICE, FSDP_GROUP)
+_DISPENSABLE: Final = (GROUP_DEVICE, GROUP_TIMEOUT, FSDP_GROUP)
 
-_DEPTH: Final = 12
+_DEPTH: Final = 13
 """Frames to search; decorators add a few between torch's function and the backend."""
 
 _WRAPPERS: Final = (

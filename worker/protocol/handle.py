@@ -173,6 +173,10 @@ class Handle:
                 self._run_callbacks()  # the others may have futures to complete
                 raise
 
+    def set_timeout(self, seconds: float) -> None:
+        """Replace ``stall_timeout`` for this operation."""
+        self._timeout = seconds
+
     def overdue(self, now: float) -> GradsumError | None:
         """Return a StallTimeout if this handle has a callback and has timed out, otherwise None."""
         late = self._callbacks is not None and now - self.op.since > self._timeout

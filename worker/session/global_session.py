@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Final
 
 from gradsum import log
-from gradsum.errors import MismatchError, Refused, UsageError
+from gradsum.errors import GradsumError, MismatchError, Refused, UsageError
 from gradsum.settings.table import Settings
 from gradsum.worker.calls.client import Client
 from gradsum.worker.features.ignored_settings import describe_misplaced
@@ -39,6 +39,8 @@ class GlobalSession:
         self.client: Client | None = None
         self.settings: Settings | None = None
         self.suspended: Client | None = None
+        self.join_timeout = 0.0  # of the call of init_process_group() that is joining
+        self.has_exited = False  # whether the exit handler has left a healthy job
         self._record_signal = RecordSignal()
         self._previous = sys.excepthook  # the hook that ours chains to
         self._hooked = False
@@ -86,6 +88,9 @@ class GlobalSession:
         error = getattr(sys, "last_value", None)
         if error is not None and sys.excepthook != self._failed:
             self._abort(error)
+        with contextlib.suppress(GradsumError, SystemExit):
+            self.get().session.check()
+            self.has_exited = True
         try:
             self.close()
         except SystemExit:  # the job has released this rank already
@@ -130,7 +135,7 @@ class GlobalSession:
         check_not_bootstrapping()
         require_rank(settings)
         try:
-            session = Networked.open(settings)
+            session = Networked.open(settings, self.join_timeout)
         except Refused as error:
             raise with_launcher_hint(error, settings) from None
         if session.rank == 0 and (core := session.io_thread.core) and core.plan is not None:

@@ -25,6 +25,7 @@ from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.members import reopening
 from gradsum.scheduler.members.nodes import NODE
+from gradsum.scheduler.members.waits import TIMEOUT
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
@@ -122,22 +123,29 @@ class Session:
         self._speed = PushSpeed()
 
     @classmethod
-    def open(cls, settings: Settings) -> Self:
+    def open(cls, settings: Settings, timeout: float = 0.0) -> Self:
         """Join the job, blocking until all members have joined.
 
+        ``timeout`` is that of ``init_process_group``, if the script has given one.
         Raises Unreachable, Refused or StallTimeout, naming the address or the missing members.
         """
         session = cls(settings)
+        if timeout:
+            session.notes[TIMEOUT] = timeout
         session._connect()
         return session
 
     def _connect(self) -> None:
         """Start the I/O thread and block until all members have joined the job."""
         self.io_thread.start()
-        if not self.job.ready.wait(self.settings.start_timeout + 10.0):
+        asked = self.notes.get(TIMEOUT, 0.0)
+        limit, grace = max(asked, self.settings.start_timeout), 10.0
+        if self.settings.drop_in and 0 < asked < limit:
+            limit, grace = asked, 2.0  # the service starts at the same time
+        if not self.job.ready.wait(limit + grace):
             self.io_thread.stop()
             raise StallTimeout(
-                f"the job did not start in {self.settings.start_timeout:g} s",
+                f"the job did not start in {limit:g} s",
                 hint="gradsum status shows who is missing",
             )
         if self.job.failure is not None:

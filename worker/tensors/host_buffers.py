@@ -77,7 +77,7 @@ class HostDestination:
     def finish(self) -> torch.Tensor:
         if not is_zero_copy(self._target.data):
             with torch.inference_mode():
-                self._target.copy_(self.dense)
+                self._target.data.copy_(self.dense)
         return self._target
 
 

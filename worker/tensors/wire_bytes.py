@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Final
 
 import torch
+from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
 from gradsum.errors import UsageError
 from gradsum.scheduler.plan.policy import BROADCAST, Policy
@@ -128,6 +129,13 @@ def spec_of(
 def is_zero_copy(tensor: torch.Tensor) -> bool:
     """Return whether the tensor's own memory can be sent and written to without a copy."""
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
+
+
+def borrow_memory(tensor: torch.Tensor) -> torch.Tensor:
+    """Return an alias to send in a tensor's place, since ``numpy()`` forbids resizing forever."""
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or not is_zero_copy(tensor):
+        return tensor
+    return torch.asarray(to_dlpack(tensor.data), device="cpu")
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:

@@ -1,13 +1,17 @@
 """Sums within a machine: by a process group, on one machine and on two, and by a relay."""
 
 import contextlib
+from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum
 import gradsum.torch
+from gradsum.worker.data_parallel.backend import job_start
 from gradsum.worker.session.global_session import default
 from tests.device.run import device_scenario
 from tests.device.scenarios.ddp import init_native_group, train
@@ -75,3 +79,25 @@ def two_machines_compressed(run):
 @device_scenario(service="keys relay", **FRONT_ENDS)
 def relay(run, **options):
     return train_with(run, **options)
+
+
+@device_scenario(ranks=4)
+def drop_in_groups(run):
+    """A group within a machine keeps its backend, and one between machines uses the service."""
+    session, c10d = default.get().session, dist.distributed_c10d
+    create = partial(gradsum.torch._override.create_group, c10d._new_process_group_helper)
+    results = []
+    with (
+        pair_ranks(run),
+        mock.patch.object(job_start, "machine", lambda: str(run.rank // 2)),
+        mock.patch.object(session, "settings", replace(session.settings, drop_in=True)),
+        mock.patch.object(c10d, "_new_process_group_helper", create),
+    ):
+        run.init_process_group("nccl" if run.device.type == "cuda" else "gloo")
+        for ranks, is_local in (([[0, 1], [2, 3]], True), ([[0, 2], [1, 3]], False)):
+            group, _ = dist.new_subgroups_by_enumeration(ranks)
+            tensor, pushes = run.draw(0, 5, 7), run.stage.pushes()
+            results.append(tensor if tensor.is_cuda else tensor.cpu())
+            dist.all_reduce(results[-1], group=group)
+            assert (group.name() != "gradsum") == (run.stage.pushes() == pushes) == is_local
+    return [each.to(run.device) for each in results]

@@ -4,6 +4,7 @@
   default group was, so a script that names "gradsum" or calls ``init_node_group`` keeps its own.
 - ``get_backend()`` names the backend that runs the other collectives, since scripts and libraries
   choose devices and code paths by it. ``group.name()`` is "gradsum".
+- With ``drop_in``, a group within one machine of several is not replaced.
 - A worker stays in the job until it exits, since a script may create a second default group.
 """
 
@@ -11,19 +12,33 @@ from __future__ import annotations
 
 import logging
 import multiprocessing
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any, Final
 
 import torch.distributed as dist
 
+from gradsum.errors import Refused
+from gradsum.scheduler.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
+from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
 from gradsum.worker.data_parallel.backend.devices import NAME
+from gradsum.worker.data_parallel.backend.job_start import find_master_address
 from gradsum.worker.data_parallel.backend.process_group import GradsumGroup, Join, Replacement
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.exchange.default_device import set_default_device
-from gradsum.worker.features.conflicts import ELASTIC, OVERRIDE, refuse, require_compatible
+from gradsum.worker.features.conflicts import (
+    ELASTIC,
+    OVERRIDE,
+    PROCESS_GROUPS,
+    refuse,
+    require_compatible,
+)
+from gradsum.worker.session.global_session import default
 
 log = logging.getLogger(__name__)
 
@@ -47,23 +62,57 @@ class BackendOverride:
     def __init__(self, load_settings: Callable[[], Settings], join: Join) -> None:
         self._load_settings = load_settings
         self._join = join
+        self._leave: Callable[[], None] | None = None  # of a join that no group has taken over
 
+    def join_job(
+        self, rank: int, size: int, timeout: timedelta | None
+    ) -> tuple[Client, Callable[[], None] | None]:
+        """Join the job for a new group, unless its rendezvous or the script has done so."""
+        client, leave = self._join(rank, size, timeout)
+        leave, self._leave = leave or self._leave, None
+        return client, leave
+
+    @raises_runtime_errors
+    def locate_master(self, url: str, rank: int = -1, world_size: int = -1, **options: Any) -> None:
+        """Set a missing MASTER_ADDR through the service. Takes the arguments of ``rendezvous``."""
+        if not url.startswith("env://") or os.environ.get("MASTER_ADDR"):
+            return
+        settings = self._load_settings()
+        own, size = settings.rank, settings.world_size
+        if not (settings.launcher and settings.coordinator) or own is None or size is None:
+            return
+        if rank in (-1, own) and world_size in (-1, size):
+            client, self._leave = self.join_job(own, size, options.get("timeout"))
+            feature = OVERRIDE if settings.override_backend else PROCESS_GROUPS
+            require_compatible(feature, client.features)
+            os.environ["MASTER_ADDR"] = find_master_address(client.session)
+
+    @raises_runtime_errors
     def rendezvous(self, original: Callable[..., Any], url: str, *args: Any, **kwargs: Any) -> Any:
         """Refuse a late worker of an elastic job, for which the other ranks would never come."""
         if url.startswith("env://") and not _is_suspended.get():
             settings = self._load_settings()
             if settings.launcher and (settings.world_size is None or settings.restart_count):
                 refuse(OVERRIDE, ELASTIC)
+            self.locate_master(url, *args, **kwargs)
         return original(url, *args, **kwargs)
 
+    @raises_runtime_errors
     def create_group(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run torch's function that creates a group, with the backend "gradsum" if it applies."""
         request = GroupRequest(original, args, kwargs)
-        if _is_suspended.get() or not self._should_replace(request):
-            return original(*args, **kwargs)
+        if _is_suspended.get() or not self._should_replace(request) or _stays_local(request):
+            start = None if request.is_default else getattr(dist.group.WORLD, "job_start", None)
+            return request.create_on(start.isolate_store(request.store) if start else request.store)
         leave = None
         if request.is_default:
-            client, leave = self._join(request.rank, request.size)
+            try:
+                client, leave = self.join_job(request.rank, request.size, request.timeout)
+            except Refused as error:
+                if OTHER_SIZE not in error.message or not _is_nested(self._load_settings()):
+                    raise
+                _warn_not_replaced(request, f"a worker has started its ranks: {error.message}")
+                return original(*args, **kwargs)
             require_compatible(OVERRIDE, client.features)
         if multiprocessing.parent_process() is None:  # a forked child runs no exit handlers
             leave = None
@@ -93,7 +142,35 @@ class BackendOverride:
             reason = f"its world size is {request.size}, and that of the job is {workers}"
         else:
             return True
-        log.warning(
-            "--override-backend leaves a %r process group alone: %s", request.backend, reason
-        )
+        _warn_not_replaced(request, reason)
         return False
+
+
+def _warn_not_replaced(request: GroupRequest, reason: str) -> None:
+    log.warning(
+        "--override-backend leaves a %r process group alone: %s; its sums are not encrypted, and "
+        "do not use the service",
+        request.backend,
+        reason,
+    )
+
+
+def _stays_local(request: GroupRequest) -> bool:
+    """Return whether torch is to create a subgroup, because it lies within one machine."""
+    world: Any = dist.group.WORLD
+    if request.is_default or world.job_start is None or default.client is None:
+        return False
+    is_available = world.has_nccl or not (
+        "nccl" in request.backend or request.backend == "undefined"
+    )
+    is_drop_in = default.client.session.settings.drop_in
+    return bool(is_drop_in and is_available and world.job_start.is_local(request.ranks))
+
+
+def _is_nested(settings: Settings) -> bool:
+    """Return whether a world size that the job has refused may be that of a worker's children."""
+    env, size = os.environ, str(settings.world_size)
+    is_overwritten = env.get("ROLE_WORLD_SIZE", size) != size
+    if settings.launcher:
+        return is_overwritten or "TORCHELASTIC_USE_AGENT_STORE" in env
+    return settings.drop_in and (is_overwritten or env.get("GROUP_WORLD_SIZE") == "1")

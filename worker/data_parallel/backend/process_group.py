@@ -6,6 +6,7 @@
   used.
 - With ``GRADSUM_LOCAL=group`` a group is summed inside each machine first, if it has equally many
   ranks on each. On GPUs a call then blocks until the sum has arrived.
+- Exit handlers that run after the worker has left the job sum with Gloo or NCCL.
 - Means of integers are integers, as with NCCL: frameworks need them, and Gloo has none.
 - For accelerators other than GPUs, Gloo works on host copies.
 - Collectives over Gloo are adapted to accept the same shapes as NCCL, because libraries work around
@@ -48,6 +49,7 @@ from gradsum.worker.compat.overrides import END_COALESCING, START_COALESCING, ov
 from gradsum.worker.compat.stack import (
     GROUP_BACKEND,
     GROUP_DEVICE,
+    GROUP_TIMEOUT,
     P2P_BATCH,
     find_argument,
     find_fsdp_group,
@@ -56,16 +58,22 @@ from gradsum.worker.compat.stack import (
 from gradsum.worker.data_parallel.backend import devices
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
+from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
+from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.data_parallel.backend.stalls import StallMonitor
+from gradsum.worker.data_parallel.backend.timeouts import Timeouts
 from gradsum.worker.data_parallel.backend.work import ChainedWork, PendingSums, adapt_work
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
 from gradsum.worker.data_parallel.hierarchical.ranks import MachineRanks, group_by_machine
 from gradsum.worker.exchange.gloo import connect, connect_in_background
-from gradsum.worker.exchange.unprotected import warn_unprotected
 from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, require_compatible
 from gradsum.worker.features.registry import Registry
+from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
 from gradsum.worker.tensors.accelerators import find_accelerator_type
+from gradsum.worker.tensors.wire_bytes import borrow_memory
 
 _ROUTES: Final = {
     "_forward_barrier": "barrier",
@@ -81,10 +89,11 @@ _ROUTES: Final = {
 """The collectives other than all-reduce, with their names in all supported versions of torch, by
 the method of GradsumGroup that forwards them."""
 
+_SUMS: Final = (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM)
 _BITWISE: Final = (ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR)
 
-Join = Callable[[int, int], tuple[Client, Callable[[], None] | None]]
-"""Joins the job as (rank, size). Returns the client and, if this call joined, a way to leave."""
+Join = Callable[[int, int, timedelta | None], tuple[Client, Callable[[], None] | None]]
+"""Joins the job as (rank, size, timeout). Returns the client and, if it joined, a way to leave."""
 
 
 class Replacement(NamedTuple):
@@ -106,6 +115,7 @@ def _call(
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
+        self._report_plaintext(name, args or list(kwargs.values()))
         return _call(partial(getattr(self, route), name), name, args, kwargs)
 
     return untraced(call)
@@ -154,6 +164,11 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._timeout = timeout
         self._sums = sums
         self._pending = PendingSums()
+        self._limit = timeout.total_seconds()
+        self._timeouts: Timeouts | None = None
+        self._monitor: StallMonitor | None = None
+        self._report_plaintext: Callable[[str, Any], None] = lambda name, arguments: None
+        self.job_start: JobStart | None = None
         self.drift: GroupChecks | None = None
         self.features: Registry | None = None
         self._excluded_devices = {"meta", *excluded_devices}
@@ -167,14 +182,35 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
             register_backends(group, gloo, cuda, find_accelerator_type())
 
+    def watch_calls(self, client: Client, limit: float, is_remote: bool) -> None:
+        """Give futures ``limit`` seconds, and report stalled calls and unencrypted gradients."""
+        session = client.session
+        self._timeouts, self._limit = client.features.find(Timeouts), limit
+        if self.size() > 1:
+            is_debugged = dist.get_debug_level() == dist.DebugLevel.DETAIL  # type: ignore[attr-defined]
+            is_strict = session.settings.drop_in or is_debugged
+            self._monitor = StallMonitor(session, self._store, self._pending, is_strict)
+            if session.settings.keys and is_remote and self.rank() == 0:
+                self._report_plaintext = partial(warn_of_gradients, client)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Change the timeout of later calls."""
+        self._plain.set_timeout(timeout)
+        self._timeout = timeout
+        if self._timeouts is not None:
+            self._limit = self._timeouts.apply_timeout(timeout)
+
     def getBackendName(self) -> str:
         return NAME
 
     def get_group_store(self) -> Store:
         return self._store
 
+    @raises_runtime_errors
     def shutdown(self) -> None:
         """Shut down the group, and leave the job if the group has joined it."""
+        if self._monitor is not None:
+            self._monitor.stop()
         try:
             if self.has_nccl and self._sums is not None and self._sums.has_failed():
                 self._plain.abort()  # NCCL's shutdown would wait for the lost rank
@@ -187,6 +223,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
     # -- all-reduce ----------------------------------------------------------------------------
 
     @untraced
+    @raises_runtime_errors
     def allreduce(self, *args: Any, **kwargs: Any) -> Any:
         """All-reduce on the servers if possible, else with Gloo or NCCL. Accepts all overloads."""
         given = dict(zip(("tensors", "opts", "timeout"), args, strict=False), **kwargs)
@@ -204,6 +241,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._inspect_gradients(listed)
         # Several tensors in one call are also added to each other.
         work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
+        if work is None and any(op == each for each in _SUMS):
+            self._report_plaintext("all_reduce", listed)
         work = work or _call(self._choose_group(listed, op).allreduce, "allreduce", args, kwargs)
         if is_called_by_powersgd():
             # Its callbacks start all-reduces and wait for them. Those of a completed future run on
@@ -212,12 +251,15 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         return work
 
     @untraced
+    @raises_runtime_errors
     def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Any:
         """All-reduce each of several tensors, and return a single Work."""
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
         self._inspect_gradients(tensors)
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
+        if work is None and any(opts.reduceOp == each for each in _SUMS):
+            self._report_plaintext("all_reduce", tensors)
         return work or _call(self._plain.allreduce_coalesced, "allreduce", (tensors, opts), {})
 
     def _inspect_gradients(self, tensors: list[torch.Tensor]) -> None:
@@ -234,10 +276,22 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if any(t.device.type in self._excluded_devices or not sums.supports(t) for t in tensors):
             return None
+        if default.has_exited:
+            return None
+        limit = self._limit
         if timeout is None or timeout <= timedelta(0):
             timeout = self._timeout
-        started = [sums.begin(t, average=average) for t in tensors]
-        return adapt_work(self._pending.create_work(started, timeout))
+        elif self._timeouts is not None:
+            limit = self._timeouts.apply_timeout(timeout)
+        if self._monitor is not None:
+            self._monitor.require_agreement()
+        started = [sums.begin(borrow_memory(t), average=average) for t in tensors]
+        for each, tensor in zip(started, tensors, strict=True):
+            each.tensor = tensor
+        work = self._pending.create_work(started, timeout, limit)
+        if self._monitor is not None:
+            self._monitor.start()
+        return adapt_work(work)
 
     def _choose_group(self, tensors: list[torch.Tensor], op: Any) -> Any:
         """Return the fallback group: Gloo for sparse or bitwise reductions, which NCCL rejects."""
@@ -290,6 +344,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return exchange_uneven(self._plain, outputs[0], inputs * self.size(), opts)
         return self._forward(name, *args, **kwargs)
 
+    @raises_runtime_errors
     def _forward_checked(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Forward a call that Gloo supports only on CPUs; reject CUDA tensors without NCCL."""
         if not self.has_nccl and _find_gpu([*args, *kwargs.values()]):
@@ -338,6 +393,7 @@ def register(create: Callable[[Any, Any], GradsumGroup]) -> None:
         dist.Backend.register_backend(NAME, create, extended_api=True, devices=list(BACKENDS))
 
 
+@raises_runtime_errors
 def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     """Create a process group for ``init_process_group`` or ``new_group``.
 
@@ -349,15 +405,17 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     store, rank, size = options.store, options.group_rank, options.group_size
     # This group replaces all backends of a string such as "cpu:gradsum,cuda:nccl".
     chosen = devices.parse_backends(find_argument(GROUP_BACKEND) or NAME)
-    client, leave = join(rank, size)
-    warn_unprotected(
-        client.session,
-        client.session.ranks,
-        'the backend "gradsum" sends broadcasts, such as DDP\'s initial weights, and all other '
-        "collectives but all-reduce over Gloo or NCCL",
-    )
+    timeout = find_argument(GROUP_TIMEOUT)  # unlike its copy in options, it may be torch's default
+    client, leave = join(rank, size, timeout)
+    timeouts = client.features.find(Timeouts) or client.features.keep(Timeouts(client.session))
+    limit = timeouts.apply_timeout(timeout)
+    announce_plaintext(client)
+    if start := _find_start(client, options):
+        store = options.store = start.isolate_store(store)
     ranks = tuple(options.global_ranks_in_group or range(size))
-    sums = _sums(client, rank, ranks, store)
+    is_drop_in = client.session.settings.drop_in and isinstance(pg_options, Replacement)
+    is_local = is_drop_in and start is not None and start.is_local(ranks)
+    sums = None if is_local else _sums(client, rank, ranks, store)
     world: Any = dist.group.WORLD
     replaced = pg_options if isinstance(pg_options, Replacement) else None
     if replaced is not None:
@@ -377,6 +435,8 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     check = client.session.check
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
     group.is_replacement, group.features = replaced is not None, client.features
+    group.job_start = start
+    group.watch_calls(client, limit, start is None or start.spans_machines(ranks))
     if sums is not None:
         label = f"group {hash(ranks)}"
         group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")
@@ -386,12 +446,20 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     return group
 
 
+def _find_start(client: Client, options: Any) -> JobStart | None:
+    """Return the start of the job that a new group belongs to. Collective for the default group."""
+    require_compatible(PROCESS_GROUPS, client.features)
+    if options.global_ranks_in_group:
+        return getattr(dist.group.WORLD, "job_start", None)
+    is_whole = not dist.is_initialized() and options.group_size == client.session.size
+    return agree_on_start(client.session) if is_whole else None
+
+
 def _sums(
     client: Client, group_rank: int, ranks: tuple[int, ...], store: Store
 ) -> AllReduce | None:
     """Return the server-based all-reduce for ``ranks``, or None if Gloo or NCCL must be used."""
     session = client.session
-    require_compatible(PROCESS_GROUPS, client.features)
     whole = ranks == tuple(range(session.size))
     known = whole or (dist.is_initialized() and dist.get_world_size() == session.size)
     if not known or len(ranks) == 1 < session.size:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
@@ -15,8 +16,11 @@ from gradsum.worker.calls.entry import Sum
 from gradsum.worker.compat.c10d import create_native_work
 from gradsum.worker.compat.overrides import SOURCE_RANK, overrides
 from gradsum.worker.compat.stack import C10D, OPERATORS, calling_module
+from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
+from gradsum.worker.protocol.handle import Handle
 from gradsum.worker.protocol.rounds import Ready
 from gradsum.worker.tensors import lanes as devices
+from gradsum.worker.tensors.wire_bytes import is_zero_copy, wire_bytes
 
 _KEPT_BY_TORCH: Final = hasattr(dist.ProcessGroup, "shutdown")
 """Since torch 2.7, C++ callers keep a Work that is written in Python alive."""
@@ -53,14 +57,34 @@ class SumWork(_PythonWork):
         """
         super().__init__()
         self._sums = sums
-        self._timeout = timeout
+        self.timeout = timeout
+        self.limit = 0.0  # seconds after which its future fails
+        self.first = 0  # the number of its first sum in the group
+        self.since = time.monotonic()
+        self.is_awaited = False
         self._outputs = _Outputs(sums, on_finish)
         self._future: torch.futures.Future[Any] | None = None
 
+    def list_open(self) -> list[tuple[int, Sum]]:
+        """Return the sums that have not arrived, with their numbers in the group."""
+        return [
+            (n, each) for n, each in enumerate(self._sums, self.first) if not each.handle.done()
+        ]
+
+    @raises_runtime_errors
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         """Block until the sums have arrived. The current stream waits for copies to a device."""
-        for started in self._sums:
-            started.handle.wait((timeout or self._timeout).total_seconds())
+        self.is_awaited = True
+        try:
+            for started in self._sums:
+                started.handle.wait((timeout or self.timeout).total_seconds())
+        except BaseException:
+            self.limit = 0.0  # the caller needs no warning
+            for tensor in filter(is_zero_copy, self.result()):
+                wire_bytes(tensor)  # forbids freeing its memory, where a late sum may still arrive
+            raise
+        finally:
+            self.is_awaited = False
         self._outputs.finish()
         return True
 
@@ -88,26 +112,43 @@ class PendingSums:
     """Tracks a group's unfinished all-reduces, even if callers drop their Work handles."""
 
     def __init__(self) -> None:
+        self.count = 0
         self._works: dict[object, SumWork] = {}
         self._lock = threading.Lock()
 
-    def create_work(self, sums: list[Sum], timeout: timedelta) -> SumWork:
-        """Create and track an all-reduce's Work, and stop tracking the oldest completed ones."""
+    def create_work(self, sums: list[Sum], timeout: timedelta, limit: float) -> SumWork:
+        """Create and track an all-reduce's Work, and stop tracking the oldest completed ones.
+
+        ``timeout`` applies to its ``wait``, and ``limit``, in seconds, to its future.
+        """
+        for started in sums:
+            if isinstance(started.handle, Handle):
+                started.handle.set_timeout(limit)
         while (oldest := self._get_oldest()) and oldest[1].is_completed():
             self._remove(oldest[0])
         key = object()
         work = SumWork(sums, timeout, lambda: self._remove(key))
         with self._lock:
+            work.limit, work.first = limit, self.count + 1
+            self.count += len(sums)
             self._works[key] = work
         return work
+
+    def list_open(self) -> list[tuple[int, Sum, SumWork]]:
+        """Return the sums that have not arrived, oldest first, with their numbers and Works."""
+        with self._lock:
+            works = list(self._works.values())
+        return [(number, each, work) for work in works for number, each in work.list_open()]
 
     def wait(self) -> None:
         """Wait for all pending all-reduces, without re-raising errors of completed ones."""
         while oldest := self._get_oldest():
             key, work = oldest
-            self._remove(key)
-            if not work.is_completed():
-                work.wait()
+            try:
+                if not work.is_completed():
+                    work.wait()
+            finally:
+                self._remove(key)
 
     def _get_oldest(self) -> tuple[object, SumWork] | None:
         with self._lock:

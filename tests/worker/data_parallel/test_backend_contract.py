@@ -1,0 +1,79 @@
+"""Timeouts, store keys and notices of the backend."""
+
+from datetime import timedelta
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import gradsum.torch
+from gradsum.errors import StallTimeout
+from gradsum.settings.table import Settings
+from gradsum.worker.calls.entry import Sum
+from gradsum.worker.data_parallel.backend import plaintext, stalls
+from gradsum.worker.data_parallel.backend.timeouts import Timeouts
+from gradsum.worker.data_parallel.backend.work import PendingSums
+from gradsum.worker.protocol.handle import Handle
+from tests.support.process_groups import KEPT, process_group
+
+
+@pytest.mark.parametrize(
+    "timeout, settings, limit",
+    [
+        (timedelta(hours=3), {}, 10800),
+        (timedelta(seconds=5), {}, 1800),
+        (timedelta(seconds=5), {"drop_in": True}, 5),
+        (timedelta(minutes=30), {"stall_timeout": 8}, 1800),
+        (dist.default_pg_timeout, {"stall_timeout": 8}, 8),
+        (dist.default_pg_timeout, {"stall_timeout": 8, "drop_in": True}, 8),
+        (timedelta.max, {}, 1e8),
+    ],
+)
+def test_which_timeout_holds(timeout, settings, limit):
+    session = SimpleNamespace(settings=Settings(**settings), notes={})
+    assert Timeouts(session).apply_timeout(timeout) == session.settings.stall_timeout == limit
+
+
+def test_a_future_warns_once_after_the_timeout_and_fails_after_its_limit(monkeypatch):
+    monkeypatch.setattr(stalls, "log", log := Mock())
+    pending, handle = PendingSums(), Handle(Mock(since=0.0, missing=[1]), 1800.0)
+    work = pending.create_work([Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=5), 60.0)
+    work.get_future()
+    monitor = stalls.StallMonitor(Mock(rank=0), dist.HashStore(), pending, False)
+    for seconds, warnings in ((4, 0), (6, 1), (7, 1)):
+        monitor.check_oldest(work.since + seconds)
+        assert log.warning.call_count == warnings
+    assert "waiting for rank 1" in log.warning.call_args.args
+    assert handle.overdue(59.0) is None and handle.overdue(61.0)
+    with pytest.raises(StallTimeout) as caught:
+        work.wait(timedelta(milliseconds=1))
+    assert isinstance(caught.value, RuntimeError)
+
+
+def test_a_restart_under_torchrun_shares_no_keys_with_the_last_start(monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_USE_AGENT_STORE", "True")
+    store = dist.HashStore()
+    for _ in range(2):
+        with process_group("gradsum", store, 0, 1):
+            KEPT.append(dist.new_group())
+            assert [group.get_group_store().add("starts", 1) for group in KEPT[-2:]] == [1, 1]
+        gradsum.shutdown()
+
+
+@pytest.mark.parametrize(
+    "name, tensor, warns",
+    [
+        ("all_reduce", torch.ones(2).to_sparse(), True),
+        ("_reduce_scatter_base", torch.ones(100), True),
+        ("reduce", torch.ones(100), True),
+        ("reduce", torch.ones(1), False),
+        ("broadcast", torch.ones(100), False),
+        ("allgather", torch.ones(100), False),
+    ],
+)
+def test_gradients_outside_the_service_are_announced(name, tensor, warns):
+    client = Mock(session=Mock(settings=Settings(drop_in=True)))
+    plaintext.warn_of_gradients(client, name, [[tensor]])
+    assert client.warn_once.called == warns

@@ -1,0 +1,118 @@
+"""Finds out whether an all-reduce stalls because ranks have passed different sizes or dtypes.
+
+Such calls have different names, so no server sees the conflict. Ranks compare a call through the
+group's store once it has stalled, which costs other calls nothing.
+
+The service also matches asynchronous calls that ranks start in different orders. A difference is
+therefore a warning, unless the group is strict or both ranks are blocked in their only call.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+from gradsum.errors import MismatchError
+from gradsum.worker.compat.c10d import Store
+from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
+from gradsum.worker.interfaces import Session
+from gradsum.worker.protocol.handle import Handle, describe_missing
+from gradsum.worker.tensors.wire_bytes import dtype_name
+
+log = logging.getLogger(__name__)
+
+INTERVAL: Final = 0.5
+COMPARE_AFTER: Final = 2.0
+_VERDICT: Final = "stalls/mismatch"
+_HINT: Final = "all ranks of a group must make the same calls, with equal sizes and dtypes"
+
+
+class StallMonitor:
+    """Watches a group's oldest all-reduce, on a thread that runs while any is pending."""
+
+    def __init__(
+        self, session: Session, store: Store, pending: PendingSums, is_strict: bool
+    ) -> None:
+        self._session = session
+        self._store = store
+        self._pending = pending
+        self._is_strict = is_strict
+        self._error: MismatchError | None = None
+        self._running = threading.Lock()
+        self._stopped = threading.Event()
+        self._has_warned = False
+        self._overdue = 0  # the number of the last call that was reported as overdue
+
+    def require_agreement(self) -> None:
+        """Raise an earlier mismatch, since a new call could be added to what that has pushed."""
+        if self._error is not None:
+            raise self._error.renew()
+
+    def start(self) -> None:
+        """Start the thread, unless it is running."""
+        if not self._stopped.is_set() and self._running.acquire(blocking=False):
+            with suppress(RuntimeError):  # the interpreter is exiting
+                threading.Thread(target=self._run, name="gradsum-stalls", daemon=True).start()
+
+    def stop(self) -> None:
+        """End the thread."""
+        self._stopped.set()
+
+    def _run(self) -> None:
+        while not self._stopped.wait(INTERVAL) and self._pending.list_open():
+            with suppress(RuntimeError):  # the store's host has exited, which the job reports
+                self.check_oldest(time.monotonic())
+        self._running.release()
+        if self._pending.list_open():
+            self.start()
+
+    def check_oldest(self, now: float) -> None:
+        """Report the oldest open call if it is overdue, or differs from another rank's."""
+        if not (calls := self._pending.list_open()):
+            return
+        number, started, work = calls[0]
+        self._warn_if_overdue(number, started.handle, work, now)
+        if now - work.since < COMPARE_AFTER:
+            return
+        if self._store.check([_VERDICT]):
+            self._error = MismatchError(self._store.get(_VERDICT).decode(), hint=_HINT)
+            for _, each, _ in calls:
+                if isinstance(each.handle, Handle):
+                    each.handle.finish(self._error)
+                else:  # a sum within the machine cannot fail on its own
+                    self._session.fail(self._error)
+            return
+        kind = f"{started.tensor.numel()} x {dtype_name(started.tensor.dtype)}"
+        difference = self._compare("open", number, kind)
+        verdict = difference if self._is_strict else None
+        if not self._is_strict and work.is_awaited and len(calls) == 1:
+            verdict = self._compare("blocked", number, kind)
+        if verdict:  # raised at the next check, so that the others read it before this rank exits
+            self._store.set(_VERDICT, verdict)
+        elif difference and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s; %s", difference, _HINT)
+
+    def _compare(self, state: str, number: int, kind: str) -> str | None:
+        """Describe how a call differs from that of the first rank that has reached ``state``."""
+        mine = f"rank {self._session.rank} passes {kind}"
+        first = self._store.compare_set(f"stalls/{state}/{number}", "", mine).decode()
+        if first.endswith(f" passes {kind}"):
+            return None
+        return f"ranks disagree on all_reduce {number} of a process group: {first}, {mine}"
+
+    def _warn_if_overdue(self, number: int, handle: object, work: SumWork, now: float) -> None:
+        asked = work.timeout.total_seconds()
+        if asked < now - work.since < work.limit and not work.is_awaited and number > self._overdue:
+            self._overdue = self._pending.count
+            log.warning(
+                "all_reduce %d has exceeded its process group's timeout of %g s (%s); it fails "
+                "after %g s: lower stall_timeout, or start the job with gradsum run",
+                number,
+                asked,
+                describe_missing(handle.op) if isinstance(handle, Handle) else "a rank is late",
+                work.limit,
+            )
