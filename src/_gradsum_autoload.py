@@ -66,6 +66,21 @@ def _patch(name: str, method: str) -> None:
     setattr(module, name, wrapper)
 
 
+def _patch_master_address() -> None:
+    """Let ``init_process_group("gradsum")`` find a missing MASTER_ADDR through the service."""
+    module: Any = import_module(_C10D)
+    original = module.rendezvous
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        caller = import_module("inspect").currentframe().f_back
+        if "gradsum" in str(caller.f_locals.get("backend")).lower():
+            import_module("gradsum.torch")._override.locate_master(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    module.rendezvous = wrapper
+
+
 def _describe_missing(name: str, feature: str) -> str:
     return (
         f"{feature} needs {_C10D}.{name}, which torch {sys.modules['torch'].__version__} does not "
@@ -153,6 +168,8 @@ def register() -> None:
             atexit.register(_record_start)
         if _is_overriding():
             _override_backends(dist)
+        elif os.environ.get("GRADSUM_LAUNCHER") and not os.environ.get("MASTER_ADDR"):
+            _patch_master_address()
     except Exception as error:
         # Not warnings.warn(), which raises under -W error.
         import_module("logging").getLogger("gradsum").warning(

@@ -28,6 +28,7 @@ from gradsum.scheduler.members.nodes import find_hung_workers
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import find_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
+from gradsum.scheduler.members.waits import extend_timeout
 
 OUTAGE_FACTOR: Final = 4  # times the usual time to reconnect, after all connections have closed
 BUSY_CAUSE: Final = (
@@ -128,7 +129,7 @@ class FailureDetector:
         if not member.present:  # the eviction of another member ended the job
             return
         closed = member.closed is not None and now - member.closed >= self._reconnect
-        if member.busy and silent > config.busy:
+        if member.busy and silent > config.busy and silent > self._find_busy_limit(member):
             text = f"it has been silent for {silent:.0f} s, longer than stall_timeout allows: "
             self._departures.lose(member, text + BUSY_CAUSE, now)
         elif closed and now - member.alive >= self._silence and not self._is_recovering(now):
@@ -140,6 +141,10 @@ class FailureDetector:
         elif member.closed is not None or silent > self._silence:
             self._probe(member)
             self._warn_if_silent(member, silent)
+
+    def _find_busy_limit(self, member: Member) -> float:
+        workers = self._members.workers.values() if member.is_worker else ()
+        return extend_timeout(self._config.busy, workers)
 
     def _is_recovering(self, now: float) -> bool:
         """Return whether members are reconnecting after all of their connections have closed."""
@@ -158,7 +163,8 @@ class FailureDetector:
         text = f"no heartbeat from {member.title} for {silent:.1f} s"
         if member.busy:
             member.pauses += 1
-            text += f": {BUSY_CAUSE}. The job waits for it, up to {config.busy:g} s (stall_timeout)"
+            limit = self._find_busy_limit(member)
+            text += f": {BUSY_CAUSE}. The job waits for it, up to {limit:g} s (stall_timeout)"
         self._outbox.log("warning", text)
 
     def check_progress(self, now: float) -> None:

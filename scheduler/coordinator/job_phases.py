@@ -110,7 +110,7 @@ class JobPhases:
         """Start the rendezvous for a new job, warning if it restarts a failed job from scratch."""
         self._members.departed.clear()
         again = any(member.hello.restart for member in self._members.workers.values())
-        if again and self.ended == JobEnd(self.name, failed=True):
+        if again and self._members.places and self.ended == JobEnd(self.name, failed=True):
             text = f"job {self.name!r} restarts from the beginning of its script: none of its "
             self._outbox.log("warning", text + "workers was left to hand over its progress")
         self._wait(now)

@@ -36,7 +36,7 @@ def test_timeouts_errors_storages_and_exit_handlers(tmp_path):
     assert code == 0 and out.count("at exit 2.0") == 2, out + err
 
 
-@pytest.mark.parametrize("backend, flags", [("gloo", [FLAG])])
+@pytest.mark.parametrize("backend, flags", [("gloo", [FLAG]), ("gradsum", [])])
 def test_the_service_tells_the_master_address(backend, flags, daemons, tmp_path):
     def run(node):
         (folder := tmp_path / str(node)).mkdir()
