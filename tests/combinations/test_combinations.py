@@ -10,7 +10,7 @@ import psutil
 import pytest
 import torch
 
-from tests.combinations import pipelines, sparse, tables
+from tests.combinations import comparison, pipelines, sparse, tables
 from tests.combinations.cases import CASES, COMPRESSIONS, TOPOLOGIES, cover_pairs
 from tests.combinations.practices import PRACTICES, SCRIPTS, History
 from tests.combinations.table import PAGE, render_page
@@ -119,6 +119,17 @@ def test_sparse_gradients(case, run_scenario):
     for result in run_scenario(sparse.make_scenario(case)):  # the workers compare the weights
         assert bool(result["refusal"]) == bool(case.refusals), result
         assert not case.refusals or any(text in result["refusal"] for text in case.refusals), result
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(c, id=c.id, marks=[] if c in comparison.QUICK else pytest.mark.long)
+        for c in comparison.CASES
+    ],
+)
+def test_compare(case, run_scenario):
+    check_results(case, run_scenario(comparison.make_scenario(case)))
 
 
 def test_the_quick_cases_cover_every_pair():

@@ -11,6 +11,7 @@ from gradsum.errors import UsageError
 from tests.device.run import device_scenario
 from tests.device.scenarios.ddp import train
 from tests.device.scenarios.optimizers import make_mlp
+from tests.support.comparison import get_comparison, shorten_comparison
 
 
 @device_scenario()
@@ -18,6 +19,24 @@ def backend_ddp(run):
     run.init_process_group("gradsum")
     torch.manual_seed(run.rank)  # DDP broadcasts the weights
     return train(run, DistributedDataParallel(make_mlp().to(run.device), bucket_cap_mb=0.05))
+
+
+@device_scenario()
+def backend_compare(run):
+    with shorten_comparison():
+        run.stage.again(compare=True)
+        run.init_process_group("gradsum")
+        model = DistributedDataParallel(make_mlp().to(run.device), bucket_cap_mb=0.05)
+        weights = train(run, model, steps=10, has_budget=run.habit.has_nccl)
+    comparison, pushes = get_comparison(), run.stage.pushes()
+    assert comparison.schedule.is_decided
+    on_host = {start.event is None for _, start, *_ in comparison._samples}
+    assert on_host == {run.device.type == "cpu"}
+    strided, mean = run.draw(0, 5, 8), run.draw(1, 5)
+    dist.all_reduce(strided[:, ::2], dist.ReduceOp.AVG)
+    dist.all_reduce(mean, dist.ReduceOp.AVG)
+    assert run.stage.pushes() == pushes
+    return [*weights, strided, mean]
 
 
 @device_scenario()

@@ -14,6 +14,7 @@ KINDS: Final = (
     "api_semantics",
     "backend",
     "calls",
+    "comparison",
     "compressed",
     "config",
     "crossing",
@@ -53,6 +54,7 @@ NOT_EARLY: Final = (
     "hooks_that_a_compiled_model_does_not_call_are_an_error",
     "sparse_gradients_refuse_split_and_sharded_models",
     "drift_is_found_between_replicas_of_shards",
+    "compare_with_hsdp",
 )
 """What needs a newer one: FSDP2 with hooks; hooks that stay with their module when compiled."""
 
