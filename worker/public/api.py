@@ -26,6 +26,7 @@ from gradsum.worker.calls.auto_compression import resolve_compression
 from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.profiler import is_profiling
+from gradsum.worker.data_parallel.backend.comparison import start_comparison
 from gradsum.worker.interfaces import Session
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from gradsum.worker.session.global_session import default
@@ -74,6 +75,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
     default.open(settings)
     record_join()
     start_setting_checks(default.get())
+    start_comparison(default.get())
     if is_enabled(default.get()):
         observe_models()
 

@@ -56,6 +56,8 @@ from gradsum.worker.compat.stack import (
     is_called_by_powersgd,
 )
 from gradsum.worker.data_parallel.backend import devices
+from gradsum.worker.data_parallel.backend.compared_sums import is_diverted, start_adapted_sum
+from gradsum.worker.data_parallel.backend.comparison import Comparison, Route
 from gradsum.worker.data_parallel.backend.devices import BACKENDS, NAME
 from gradsum.worker.data_parallel.backend.host_copies import needs_host_copies, run_on_host
 from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_start
@@ -170,6 +172,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._report_plaintext: Callable[[str, Any], None] = lambda name, arguments: None
         self.job_start: JobStart | None = None
         self.drift: GroupChecks | None = None
+        self.route: Route | None = None
         self.features: Registry | None = None
         self._excluded_devices = {"meta", *excluded_devices}
         self._coalescing = False
@@ -278,6 +281,8 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if default.has_exited:
             return None
+        if self.route is not None and is_diverted(self.route, tensors, average):
+            return start_adapted_sum(self._plain, self.has_nccl, tensors, average)
         limit = self._limit
         if timeout is None or timeout <= timedelta(0):
             timeout = self._timeout
@@ -433,6 +438,9 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
     nccl = devices.create_nccl(options, pg_options) if use_nccl else None
     excluded = [device for device, backend in chosen.items() if backend != NAME]
     check = client.session.check
+    comparison = client.features.find(Comparison) if sums is not None else None
+    if comparison is not None and world is None:
+        comparison.enroll(store)
     group = GradsumGroup(store, rank, size, options.timeout, sums, leave, nccl, excluded, check)
     group.is_replacement, group.features = replaced is not None, client.features
     group.job_start = start
@@ -441,6 +449,11 @@ def create_group(options: Any, pg_options: Any, join: Join) -> GradsumGroup:
         label = f"group {hash(ranks)}"
         group.drift = GroupChecks(client, f"{label} #{client.turn(label)}")
         group.drift.follow(group)
+    if comparison is not None and (world is None or getattr(world, "route", None)):
+        if world is None:
+            comparison.connect(store)
+        label = f"route {hash(ranks)}"
+        group.route = comparison.create_route(f"{label} #{client.turn(label)}", group.has_nccl)
     if world is not None:  # DeviceMesh would split a bound default group, bypassing the service
         group.bound_device_id = find_argument(GROUP_DEVICE)
     return group
