@@ -124,8 +124,11 @@ def decide_admission(members: Membership, hello: Hello) -> Decision:
 def _admit_relay(members: Membership, hello: Hello) -> Decision:
     """Return the number for a new relay shard, or refuse or defer it if that is taken.
 
-    Each launcher on a machine starts a relay. The extra ones stand by until the first exits.
+    Each launcher on a machine starts a relay. The extra ones stand by until the first exits, and
+    after their launcher's job until another one begins.
     """
+    if hello.launcher in members.over and not members.workers:
+        return None
     for other in members.relays.members.values():
         there, same = other.hello, other.machine == (hello.machine or hello.host)
         if same and other.closed is None and (there.world or 1) != (hello.world or 1):
