@@ -27,6 +27,8 @@ WORKER_VARIABLE: Final = "_GRADSUM_WORKER_PID"
 
 JOINED: Final = "joined"
 STARTED: Final = "started-torch-distributed"
+_TOLD: Final = "told-of-unused-service"
+_UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
 _C10D: Final = "torch.distributed.distributed_c10d"
 
 
@@ -127,8 +129,33 @@ def record_join() -> None:
 
 def _record_start() -> None:
     """Tell the launcher if this process has had a default group, even one that was destroyed."""
-    if getattr(sys.modules.get(_C10D), "_backend", None) is not None:
+    if getattr(sys.modules.get(_C10D), "_backend", None) is not None and not _has_marker(_TOLD):
         _leave_marker(STARTED)
+
+
+def _has_marker(name: str) -> bool:
+    return os.path.exists(os.path.join(os.environ.get(NODE_VARIABLE, ""), name))
+
+
+def _watch_for_training(dist: Any) -> None:
+    """Warn once on each machine if several ranks train although no worker has joined the job."""
+    compiler, steps = import_module("torch.compiler"), 0
+
+    def after_step(*_: object) -> None:
+        nonlocal steps
+        if compiler.is_dynamo_compiling() or steps >= _UNUSED_STEPS or not dist.is_initialized():
+            return
+        steps += 1
+        if steps < _UNUSED_STEPS or dist.get_world_size() == 1 or _has_marker(JOINED):
+            return
+        with suppress(OSError, KeyError), open(f"{os.environ[NODE_VARIABLE]}/{_TOLD}", "xb"):
+            import_module("logging").getLogger("gradsum").warning(
+                "gradsum: no worker joined the job, so the gradients bypass the service%s; add "
+                '--override-backend, or call init_process_group("gradsum")',
+                " and are not encrypted" if os.environ.get("GRADSUM_KEYS") else "",
+            )
+
+    import_module("torch.optim.optimizer").register_optimizer_step_post_hook(after_step)
 
 
 class _TorchFinder:
@@ -168,8 +195,11 @@ def register() -> None:
             atexit.register(_record_start)
         if _is_overriding():
             _override_backends(dist)
-        elif os.environ.get("GRADSUM_LAUNCHER") and not os.environ.get("MASTER_ADDR"):
+            return
+        if os.environ.get("GRADSUM_LAUNCHER") and not os.environ.get("MASTER_ADDR"):
             _patch_master_address()
+        if NODE_VARIABLE in os.environ and not os.environ.get(WORKER_VARIABLE):
+            _watch_for_training(dist)
     except Exception as error:
         # Not warnings.warn(), which raises under -W error.
         import_module("logging").getLogger("gradsum").warning(

@@ -21,6 +21,7 @@ from gradsum.deploy.top.view import (
     WorkerView,
 )
 from gradsum.proto.plans import IMMEDIATE
+from gradsum.scheduler.monitoring.progress import is_waiting_known, read_pace
 
 ACTIVE_STATES: Final = ("here", "busy")
 SAMPLES: Final = 500
@@ -52,9 +53,8 @@ class RateWindow:
         """Record the counters of a heartbeat that the coordinator received at time ``heard``."""
         if not self._counts or heard > self._counts[-1][0]:
             self._counts.append((heard, info))
-        match info.get("passed"):
-            case (int(step), float(at)) if step > (self._passed[-1][0] if self._passed else 0):
-                self._passed.append((step, at))
+        if (pace := read_pace(info)) and pace[0] > (self._passed[-1][0] if self._passed else 0):
+            self._passed.append(pace)
         step_time = self.step_seconds or 0.0
         while len(self._passed) > 2 and self._passed[-1][1] - self._passed[1][1] >= WINDOW:
             self._passed.popleft()
@@ -189,6 +189,7 @@ class JobTracker:
     def _worker(self, entry: Status) -> WorkerView:
         state = _state(entry)
         rates = self._rates[_key("members", entry)] if state in ACTIVE_STATES else RateWindow()
+        is_timed = is_waiting_known(entry.get("info") or {})
         return WorkerView(
             rank=entry["rank"],
             host=entry["host"],
@@ -198,7 +199,7 @@ class JobTracker:
             step_seconds=rates.step_seconds,
             pushed_per_second=rates.per_second("pushed"),
             pulled_per_second=rates.per_second("pulled"),
-            waiting=rates.per_second("waited"),
+            waiting=rates.per_second("waited") if is_timed else None,
             called=entry["idle"],
             heard=entry["age"],
             unreachable=tuple(map(int, (entry.get("info") or {}).get("silent") or ())),

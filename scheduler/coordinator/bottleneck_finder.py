@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from gradsum.scheduler.members.member import SERVER, Member, MemberState
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck, Usage, classify
+from gradsum.scheduler.monitoring.progress import BYPASSED
 from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
 
 WINDOW: Final = 10.0  # seconds that are measured; longer where MIN_STEPS take longer
@@ -56,8 +57,12 @@ class BottleneckFinder:
     def add_sample(self, everyone: Iterable[Member], now: float) -> None:
         """Record the counters of a job's members; call it about once per second."""
         members = [m for m in everyone if m.state is MemberState.ACTIVE and m.info]
-        step = min((member.step for member in members if member.is_worker), default=0)
+        step = min((m.trained or m.step for m in members if m.is_worker), default=0)
         samples = self._samples
+        if any(member.info.get(BYPASSED) for member in members):
+            samples.clear()  # waits for Gloo or NCCL would pass for computation
+            self.last = None
+            return
         # Waiting is counted when it ends, so only whole steps are compared.
         if not step or (samples and step == samples[-1].step):
             return

@@ -232,5 +232,5 @@ class JobPhases:
     def _describe_outcome(self, *, failed: bool) -> JobOutcome:
         state = "stopped" if self._members.stopped else "failed" if failed else "done"
         failure = self.failure.message if self.failure else ""
-        steps = [worker.step for worker in self._members.workers.values()]
+        steps = [worker.trained for worker in self._members.workers.values()]
         return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0))

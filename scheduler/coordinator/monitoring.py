@@ -26,6 +26,7 @@ from gradsum.scheduler.coordinator.status import DETAILED, TensorList, headline
 from gradsum.scheduler.coordinator.table_directory import TableDirectory
 from gradsum.scheduler.members.events import JobOutcome
 from gradsum.scheduler.monitoring import answers
+from gradsum.scheduler.monitoring.progress import is_waiting_known
 from gradsum.scheduler.monitoring.step_history import SAMPLE_INTERVAL, WorkerTiming
 
 MAX_DETAILED_MEMBERS: Final = 1000  # maximum members for which all counters are included
@@ -100,7 +101,16 @@ class CoordinatorMonitoring:
         for job, core in cores.items():
             record = self._history.record(job)
             workers = [w for w in core.members.workers.values() if w.present]
-            paces = [WorkerTiming(w.rank, w.step, w.step_time, w.waited, w.heard) for w in workers]
+            paces = [
+                WorkerTiming(
+                    w.rank,
+                    w.trained,
+                    w.step_time,
+                    w.waited if is_waiting_known(w.info) else None,
+                    w.heard,
+                )
+                for w in workers
+            ]
             record.steps.add_sample(paces, time.time())
             if core.phase is JobPhase.RUNNING:
                 record.finder.add_sample(core.members.everyone(), time.monotonic())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 from typing import Any, Final
 
 from gradsum.scheduler.coordinator.job import RunningJob
@@ -12,15 +13,18 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.waits import waits
+from gradsum.scheduler.monitoring.progress import BYPASSED, TRAINED
 from gradsum.scheduler.plan.policy import SUM
 
 SHOWN_NAMES: Final = 20  # tensors listed as not registered by all ranks
 DETAILED: Final = 256  # maximum members for which all counters are included
-BRIEF: Final = ("passed", "pushed", "pulled", "bytes_in", "bytes_out", "waited", NODE)
+_PROGRESS: Final = ("passed", TRAINED, "waited", "deferred", BYPASSED)
+BRIEF: Final = (*_PROGRESS, "pushed", "pulled", "bytes_in", "bytes_out", NODE)
 """Counters included for jobs of any size: those for the rates of ``gradsum top``, and for nodes."""
 
 SHOWN_TENSORS: Final = 100
 SHOWN_GONE: Final = 64  # servers that are listed after they have left
+_REPEATED: Final = re.compile(r"/[a-z]+\d+x\d+\.[023]$")  # further names of an all-reduce's size
 
 
 def headline(phase: str, members: Membership) -> str:
@@ -117,7 +121,7 @@ def _common(member: Member, now: float) -> dict[str, Any]:
 def _worker(member: Member, config: Config, now: float) -> dict[str, Any]:
     return {
         "rank": member.rank,
-        "step": member.step,
+        "step": member.trained,
         "idle": member.idle,
         "step_time": member.step_time,
         "stalled": member.idle > config.stall_warning,
@@ -154,6 +158,7 @@ class TensorList:
     """The largest tensors that a job sums, for the live page.
 
     Broadcasts are left out: most are copies of the weights that are sent once, at the start.
+    All-reduces of one size rotate through several names, of which only the first is listed.
 
     The list is cached until the plan or table changes, since a job may have a million tensors.
     """
@@ -178,6 +183,7 @@ class TensorList:
         places = {key: place for place, key in enumerate(reversed(order), 1)}
         packed = frozenset(plan.packing)
         sums = (entry for entry in enumerate(table.since(0)) if entry[1].policy.kind == SUM)
+        sums = (entry for entry in sums if not _REPEATED.search(entry[1].name))
         largest = heapq.nlargest(
             SHOWN_TENSORS, sums, key=lambda entry: (entry[1].nbytes, -entry[0])
         )

@@ -14,6 +14,7 @@ from typing import Any, Final
 from gradsum.proto.codec import pack
 from gradsum.proto.control import Heartbeat, Hello
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
+from gradsum.scheduler.monitoring.progress import TRAINED, read_pace
 
 WORKER: Final = "worker"
 SERVER: Final = "server"
@@ -68,12 +69,19 @@ class Member:
     def beat(self, message: Heartbeat) -> None:
         """Store a heartbeat's counters and update the member's step time."""
         self.step, self.epoch, self.table = message.step, message.epoch, message.table
-        before = self.pace
+        before = read_pace(self.info)
         self.idle, self.info = message.idle, dict(message.info)
         self.experts.add_report(self.info.pop(EXPERTS, None))
-        now = self.pace
+        now = read_pace(self.info)
         if before is not None and now is not None and now[0] > before[0] and now[1] > before[1]:
             self.step_time = (now[1] - before[1]) / (now[0] - before[0])
+
+    @property
+    def trained(self) -> int:
+        """The worker's optimizer steps, for display. ``step`` counts its fence points."""
+        if TRAINED not in self.info:
+            return self.step
+        return pace[0] if (pace := read_pace(self.info)) else 0
 
     @property
     def counters(self) -> dict[str, Any]:

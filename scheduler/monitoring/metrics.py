@@ -19,6 +19,7 @@ from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
+from gradsum.scheduler.monitoring.progress import is_waiting_known
 
 Snapshot = Mapping[str, Any]
 
@@ -201,7 +202,7 @@ METRICS: Final = (
         "gradsum_wait_seconds_total",
         "counter",
         "Time that training threads have spent waiting for sums.",
-        _info("waited"),
+        lambda m: _info("waited")(m) if is_waiting_known(m.get("info") or {}) else None,
         WORKER,
     ),
     Metric(

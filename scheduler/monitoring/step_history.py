@@ -17,7 +17,7 @@ class WorkerTiming(NamedTuple):
     rank: int
     step: int
     step_time: float
-    waited: float
+    waited: float | None
     heard: float
 
 
@@ -52,6 +52,7 @@ class StepHistory:
         parts = [
             (now.waited - last.waited) / (now.heard - last.heard)
             for last, now in pairs
+            if now.waited is not None and last.waited is not None
             if now.heard > last.heard and now.waited >= last.waited
         ]
         times = [pace.step_time for pace in paces]

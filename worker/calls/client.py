@@ -131,6 +131,11 @@ class Client:
             if entry.spec.policy == _DEFAULT
         )
 
+    def count_bytes(self, above: int) -> int:
+        """Return the bytes of all calls so far whose tensors have more than ``above`` bytes."""
+        entries = list(self._entries.values())
+        return sum(e.count * e.spec.nbytes for e in entries if e.spec.nbytes > above)
+
     def optimizers(self) -> list[WrappedOptimizer]:
         """Return the wrapped optimizers, in the order of wrapping."""
         return self.features.select(WrappedOptimizer)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 from gradsum.proto.plans import Fence
@@ -33,6 +34,7 @@ class StepGate:
     def __init__(self) -> None:
         self.loops = False
         self.told = False
+        self.on_call: Callable[[], None] | None = None  # before each possible fence point
         self._marked = False  # the program marks its steps
         self._gate = Gate()
         self._lock = threading.Lock()
@@ -49,6 +51,8 @@ class StepGate:
         Collectives therefore count only before the first step, and only on the main thread, where
         all ranks call them in the same order.
         """
+        if self.on_call is not None:
+            self.on_call()
         if call:
             if self._marked or self.loops:
                 return False

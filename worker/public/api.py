@@ -33,6 +33,7 @@ from gradsum.worker.session.global_session import default
 from gradsum.worker.steps import clip_grad
 from gradsum.worker.steps.drift import is_enabled
 from gradsum.worker.steps.models import observe_models
+from gradsum.worker.steps.progress import count_step, start_counting
 from gradsum.worker.steps.setting_checks import start_setting_checks
 from gradsum.worker.steps.state_entry import observe_state_dicts
 from gradsum.worker.tensors.compression import Compression, Compressor
@@ -74,6 +75,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
     watch_for_stage_files()
     default.open(settings)
     record_join()
+    start_counting(default.get())
     start_setting_checks(default.get())
     start_comparison(default.get())
     if is_enabled(default.get()):
@@ -480,6 +482,7 @@ def mark_step() -> None:
     ranks must call it the same number of times.
     """
     default.get().session.mark_step()
+    count_step()
 
 
 @untraced

@@ -19,6 +19,7 @@ from gradsum.worker.features.conflicts import SUSPEND, require_compatible
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default
+from gradsum.worker.steps.progress import start_counting
 from gradsum.worker.steps.setting_checks import start_setting_checks
 
 Result = TypeVar("Result")
@@ -62,6 +63,7 @@ def _rejoin() -> None:
     """Rejoin the running job under any free rank. Requesting the old rank could start a new job."""
     if default.settings is not None:
         default.open(dataclasses.replace(default.settings, rank=None, world_size=None))
+        start_counting(default.get())
         start_setting_checks(default.get())
 
 
@@ -96,6 +98,7 @@ def resume(num_workers: int, num_servers: int, global_rank: int = -1) -> None:
     run = Run() if world > (settings.world_size or 0) else settings.run
     default.open(dataclasses.replace(settings, world_size=world, rank=rank, run=run))
     if default.client is not None:
+        start_counting(default.client)
         start_setting_checks(default.client)
     default.suspended = None
     for optimizer in before.optimizers():

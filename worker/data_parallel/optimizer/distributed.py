@@ -49,6 +49,7 @@ from gradsum.worker.features.conflicts import (
 from gradsum.worker.steps.clip_grad import mark_sparse
 from gradsum.worker.steps.events import find_last_scaler, is_probe_step, observe_scalers, run_step
 from gradsum.worker.steps.optimizer_wrappers import parameters_of, unwrap_optimizer
+from gradsum.worker.steps.progress import count_step
 from gradsum.worker.steps.wrapping import (
     add_mixin,
     original_class,
@@ -138,6 +139,7 @@ class Distributed(WrappedOptimizer):
         self._gradients.compare_rates(self.param_groups)
         self._gradients.drift.end_step(self.windows, self.windows)
         self._gradients.mark_applied()
+        count_step(self)
         self._gradients.mark_step()
 
     @untraced

@@ -1,0 +1,35 @@
+"""The numbers that ``gradsum run`` and ``gradsum top`` derive from workers' reports."""
+
+from contextlib import closing
+
+import pytest
+
+from gradsum.deploy.launch.summary import describe_run
+from gradsum.deploy.top.tracker import JobTracker
+from gradsum.system.progress_file import ProgressFile, Totals
+from tests.deploy.statuses import member, status
+
+
+def test_a_run_is_described_in_three_lines(tmp_path):
+    (tmp_path / "progress-7").write_bytes(b"cut")
+    assert describe_run(tmp_path, None) == describe_run(tmp_path / "missing", {}) == []
+    for rank, totals in enumerate([Totals(11, 5.0, 10.0, 100, 0), Totals(0, 0, 0, 200, 100)]):
+        with closing(ProgressFile(str(tmp_path), rank)) as file:
+            file.write(totals)
+    service = {"finished": [{"bottleneck": {"kind": "link", "text": "why"}}]}
+    steps, traffic, bottleneck = describe_run(tmp_path, {"job": None, "service": service})
+    assert steps.startswith("steps: 11, 500 ms each") and traffic.startswith("traffic: 75% ")
+    assert bottleneck == "bottleneck: link (why)"
+    for other in (None, {}, {"job": "restarted", "service": service}):
+        assert describe_run(tmp_path, other)[2].startswith("bottleneck: unknown")
+
+
+@pytest.mark.parametrize(
+    "more, waiting", [({}, 0.0), ({"deferred": 1.0}, None), ({"bypassed": True}, None)]
+)
+def test_top_times_optimizer_steps_and_omits_unmeasured_waiting(more, waiting):
+    tracker = JobTracker()
+    for step in (2, 4):
+        info = {"trained": (step, step / 2), "waited": 0.0} | more
+        view = tracker.add(status(member(0, 8 * step, step / 2, info=info)), step / 2)
+    assert (view.step_seconds, view.workers[0].waiting) == (0.5, waiting)

@@ -1,0 +1,150 @@
+"""Warns once if a job trains while its gradients do not go through the service.
+
+The bytes that a rank moves after its first step are compared with the size of its gradients, so
+any way to sum them is accepted.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from gradsum.worker.calls.client import Client
+from gradsum.worker.compat.fsdp import is_sharded_by_torch
+from gradsum.worker.compat.tensors import get_sparse_values
+from gradsum.worker.features import conflicts
+from gradsum.worker.steps.optimizer_wrappers import parameters_of
+from gradsum.worker.steps.traffic import MAX_SCALAR, traffic
+from gradsum.worker.steps.weights import to_local
+
+_LOG = logging.getLogger("gradsum.worker")
+
+MIN_STEPS: Final = 3
+LOCAL_STEPS: Final = 32
+"""Steps without a sum that are accepted, since a script may average its weights by hand."""
+SLOW_STEPS: Final = 10
+SLOW_SECONDS: Final = 10.0
+"""After this time, only SLOW_STEPS are accepted."""
+MAX_COMPRESSION: Final = 100
+"""Gradient elements for each byte sent, above which the bytes cannot have been gradients."""
+
+_FRONT_ENDS: Final = {
+    conflicts.DDP,
+    conflicts.LOCAL_STEPS,
+    conflicts.PIPELINE,
+    conflicts.SPLIT,
+    conflicts.TABLES,
+    conflicts.TORCH_DDP,
+}
+_SHARDED: Final = (
+    "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
+    "NCCL, and only all-reduces go through the servers; shard within each machine and replicate "
+    "across machines, with a 2-D mesh or HYBRID_SHARD, or with gradsum.torch.init_node_group() and "
+    "attach() (see docs/training.md)"
+)
+_OWN_BACKEND: Final = (
+    "the gradients bypass the service{unencrypted}: torch.distributed runs on its own backend; add "
+    "--override-backend, call gradsum.torch.attach(model), or use gradsum.DistributedOptimizer"
+)
+_UNWRAPPED: Final = (
+    "the gradients of the optimizer {name} were not summed in {steps} steps, so each rank trains "
+    "its own weights; unless that is intended, wrap it in gradsum.DistributedOptimizer, or call "
+    "the model through DistributedDataParallel"
+)
+
+
+class BypassCheck:
+    """Watches the first steps of the optimizers that are not wrapped, on rank 0."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._is_done = client.session.rank != 0 or client.session.size == 1
+        self._before, self._served = replace(traffic), 0
+        self._broadcast: set[int] = set()  # addresses
+        self._elements: dict[int, int] = {}  # of each gradient, by the ID of its parameter
+        self._replicas: dict[int, str] = {}  # the optimizer's name, for broadcast parameters
+        self._name = ""
+        self._is_sharded = self._has_own_backend = False
+
+    def note_broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Remember tensors that the script wants to be equal on all ranks."""
+        if not self._is_done:
+            self._broadcast.update(filter(None, map(_find_address, tensors)))
+
+    def inspect_optimizer(self, optimizer: Optimizer, steps: int) -> None:
+        """Record the gradients that an optimizer has just applied, if it is early in the job."""
+        if self._is_done or steps > MIN_STEPS or self._has_front_end():
+            return
+        self._name = type(optimizer).__name__
+        self._has_own_backend = _has_own_backend()
+        wrapped = {id(p) for other in self._client.optimizers() for p in parameters_of(other)}
+        for parameter in parameters_of(optimizer):
+            if id(parameter) in wrapped or (grad := parameter.grad) is None:
+                continue
+            stored = get_sparse_values(grad) if grad.is_sparse else to_local(grad)
+            self._elements[id(parameter)] = stored.numel()
+            self._is_sharded |= is_sharded_by_torch(parameter)
+            if _find_address(parameter) in self._broadcast:
+                self._replicas[id(parameter)] = self._name
+
+    def check_steps(self, steps: int, seconds: float, *, is_last: bool = False) -> None:
+        """Warn if the ``steps`` so far, which took ``seconds``, show a bypass."""
+        if self._is_done:
+            return
+        if steps == 1:
+            self._before, self._served = replace(traffic), self._client.count_bytes(MAX_SCALAR)
+        is_last |= steps > (SLOW_STEPS if seconds > SLOW_SECONDS else LOCAL_STEPS)
+        if steps == MIN_STEPS or (is_last and steps > MIN_STEPS):
+            message = self._find_cause(steps, is_last)
+            self._is_done = is_last or bool(message)
+            if message:
+                note = " and are not encrypted" if self._client.session.settings.keys else ""
+                name = next(iter(self._replicas.values()), self._name)
+                _LOG.warning("%s", message.format(unencrypted=note, name=name, steps=steps))
+
+    def _has_front_end(self) -> bool:
+        return not self._client.features.announced.isdisjoint(_FRONT_ENDS)
+
+    def _find_cause(self, steps: int, is_last: bool) -> str | None:
+        if self._has_front_end() or not (elements := sum(self._elements.values())):
+            return None
+        client, before = self._client, self._before
+        served = client.count_bytes(MAX_SCALAR) - self._served
+        summed = max(served, traffic.all_reduced - before.all_reduced)
+        scattered = traffic.scattered - before.scattered
+        if summed < elements * (steps - 1) <= scattered:  # an element has at least a byte
+            return _SHARDED
+        if not is_last or not client.features.announced.isdisjoint(
+            (conflicts.FSDP, conflicts.ALL_REDUCES)
+        ):
+            return None
+        moved = summed + scattered + traffic.exchanged - before.exchanged
+        # Sums of gradients that are as small as metrics have not been counted.
+        if moved * MAX_COMPRESSION >= elements or (
+            max(self._elements.values()) * 2 <= MAX_SCALAR
+            and client.count_sums() >= steps * len(self._elements)
+        ):
+            return None
+        if conflicts.OPTIMIZER in client.features.announced:  # a second one may be meant as local
+            wrapped = {id(p) for other in client.optimizers() for p in parameters_of(other)}
+            if not wrapped or self._replicas.keys() <= wrapped:
+                return None
+        if self._has_own_backend:
+            return _OWN_BACKEND
+        return None if self._is_sharded else _UNWRAPPED
+
+
+def _has_own_backend() -> bool:
+    world = dist.group.WORLD if dist.is_available() else None
+    return world is not None and world.size() > 1 and type(world) is dist.ProcessGroup
+
+
+def _find_address(tensor: torch.Tensor) -> int:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    return tensor.data_ptr() if is_plain else 0
