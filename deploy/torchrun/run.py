@@ -21,6 +21,7 @@ from gradsum.deploy.launch import addresses, unmodified_scripts, worker_environm
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
+from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.torchrun import agent
@@ -192,3 +193,5 @@ class _LocalMachine:
         finally:
             self._keeper.close()
         self._keeper.check()
+        for line in describe_run(self._node.path, status):
+            _note(line)

@@ -74,6 +74,7 @@ from gradsum.worker.features.conflicts import ALL_REDUCES, PROCESS_GROUPS, requi
 from gradsum.worker.features.registry import Registry
 from gradsum.worker.session.global_session import default
 from gradsum.worker.steps.nan_guard import NanGuard
+from gradsum.worker.steps.traffic import traffic
 from gradsum.worker.tensors.accelerators import find_accelerator_type
 from gradsum.worker.tensors.wire_bytes import borrow_memory
 
@@ -110,6 +111,7 @@ def _call(
     start: Callable[..., Any], name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Any:
     """Start a call that Gloo or NCCL runs, on host copies if neither accepts its tensors."""
+    traffic.count_forwarded(name, [*args, *kwargs.values()])
     if needs_host_copies([*args, *kwargs.values()]):
         return run_on_host(start, name, args, kwargs)
     return start(*args, **kwargs)
@@ -242,6 +244,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             if is_in_backward() and (shards := find_fsdp_group()):
                 self.drift.count_shard_reduction(shards)
         self._inspect_gradients(listed)
+        traffic.count_all_reduce(listed)
         # Several tensors in one call are also added to each other.
         work = self._start_sums(listed, op, timeout) if len(listed) == 1 else None
         if work is None and any(op == each for each in _SUMS):
@@ -260,6 +263,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         if opts is None:
             opts = dist.AllreduceCoalescedOptions()
         self._inspect_gradients(tensors)
+        traffic.count_all_reduce(tensors)
         work = self._start_sums(tensors, opts.reduceOp, opts.timeout)
         if work is None and any(opts.reduceOp == each for each in _SUMS):
             self._report_plaintext("all_reduce", tensors)
@@ -290,6 +294,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             limit = self._timeouts.apply_timeout(timeout)
         if self._monitor is not None:
             self._monitor.require_agreement()
+        traffic.count_served(tensors)
         started = [sums.begin(borrow_memory(t), average=average) for t in tensors]
         for each, tensor in zip(started, tensors, strict=True):
             each.tensor = tensor
