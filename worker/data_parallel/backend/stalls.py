@@ -105,7 +105,7 @@ class StallMonitor:
         return f"ranks disagree on all_reduce {number} of a process group: {first}, {mine}"
 
     def _warn_if_overdue(self, number: int, handle: object, work: SumWork, now: float) -> None:
-        asked = work.timeout.total_seconds()
+        asked = work.wait_timeout.total_seconds()
         if asked < now - work.since < work.limit and not work.is_awaited and number > self._overdue:
             self._overdue = self._pending.count
             log.warning(

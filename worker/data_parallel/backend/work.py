@@ -57,7 +57,7 @@ class SumWork(_PythonWork):
         """
         super().__init__()
         self._sums = sums
-        self.timeout = timeout
+        self.wait_timeout = timeout  # Work.timeout is read-only in torch 2.14
         self.limit = 0.0  # seconds after which its future fails
         self.first = 0  # the number of its first sum in the group
         self.since = time.monotonic()
@@ -77,7 +77,7 @@ class SumWork(_PythonWork):
         self.is_awaited = True
         try:
             for started in self._sums:
-                started.handle.wait((timeout or self.timeout).total_seconds())
+                started.handle.wait((timeout or self.wait_timeout).total_seconds())
         except BaseException:
             self.limit = 0.0  # the caller needs no warning
             for tensor in filter(is_zero_copy, self.result()):
