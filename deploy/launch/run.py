@@ -130,6 +130,7 @@ class _Launcher:
         self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
         self._id = uuid.uuid4().hex
         self._finished_relays: list[tuple[float, Child]] = []  # with the time of their exit
+        self._may_be_over = plan.is_shared  # the job may have ended while the script goes on
         self._table_restarts = TableRestarts()
         self._node = NodeDirectory(folder)
         self._workers: list[Child] = []  # of the first start
@@ -282,6 +283,9 @@ class _Launcher:
         if not child.code:
             if child.label.startswith(RELAY):
                 self._finished_relays.append((time.monotonic(), child))
+                self._may_be_over = True
+        elif self._may_be_over and (child.victim or child.code == 3):  # 3: Unreachable
+            return  # a script may outlive its coordinator; workers that need one fail themselves
         elif child.victim or not self._service.replace(child, self._console.note):
             self._failed.append(child)
 

@@ -286,8 +286,9 @@ class CoordinatorCore:
         hint = "start the coordinator and the job again"
         error = Unreachable(f"the coordinator was stopped by {reason}", hint=hint)
         self._outbox.workers(failed(0, error))
-        for peer, _ in self.deferred:
-            self._outbox.peer(peer, Refusal(error.message, hint))
+        for peer, hello in self.deferred:
+            if hello.role != "relay" or hello.launcher not in self.members.over:  # else it is done
+                self._outbox.peer(peer, Refusal(error.message, hint))
             self._rendezvous.forget(peer)
         if self.phase is not JobPhase.IDLE:
             self._finish(failed=True)
