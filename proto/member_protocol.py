@@ -155,7 +155,8 @@ class MemberProtocol(ABC):
         if self.key_error is not None and self.welcome is None:
             cause, remedy = self.key_error
             text = f"the coordinator at {self.address} {state}: {cause}"
-            return Unreachable(text, peer=self.address, hint=f"{remedy} (the setting keys)")
+            hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
+            return Unreachable(text, peer=self.address, hint=hint)
         cause = self.lookup_error and f": {self.lookup_error}"
         return Unreachable(
             f"the coordinator at {self.address} {state}{cause}",

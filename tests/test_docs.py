@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from torch.distributed.run import get_args_parser
 
 from gradsum import config
 from gradsum.cli.arguments import _COMMANDS, parse
@@ -224,6 +225,7 @@ def test_commands_flags_and_variables_that_pages_name_exist(
             parse([command, "--help"])
         helped += capsys.readouterr().out
     flags = set(re.findall(r"--[a-z][a-z-]+", helped))
+    torchrun = set(re.findall(r"--[a-z][a-z-]+", get_args_parser().format_help()))
     variables = {option.variable for option in options()} | {config.CONFIG_VARIABLE}
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
@@ -232,7 +234,8 @@ def test_commands_flags_and_variables_that_pages_name_exist(
         own = [
             line for line in text.splitlines() if "gradsum " in line and "horovodrun" not in line
         ]
-        unknown = {f for line in own for f in re.findall(r" (--[a-z][a-z-]+)", line)} - flags
+        named = {(f, line) for line in own for f in re.findall(r" (--[a-z][a-z-]+)", line)}
+        unknown = {f for f, line in named if f not in torchrun or "gradsum run" not in line} - flags
         assert not unknown, f"{title(page)}: {unknown}"
 
 

@@ -52,7 +52,7 @@ def test_unequal_machines_train_as_one_process_through_a_restart(machines, tmp_p
     options = "--node-rank 1 --nproc-per-node 2", "--node-rank 0"
     for node in [start(machines, f"{shared} {each}", *SCRIPT, "crash") for each in options]:
         code, _, err = node.finish(LIMIT)
-        assert code == 0 and "gradsum run: 2 " in err, err  # steps since the restart
+        assert code == 0 and "gradsum run: steps: 2," in err, err  # steps since the restart
     check_results(tmp_path, 3, first_step=2)
 
 

@@ -358,9 +358,8 @@ def _count_nodes(text: str) -> object:
 def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.usage = "gradsum run [options] [torchrun's options] train.py [arguments]"
     parser.epilog = (
-        "All other options are torchrun's, such as --standalone, --nnodes, --nproc-per-node, "
-        "--rdzv-endpoint and --max-restarts: see torchrun --help. Several machines need keys: run "
-        "gradsum keygen keys once, and copy that directory to each."
+        "All other options are torchrun's, and torchrun --help lists them. Several machines need "
+        "keys: run gradsum keygen keys once, and copy that directory to each."
     )
     _add_flags(parser, ("keys", "insecure", "compare"))
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
