@@ -17,6 +17,7 @@ _former_names.install()
 if TYPE_CHECKING:
     from gradsum.errors import GradsumError as GradsumError
     from gradsum.scheduler.plan.policy import Policy as Policy
+    from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream as ElasticStream
     from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler as ElasticSampler
     from gradsum.worker.freezing.feature_cache import FeatureCache as FeatureCache
     from gradsum.worker.model_parallel.pipeline.microbatches import Microbatches as Microbatches
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from gradsum.worker.public.api import get_pushpull_speed as get_pushpull_speed
     from gradsum.worker.public.api import init as init
     from gradsum.worker.public.api import is_initialized as is_initialized
+    from gradsum.worker.public.api import is_leader as is_leader
     from gradsum.worker.public.api import join as join
     from gradsum.worker.public.api import local_rank as local_rank
     from gradsum.worker.public.api import local_size as local_size
@@ -67,13 +69,14 @@ if TYPE_CHECKING:
 _NAMES: Final = {
     "errors": "GradsumError",
     "scheduler.plan.policy": "Policy",
+    "worker.data_parallel.elastic.sample_stream": "ElasticStream",
     "worker.data_parallel.elastic.sampler": "ElasticSampler",
     "worker.freezing.feature_cache": "FeatureCache",
     "worker.model_parallel.pipeline.microbatches": "Microbatches",
     "worker.public.api": """assert_in_sync barrier broadcast_object broadcast_optimizer_state
         broadcast_parameters clip_grad_norm_ declare flush get_pushpull_speed init is_initialized
-        join local_rank local_size mark_step poll push_pull push_pull_async push_pull_async_inplace
-        push_pull_inplace rank shutdown size synchronize""",
+        is_leader join local_rank local_size mark_step poll push_pull push_pull_async
+        push_pull_async_inplace push_pull_inplace rank shutdown size synchronize""",
     "worker.public.block_wrappers": "AutoFreeze Pipeline",
     "worker.public.checkpoints": "full_state_dict load_checkpoint load_pretrained save_checkpoint",
     "worker.public.hosted_tables": "HostedEmbedding HostedEmbeddingBag",

@@ -27,6 +27,7 @@ from gradsum.worker.calls.pushpull import PushPullHandle
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.profiler import is_profiling
 from gradsum.worker.data_parallel.backend.comparison import start_comparison
+from gradsum.worker.data_parallel.elastic.leader import follow_leader, is_leading
 from gradsum.worker.interfaces import Session
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from gradsum.worker.session.global_session import default
@@ -78,6 +79,7 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
     start_counting(default.get())
     start_setting_checks(default.get())
     start_comparison(default.get())
+    follow_leader(default.get())
     if is_enabled(default.get()):
         observe_models()
 
@@ -125,6 +127,15 @@ def rank() -> int:
 def size() -> int:
     """Return the number of workers in the job."""
     return _latest_session().size
+
+
+def is_leader() -> bool:
+    """Return whether this worker is the lowest live rank, which should save and log.
+
+    Use it instead of ``rank() == 0``, since an elastic job may lose rank 0. The result changes only
+    between steps. It is False on a worker that has left the others, or has not joined them yet.
+    """
+    return is_leading(default.client or default.suspended or default.get())
 
 
 def local_rank() -> int:

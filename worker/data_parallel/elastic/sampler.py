@@ -8,11 +8,14 @@ there on each of n ranks takes every n-th sample. Rules:
 - If an epoch's samples do not divide evenly, it is padded with the first samples of the next
   epoch, which then skips them.
 - So every sample is trained once per epoch, even if the number of ranks changes at a fence.
+- With a global batch, the cursor moves by its size, and an epoch is not padded.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sized
+from itertools import islice
 from typing import Any
 
 import torch
@@ -20,6 +23,8 @@ from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
+from gradsum.worker.features.nodes import Node
+from gradsum.worker.session.global_session import default
 
 
 class ElasticSampler(Sampler[int]):
@@ -28,6 +33,11 @@ class ElasticSampler(Sampler[int]):
     Pass it to both the ``DataLoader`` and ``gradsum.State``, and iterate with
     ``state.batches(loader)``.
     """
+
+    _is_divided = False  # or iterated as a whole
+    _is_counting = False  # __len__ is called by gradsum, not by the program
+    _layout: tuple[int, int | None, bool] | None = None  # the arguments of set_layout
+    _planned = 0  # the last length of a whole epoch that the program has read
 
     def __init__(self, dataset: Sized, *, shuffle: bool = True, seed: int = 0) -> None:
         """Create a sampler that starts at epoch 0.
@@ -50,15 +60,75 @@ class ElasticSampler(Sampler[int]):
         self._cursor = 0
 
     def __len__(self) -> int:
+        """Return the number of samples left for each rank in this epoch.
+
+        Before the loop of an elastic job, it is that of a whole epoch on the job's initial ranks.
+        In a loop with a global batch, it makes ``len(loader)`` the steps of a whole epoch.
+        """
+        rest, ranks = self._count_untrained(), self.share[1]
+        if self._is_counting:
+            return -(-rest // ranks)
+        if self._layout is not None and self._layout[1]:
+            return self._count_steps(*self._layout) * self._layout[0]
+        if not self._is_divided and ranks == 1 and (initial := _count_initial_ranks()):
+            rest, ranks = self._samples, initial
+        if self._samples - rest < ranks:  # the previous epoch may have borrowed these
+            self._planned = -(-self._samples // ranks)
+        elif default.client is not None and (self._layout or default.client.session.elastic):
+            default.client.warn_once(
+                "len(loader) and len(sampler) count only what is left of an ElasticSampler's "
+                "epoch, now %d of %d samples. For a whole epoch, read the length before the loop",
+                rest,
+                self._samples,
+            )
+        return -(-rest // ranks)
+
+    def _count_untrained(self) -> int:
+        return max(0, self._samples * (self._epoch + 1) - self._cursor)
+
+    def _count_steps(self, size: int, global_batch: int | None, drop_last: bool) -> int:
+        samples = self._samples if global_batch else -(-self._samples // self.share[1])
+        return _count_batches(samples, global_batch or size, drop_last)
+
+    def count_remaining(self) -> int:
         """Return the number of samples left for each rank in this epoch."""
-        rest = self._samples * (self._epoch + 1) - self._cursor
-        return max(0, -(-rest // self.share[1]))
+        self._is_counting = True
+        try:
+            return len(self)  # which a subclass may override
+        finally:
+            self._is_counting = False
+
+    def set_layout(self, size: int, global_batch: int | None, drop_last: bool) -> None:
+        """Record how ``state.batches`` forms batches, and warn if a length was read for others."""
+        self._layout = size, global_batch, drop_last
+        planned = _count_batches(self._planned, size, drop_last)
+        steps = self._count_steps(*self._layout)
+        if self._planned and planned != steps and default.client is not None:
+            default.client.warn_once(
+                "len(loader) was %d when the program read it, but an epoch has %d steps with %s. "
+                "A schedule planned with it ends at the wrong step: use state.batches(loader, "
+                "global_batch=N), and plan with %s steps per epoch",
+                planned,
+                steps,
+                f"global_batch={global_batch}" if global_batch else f"{self.share[1]} rank(s)",
+                "len(dataset) // N" if drop_last else "math.ceil(len(dataset) / N)",
+            )
+
+    def read_steps(self, size: int) -> Iterator[list[int]]:
+        """Yield the untrained indices of all ranks, ``size`` at a time."""
+        whole = copy.copy(self)
+        whole.divide(0, 1)
+        whole._layout = None
+        indices = iter(whole)
+        while step := list(islice(indices, size)):
+            yield step
 
     def __iter__(self) -> Iterator[int]:
+        self._is_divided = True
         place, ranks = self.share
         first = self._cursor + place
         turn, order = -1, [0]
-        for position in range(first, first + len(self) * ranks, ranks):
+        for position in range(first, first + self.count_remaining() * ranks, ranks):
             epoch, index = divmod(position, self._samples)
             if epoch != turn:
                 turn, order = epoch, self._order(epoch)
@@ -99,9 +169,14 @@ class ElasticSampler(Sampler[int]):
         """Record training progress, up to the end of the epoch.
 
         Args:
-            samples: The number of samples that each rank has consumed since the last call.
+            samples: The number of samples that each rank has consumed since the last call, or
+                with a global batch, all ranks together.
         """
-        self._cursor += min(require_int(samples, "samples"), len(self)) * self.share[1]
+        samples = require_int(samples, "samples")
+        if self._layout is not None and self._layout[1]:
+            self._cursor += min(samples, self._count_untrained())
+        else:
+            self._cursor += min(samples, self.count_remaining()) * self.share[1]
 
     def divide(self, place: int, ranks: int) -> None:
         """Repartition the remaining samples.
@@ -111,6 +186,7 @@ class ElasticSampler(Sampler[int]):
             ranks: The number of active ranks.
         """
         self.share = (require_int(place, "place", 0), require_int(ranks, "ranks", 1))
+        self._is_divided = True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the global sampling progress, which can be loaded with any number of ranks."""
@@ -138,6 +214,18 @@ class ElasticSampler(Sampler[int]):
             )
         self._seed, self._epoch = state_dict["seed"], state_dict["epoch"]
         self._cursor = state_dict["cursor"]
+
+
+def _count_batches(samples: int, size: int, drop_last: bool) -> int:
+    return samples // size if drop_last else -(-samples // size)
+
+
+def _count_initial_ranks() -> int:
+    """Return the ranks for which an elastic job or one of nodes was launched, otherwise 0."""
+    client = default.client
+    if client is None or client.split or not (client.session.elastic or client.features.find(Node)):
+        return 0
+    return client.session.settings.world_size or client.session.size
 
 
 def sampler_of(loader: DataLoader[Any]) -> tuple[ElasticSampler, int]:

@@ -24,8 +24,9 @@ from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.checkpoint import SHARD_HINT, load_parts, save_parts
+from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
 from gradsum.worker.data_parallel.elastic.handover import Handover, Standing, digest_weights
-from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler, sampler_of
+from gradsum.worker.data_parallel.elastic.leader import follow_leader
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import JobRanks
@@ -62,6 +63,7 @@ class _Iteration(StepListener):
         self.running = False
         """False outside of the loop's body, and after a checkpoint was loaded inside."""
         self.stepped = False
+        self.has_begun = False
         self._trackers = [
             StepTracker(self, client.session, optimizer=part) for part in parts.optimizers.values()
         ]
@@ -69,6 +71,7 @@ class _Iteration(StepListener):
     def begin(self) -> None:
         """Record the start of a loop iteration."""
         self.running, self.stepped = True, not self._trackers
+        self.has_begun = True
 
     def end(self) -> bool:
         """Record the end of an iteration, and return whether to increment the loop counter."""
@@ -122,7 +125,7 @@ class State:
         for name, part in (_COUNTERS | parts).items():
             setattr(self, name, part)
         self._step, self._epoch = (_Iteration(client, self._parts()) for _ in range(2))
-        self._batch: tuple[ElasticSampler, int] | None = None  # with the batch size
+        self._batch: tuple[Source, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
         self._resumed = False
         self._loaded_weights = b""  # their hash, in a job of nodes
@@ -204,38 +207,46 @@ class State:
             yield self.epoch
             self.epoch += self._epoch.end()
 
-    def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
+    def batches(self, loader: DataLoader[Any], *, global_batch: int | None = None) -> Iterator[Any]:
         """Yield this rank's remaining batches of the current epoch, counting each as a ``step``.
 
         When ranks join or leave, the data is repartitioned and prefetched batches are reloaded.
 
         Args:
-            loader: A data loader whose sampler is an ElasticSampler in this State.
+            loader: A data loader with an ElasticSampler or ElasticStream that is in this State.
+            global_batch: The samples of one step on all ranks together, however many ranks there
+                are. Each item is then a ``GlobalBatch`` of micro-batches, none of which is larger
+                than the loader's batch size.
 
         Raises:
-            UsageError: If the loader has any other sampler.
+            UsageError: If the loader has any other sampler or stream.
         """
-        sampler, size = sampler_of(loader)
-        if not any(part is sampler for part in self._parts().values()):
-            raise UsageError(
-                "the loader's sampler is not a part of this State",
-                hint="pass it as State(sampler=sampler, ...)",
-            )
+        feed = Feed(self._client, self._parts(), loader, global_batch)
+        try:
+            yield from self._run_batches(feed)
+        finally:
+            feed.close()
+
+    def _run_batches(self, feed: Feed) -> Iterator[Any]:
+        sampler = feed.source
         self._begin()
+        if feed.is_planned and self._step.done and self._batch and self._batch[0] is sampler:
+            sampler.advance(self._batch[1])  # the last loop was left after its optimizer step
+            self._end_step()
         restart = True
         while restart:
-            sampler.set_epoch(self.epoch)
-            share, restart, batches = sampler.share, False, iter(loader)
+            share, restart, batches = sampler.share, False, feed.load_batches(self.epoch)
             if self._loaded.pop("mid_epoch", False):  # iter() has drawn a seed for the second time
                 self._parts().load_process_state(self._loaded)
                 self._epoch.stepped = True
-            self._epoch.stepped |= not len(sampler)  # also on a rank without its own checkpoint
-            for batch in batches:
+            self._epoch.stepped |= feed.is_exhausted()  # also on a rank without its own checkpoint
+            for batch, size in batches:
                 self._batch = sampler, size
                 self._step.begin()
                 yield batch
                 loaded = not self._step.running
                 if not loaded:
+                    feed.end_batch()
                     sampler.advance(size)
                 self._end_step()
                 restart = loaded or share != sampler.share
@@ -468,6 +479,10 @@ class State:
 
     def _divide(self, ranks: tuple[int, ...]) -> None:
         place = ranks.index(self._client.session.rank)
-        for part in self._parts().values():
+        if (leader := follow_leader(self._client)) is not None:
+            leader.follow_loop(self._step, ranks)
+        for name, part in self._parts().items():
             if _is_partitioned(part):
                 part.divide(place, len(ranks))
+            else:
+                warn_if_stream(self._client, name, part)
