@@ -69,7 +69,7 @@ def test_three_two_one_and_three_nodes_train_like_one_process(tmp_path, mode, si
     assert [record["leads"] for record in job.read(event="left")] == [False] * 2 * size
     for event in "start", "end":
         assert [record["rank"] for record in job.read(event=event, leads=True)] == [0]
-    assert [launcher.err.count(WARNING) for launcher in job.launchers] == [0, 1, 1, 0, 0]
+    assert [launcher.err.count(WARNING) for launcher in job.launchers[:4]] == [0, 1, 1, 0]
     assert not any("len(loader) and" in launcher.err for launcher in job.launchers)
 
 

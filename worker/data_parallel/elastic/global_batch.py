@@ -20,6 +20,7 @@ from gradsum.errors import UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.tensors import get_version
+from gradsum.worker.data_parallel.optimizer.gradients import Gradients
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.steps.parallel_models import ParallelModels
 from gradsum.worker.steps.parts import Parts
@@ -53,6 +54,8 @@ class Accumulator(StepListener):
         if client.split or client.features.select(LocalStepper):
             other = "a pipeline or split experts" if client.split else "LocalSGD or DiLoCo"
             raise UsageError(f"global_batch cannot be combined with {other}", hint="omit it")
+        if not all(gradients._average for gradients in client.features.select(Gradients)):
+            raise UsageError("global_batch cannot be combined with op=Sum", hint="use op=Average")
         self.client = client
         self.batch: GlobalBatch | None = None
         self._optimizers = list(dict.fromkeys([*parts.optimizers.values(), *client.optimizers()]))
@@ -157,7 +160,7 @@ class GlobalBatch:
             raise self._accumulator.describe_misuse("scale_loss() is outside of the inner loop")
         scaled = loss * self.weight
         if scaled.requires_grad:
-            scaled.register_hook(self._begin_backward)  # type: ignore[no-untyped-call]
+            scaled.register_hook(self._begin_backward)
         return scaled
 
     @untraced

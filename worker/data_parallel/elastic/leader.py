@@ -74,7 +74,8 @@ class Leader(Component):
         self._answer = (-1, False)
         if not self.is_own():
             return
-        self._warn_unless_first()
+        if 0 not in self._finished:
+            self._warn_unless_first()
         if self._session.size > 1:  # in a thread, since the coordinator may be down
             thread = threading.Thread(target=self._record_end, name="gradsum-leader", daemon=True)
             thread.start()
@@ -98,8 +99,7 @@ def follow_leader(client: Client) -> Leader | None:
     """Return the Leader of an elastic job, which the first call creates, or None for other jobs."""
     session, leader = client.session, client.features.find(Leader)
     if leader is None and session.elastic and hasattr(session, "io_thread"):
-        client.features.keep(leader := Leader(client))
-        client.features.add(leader)
+        leader = client.features.keep(Leader(client))
     return leader
 
 

@@ -223,7 +223,9 @@ def _count_batches(samples: int, size: int, drop_last: bool) -> int:
 def _count_initial_ranks() -> int:
     """Return the ranks for which an elastic job or one of nodes was launched, otherwise 0."""
     client = default.client
-    if client is None or client.split or not (client.session.elastic or client.features.find(Node)):
+    if client is None or client.split:
+        return 0
+    if not client.session.elastic and client.features.find(Node) is None:
         return 0
     return client.session.settings.world_size or client.session.size
 

@@ -222,6 +222,7 @@ class State:
             UsageError: If the loader has any other sampler or stream.
         """
         feed = Feed(self._client, self._parts(), loader, global_batch)
+        self._begin()
         try:
             yield from self._run_batches(feed)
         finally:
@@ -229,7 +230,6 @@ class State:
 
     def _run_batches(self, feed: Feed) -> Iterator[Any]:
         sampler = feed.source
-        self._begin()
         if feed.is_planned and self._step.done and self._batch and self._batch[0] is sampler:
             sampler.advance(self._batch[1])  # the last loop was left after its optimizer step
             self._end_step()
