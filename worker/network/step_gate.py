@@ -37,6 +37,7 @@ class StepGate:
         self.on_call: Callable[[], None] | None = None  # before each possible fence point
         self._marked = False  # the program marks its steps
         self._gate = Gate()
+        self._opened = 0  # the last fence that has ended
         self._lock = threading.Lock()
         self._release = threading.Event()
         self._passed = (0, time.monotonic())  # the last fence point: its number, and the time
@@ -89,6 +90,16 @@ class StepGate:
         This takes no lock, so signal handlers can call it.
         """
         self._leaving = time.monotonic() + LEAVE_TIMEOUT
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether this process was asked to leave."""
+        return self._leaving < math.inf
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether a fence lies ahead, or this rank has refused one, which another follows."""
+        return self._gate.number > self._opened
 
     def must_leave(self, now: float) -> bool:
         """Return whether a request to leave the job has timed out waiting for a plan change."""
@@ -146,6 +157,7 @@ class StepGate:
         Call it when the change has completed or was aborted.
         """
         with self._lock:
+            self._opened = max(self._opened, number)
             if self._gate.open(number):
                 self._release.set()
 
@@ -155,6 +167,6 @@ class StepGate:
 
     def describe(self) -> dict[str, Any]:
         """Return this rank's step progress and any request to leave, for the next heartbeat."""
-        self.told = self._leaving < math.inf
+        self.told = self.is_asked
         info = {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}
         return info | {PAUSED: self.immediate_fence} if self.immediate_fence else info

@@ -41,6 +41,7 @@ from gradsum.worker.protocol.events import Join
 from gradsum.worker.protocol.handle import Future, Handle
 from gradsum.worker.protocol.packed_op import PackedOp
 from gradsum.worker.protocol.rounds import Op, Ready, Sink
+from gradsum.worker.session.drain import Drain
 from gradsum.worker.session.run_id import resolve_run_id
 from gradsum.worker.session.waits import Waits, describe_wait
 
@@ -116,6 +117,7 @@ class Session:
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )
         self.notes = self.job.notes
+        self.drain = Drain(self.job, self.gather, settings.stall_timeout)
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
@@ -184,8 +186,9 @@ class Session:
         if self.job.failure is not None:
             raise self.job.failure.renew()
         if self.protocol.gone:
-            told = self.job.step_gate.told
-            log.info("leaving the job as asked" if told else "the job is over for this rank")
+            if self.job.step_gate.is_asked:
+                self.drain.exit()
+            log.info("the job is over for this rank")
             raise SystemExit(0)
         if os.getpid() != self._pid:
             raise UsageError(
@@ -522,12 +525,9 @@ class Session:
         release = step_gate.arrive(now)
         if release is not None:
             self._wait_at_fence(release)
-        if self.job.roster.fence != before and self.job.roster.joined:
-            return  # the new ranks may need this one's state
-        # After an aborted fence, the other ranks still expect this one to contribute.
-        if (told and self.job.roster.fence != before) or step_gate.must_leave(now):
-            log.info("leaving the job as asked")
-            raise SystemExit(0)
+        elif step_gate.is_asked and not told:
+            self.io_thread.post(self.protocol.send_heartbeat_soon)
+        self.drain.stop_if_due(now, before, told=told, waited=release is not None)
 
     def _wait_at_fence(self, release: threading.Event) -> None:
         """Pause training until the new plan takes effect, or raise StallTimeout."""
