@@ -35,6 +35,31 @@ class JobRanks(NamedTuple):
     joined: tuple[int, ...]
 
 
+class Drain(Protocol):
+    """How a preemption ends the training loop. A networked session has one, as ``drain``.
+
+    Attributes:
+        is_last: Whether all ranks have stopped at the last fence point. They can still save.
+        saves: Whether the loop saves in that case.
+    """
+
+    is_last: bool
+    saves: bool
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the job had fewer workers than its minimum at the last fence."""
+
+    def stop_saving(self) -> None:
+        """Clear ``saves``, and run the script's SIGTERM handler if it has waited for a save."""
+
+    def end_loop(self) -> None:
+        """Note that the loop has run to its end, and stop saving."""
+
+    def exit(self) -> None:
+        """Raise SystemExit with code 0, or PeerLost if only the coordinator was preempted."""
+
+
 class Wait(NamedTuple):
     """A blocked call: its name in errors, the ranks it depends on, and what it needs from them."""
 

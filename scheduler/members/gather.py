@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping, Set
+from collections.abc import Container, Mapping, Set
 from typing import Final
 
 from gradsum.errors import GradsumError, PeerLost, ProtocolError
@@ -106,6 +106,14 @@ class Gathers:
     def waiting(self, needed: Set[int]) -> dict[str, list[int]]:
         """Return the missing ranks of each pending gather, by tag."""
         return {tag: sorted(needed - sent.keys()) for (tag, _), sent in self._open.items()}
+
+    def list_open(self, tags: Container[str]) -> dict[tuple[str, int], set[int]]:
+        """Return the ranks that wait in each pending gather with one of ``tags``."""
+        return {key: set(sent) for key, sent in self._open.items() if key[0] in tags}
+
+    def cancel(self, key: tuple[str, int], error: GradsumError) -> Replies:
+        """Fail a pending gather for the ranks that wait in it. Its turn can be used again."""
+        return [(rank, failed(sent.req, error)) for rank, sent in self._open.pop(key).items()]
 
     def _try_complete(self, key: tuple[str, int], needed: Set[int], left: Set[int]) -> Replies:
         sent = self._open[key]

@@ -25,6 +25,7 @@ from torch.nn import Parameter
 from torch.optim.lr_scheduler import LRScheduler
 
 from gradsum.errors import MismatchError, PeerLost, UsageError
+from gradsum.scheduler.members.preemption import STRANDED, WRITER_TAG
 from gradsum.worker.calls.agreement import Ranks, format_by_rank, run_on_all
 from gradsum.worker.calls.client import Client
 from gradsum.worker.calls.counterparts import gather_nodes
@@ -46,6 +47,7 @@ from gradsum.worker.exchange import open_exchange
 from gradsum.worker.exchange.exchange import Exchange
 from gradsum.worker.exchange.group import Group
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.interfaces import Drain
 from gradsum.worker.steps.parts import Parts
 from gradsum.worker.steps.state_entry import announce_load
 from gradsum.worker.tensors.anchors import require_distinct_names
@@ -63,6 +65,32 @@ _Run = Callable[[Callable[[], Any]], dict[int, Any]]
 def save_checkpoint(client: Client | None, directory: Path, parts: dict[str, Any]) -> None:
     """Write ``parts`` to ``directory`` atomically; see ``gradsum.save_checkpoint``."""
     checkpointer = _Checkpointer(client, Parts(parts))
+    try:
+        _save(client, checkpointer, directory)
+    except PeerLost as error:
+        drain: Drain | None = getattr(client and client.session, "drain", None)
+        if client is None or drain is None or not error.message.startswith(STRANDED):
+            raise
+        _LOG.warning("%s; %s", error.message, error.hint)
+        node = checkpointer.node
+        client.session.turns["save_checkpoint" if node is None else WRITER_TAG] -= 1
+        if node is not None and error.peer == f"worker {node.ranks[0]}":
+            _save_alone(node, checkpointer, directory)
+        else:
+            drain.exit()
+
+
+def _save_alone(node: Node, checkpointer: _Checkpointer, directory: Path) -> None:
+    """Save without the other nodes, which cannot write meanwhile since they wait for this one."""
+    run: _Run = functools.partial(run_on_all, _Siblings(node), "save_checkpoint")
+    save_id = run(lambda: uuid.uuid4().hex[:16])[node.ranks[0]]
+    path = storage.get_data_path(directory, save_id, node.rank)
+    items = checkpointer.list_items(list(node.ranks), save_id)
+    offsets = run(lambda: storage.write_items(path, items, checkpointer.list_keys()))
+    run(lambda: None if node.local_rank else storage.commit(directory, save_id, offsets))
+
+
+def _save(client: Client | None, checkpointer: _Checkpointer, directory: Path) -> None:
     if client is not None and checkpointer.node is not None:
         _save_on_one_node(client, checkpointer.node, checkpointer, directory)
         return
@@ -99,7 +127,7 @@ def _save_on_one_node(
     run: _Run = functools.partial(run_on_all, checkpointer, "save_checkpoint")
 
     def try_to_save() -> bool:
-        ids = gather_nodes(client, node, "save_checkpoint: writer", uuid.uuid4().hex[:16])
+        ids = gather_nodes(client, node, WRITER_TAG, uuid.uuid4().hex[:16])
         ranks = list(ids)[: node.size]
         save_id, writes = ids[ranks[0]], node.rank in ranks
         path = storage.get_data_path(directory, save_id, node.rank)

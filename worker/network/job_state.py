@@ -46,6 +46,7 @@ class JobState:
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
         self.closed = False
+        self.is_closing = False  # the coordinator is about to stop
         self.joining = False  # from the call of join() until this rank contributes again
         self.called = time.monotonic()  # when a training thread last called gradsum
         self.notes: dict[str, Any] = {}  # for ``gradsum status``

@@ -89,7 +89,7 @@ class StepGate:
 
         This takes no lock, so signal handlers can call it.
         """
-        self._leaving = time.monotonic() + LEAVE_TIMEOUT
+        self._leaving = min(self._leaving, time.monotonic() + LEAVE_TIMEOUT)
 
     @property
     def is_asked(self) -> bool:

@@ -1,15 +1,31 @@
-"""Drain: ends the training loop of a rank that is preempted, or whose job is (E6)."""
+"""Drain: ends the training loop of a rank that is preempted, or whose job is (E6).
+
+A script's own SIGTERM handler decides for itself, but a rank that still trains when half of its
+launcher's grace period is over is drained. With ``autosave``, every rank is drained at once, and
+the handler runs afterward, since it might end the loop on one node alone.
+"""
 
 from __future__ import annotations
 
 import logging
+import math
+import os
+import signal
 import sys
+import threading
+import time
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import FrameType
 from typing import Any, Final, NoReturn
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import NODE
+from gradsum.scheduler.members.preemption import CLOSING, SIGNALED
+from gradsum.settings.node_files import TERMINATING
+from gradsum.settings.table import Settings
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.drain import find_last_leavers
 
@@ -17,20 +33,94 @@ _LOG = logging.getLogger("gradsum.worker")
 
 _LEAVING: Final = "leaving the job as asked"  # by which a launcher tells leaving from finishing
 _RESUME: Final = "start the job again from its last checkpoint"
+_FORWARDING: Final = 2.0  # seconds in which another launcher passes on the machine's SIGTERM
+
+
+class Handler:
+    """The base of gradsum's SIGTERM handlers."""
+
+
+class _ScriptHandler(Handler):
+    """Lets a Drain decide when the script's handler runs."""
+
+    def __init__(self, own: Callable[..., object], drain: Drain) -> None:
+        self.own, self.drain, self._pid = own, drain, os.getpid()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        call = partial(self.own, number, frame)
+        if os.getpid() != self._pid or not self.drain.defer_handler(call):
+            call()
 
 
 class Drain:
-    """Decides at each fence point whether the training thread goes on.
-
-    Attributes:
-        is_last: Whether all ranks have stopped at the last fence point. They can still save.
-    """
+    """Decides at each fence point whether the training thread goes on; see worker/interfaces.py."""
 
     def __init__(
-        self, job: JobState, gather: Callable[[str, Any], dict[int, Any]], stall_timeout: float
+        self, job: JobState, gather: Callable[[str, Any], dict[int, Any]], settings: Settings
     ) -> None:
-        self.is_last = False
-        self._job, self._gather, self._stall_timeout = job, gather, stall_timeout
+        self.is_last = self.saves = False
+        self._job, self._gather, self._settings = job, gather, settings
+        self._signaled_at = math.inf
+        self._deferred: Callable[[], object] | None = None
+        self._is_finished = False
+
+    @property
+    def is_short(self) -> bool:
+        return len(self._job.roster.ranks) < self._job.least
+
+    def stop_saving(self) -> None:
+        self.saves, call, self._deferred = False, self._deferred, None
+        if call is not None:
+            call()
+
+    def end_loop(self) -> None:
+        self._is_finished = True
+        self.stop_saving()
+
+    def record_signal(self) -> None:
+        """Note that this process has received SIGTERM. Safe in signal handlers."""
+        self._signaled_at = min(self._signaled_at, time.monotonic())
+
+    def is_echo(self) -> bool:
+        """Return whether a repeated SIGTERM may be the launcher's copy of the machine's."""
+        if self._settings.launcher is not None:
+            return self._read_grace() < math.inf
+        is_recent = time.monotonic() - self._signaled_at < _FORWARDING
+        return is_recent and "TORCHELASTIC_RUN_ID" in os.environ
+
+    def _read_grace(self) -> float:
+        """Return the launcher's grace period if it is terminating its workers, else infinity."""
+        try:
+            return float(Path(self._settings.node or os.devnull, TERMINATING).read_text() or 0)
+        except (OSError, ValueError):
+            return math.inf
+
+    def defer_handler(self, call: Callable[[], object]) -> bool:
+        """Note SIGTERM for a script's own handler, and return whether ``call`` has to wait."""
+        is_repeated = self._signaled_at < math.inf and not self.is_echo()
+        self.record_signal()
+        self._job.notes[SIGNALED] = True
+        if not self.saves or self._job.closed or is_repeated:
+            return False
+        self._deferred = call
+        self._job.step_gate.leave_soon()
+        return True
+
+    def watch_signals(self) -> None:
+        """Observe the script's own handler, and ask to leave if that is due."""
+        job, gate, self._is_finished = self._job, self._job.step_gate, False
+        if not job.elastic or gate.is_asked:
+            return
+        own = signal.getsignal(signal.SIGTERM)
+        if isinstance(own, _ScriptHandler):
+            own.drain = self
+        elif gate.loops and callable(own) and not isinstance(own, Handler):
+            if threading.current_thread() is threading.main_thread():
+                signal.signal(signal.SIGTERM, _ScriptHandler(own, self))
+        waited = time.monotonic() - self._signaled_at
+        is_due = waited >= 0 and (self.saves or waited > self._read_grace() / 2)
+        if is_due or (self.saves and job.is_closing):
+            gate.leave_soon()
 
     def stop_if_due(self, now: float, fence: int, *, told: bool, waited: bool) -> None:
         """Raise SystemExit if this rank leaves here, or PeerLost if others end the job here.
@@ -46,12 +136,13 @@ class Drain:
         if has_passed and roster.joined:
             return  # the new ranks may need this one's state
         if has_passed and gate.loops and job.elastic:
+            told |= gate.told and self.is_short  # such a job waits at the fence
             self._stop_together(self._gather(f"leavers at fence {roster.fence}", told))
         elif has_passed and told:
             self.exit()
         # The others count on this rank up to a fence that is on its way, however long steps take.
         has_fence = gate.loops and (waited or gate.is_announced)
-        if gate.must_leave(now - self._stall_timeout if has_fence else now):
+        if gate.must_leave(now - self._settings.stall_timeout if has_fence else now):
             self.exit()
 
     def _stop_together(self, asked: dict[int, bool]) -> None:
@@ -59,7 +150,7 @@ class Drain:
         if not (leaving := find_last_leavers(asked, job.least, job.notes.get(NODE, 1))):
             return
         self.is_last = True
-        if job.rank in leaving or job.step_gate.is_asked:
+        if job.rank in leaving or job.step_gate.is_asked or self._signaled_at < math.inf:
             self.exit()
         raise PeerLost(
             f"rank {format_ranges(leaving)} has left the job on request, so fewer than the "
@@ -69,14 +160,19 @@ class Drain:
         )
 
     def exit(self) -> NoReturn:
-        """Raise SystemExit with code 0, since this rank was asked to leave."""
-        report_leaving()
+        is_preempted = self._signaled_at < math.inf or self._read_grace() < math.inf
+        if self.saves and self._job.is_closing and not is_preempted:
+            raise PeerLost(f"the job has ended: {CLOSING}", peer="coordinator", hint=_RESUME)
+        self._report_leaving()
         raise SystemExit(0)
 
+    def close(self) -> None:
+        """Tell the launcher if the script's own handler has ended the loop."""
+        if self._job.notes.get(SIGNALED) and not self._is_finished:
+            self._report_leaving()
 
-def report_leaving() -> None:
-    """Tell the launcher that this worker has not finished its work, at any log level."""
-    if _LOG.isEnabledFor(logging.INFO):
-        _LOG.info(_LEAVING)
-    else:
-        sys.stderr.write(f"{_LEAVING}\n")
+    def _report_leaving(self) -> None:
+        if _LOG.isEnabledFor(logging.INFO):
+            _LOG.info(_LEAVING)
+        else:
+            sys.stderr.write(f"{_LEAVING}\n")

@@ -29,6 +29,7 @@ from gradsum.worker.session.join_errors import (
     require_rank,
     with_launcher_hint,
 )
+from gradsum.worker.session.loader_signals import shield_loaders
 from gradsum.worker.session.record_signal import RecordSignal
 
 
@@ -143,7 +144,9 @@ class GlobalSession:
                 logging.getLogger("gradsum.worker").warning("%s", warning)
         self._record_signal.install(session.request_flight_record)
         if session.elastic:
-            leave_on_sigterm(session)
+            has_launcher = settings.launcher is not None or "TORCHELASTIC_RUN_ID" in os.environ
+            leave_on_sigterm(session, session.drain.is_echo if has_launcher else None)
+            shield_loaders()
         elif session.timeline is not None:
             write_on_sigterm(session.timeline.trace)
         return session

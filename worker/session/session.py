@@ -117,7 +117,7 @@ class Session:
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )
         self.notes = self.job.notes
-        self.drain = Drain(self.job, self.gather, settings.stall_timeout)
+        self.drain = Drain(self.job, self.gather, settings)
         self._lock = threading.Lock()
         self._specs: dict[int, tuple[TensorSpec, tuple[int, int]]] = {}  # with valid push sizes
         self._groups = 0
@@ -167,6 +167,7 @@ class Session:
 
     def leave_soon(self) -> None:
         """Request to leave the job gracefully, at a step that the coordinator chooses."""
+        self.drain.record_signal()
         self.job.step_gate.leave_soon()
 
     # -- failure and shutdown -----------------------------------------------------------------
@@ -216,6 +217,7 @@ class Session:
             return
         self.job.closed = True
         if self.job.failure is None:
+            self.drain.close()
             self._leave()
         self._stop()
 
@@ -496,6 +498,7 @@ class Session:
     def loop(self) -> None:
         self.check()
         self.job.step_gate.loops = True
+        self.drain.watch_signals()
 
     def enter(self) -> None:
         """Block until this rank is admitted to the running job.
@@ -520,6 +523,7 @@ class Session:
         sums have arrived (E6).
         """
         self.check()
+        self.drain.watch_signals()
         step_gate, now = self.job.step_gate, time.monotonic()
         self.job.called, told, before = now, step_gate.told, self.job.roster.fence
         release = step_gate.arrive(now)

@@ -1,7 +1,8 @@
 """SIGTERM handling for workers: leave an elastic job gracefully (E6), or write the trace and exit.
 
 In an elastic job, the first SIGTERM lets training reach the next step, where the process exits with
-code 0 and all its sums received. A second one terminates it immediately.
+code 0 and all its sums received. A second one terminates it immediately, unless the launcher has
+sent one of the two: a scheduler may signal all processes of a machine.
 
 A program's own handler is never replaced; if it calls ours, it decides how to exit. The newest
 session receives the signal. Forked children, such as DataLoader workers, terminate as usual.
@@ -16,23 +17,27 @@ from collections.abc import Callable
 from types import FrameType
 
 from gradsum.tracing.trace import Trace
+from gradsum.worker.session.drain import Handler
 from gradsum.worker.session.session import Session
 
 
-class _SigtermHandler:
+class _SigtermHandler(Handler):
     """Runs ``act`` on SIGTERM, then terminates the process unless it returned True.
 
-    A second signal always terminates it.
+    A second signal terminates it, unless ``is_echo`` returns True.
     """
 
-    def __init__(self, act: Callable[[], bool]) -> None:
-        self._act = act
+    def __init__(self, act: Callable[[], bool], is_echo: Callable[[], bool] | None = None) -> None:
+        self._act, self._is_echo = act, is_echo
         self._pid = os.getpid()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         goes_on = os.getpid() == self._pid and self._act()
         in_force: object = signal.getsignal(number)
         if in_force is not self:
+            return
+        if goes_on and self._is_echo is not None:
+            self._act = self._is_echo
             return
         if goes_on and os.getpid() == 1:  # the default action does not apply to PID 1
             self._act = lambda: False
@@ -43,7 +48,7 @@ class _SigtermHandler:
             os._exit(128 + number)  # reached only as PID 1
 
 
-def leave_on_sigterm(session: Session) -> None:
+def leave_on_sigterm(session: Session, is_echo: Callable[[], bool] | None = None) -> None:
     """Make the first SIGTERM leave the job gracefully. Has no effect outside the main thread."""
 
     def leave() -> bool:
@@ -52,7 +57,7 @@ def leave_on_sigterm(session: Session) -> None:
         session.leave_soon()
         return True
 
-    _handle(_SigtermHandler(leave))
+    _handle(_SigtermHandler(leave, is_echo))
 
 
 def write_on_sigterm(trace: Trace) -> None:

@@ -6,3 +6,4 @@ STORE: Final = "store"  # where the node's process group meets
 ELASTIC: Final = "elastic"  # the workers are a node of an elastic job
 EVICTED: Final = "evicted"  # the job continues without them
 INTACT: Final = "intact"  # a named pipe, which the launcher closes when a worker has failed
+TERMINATING: Final = "terminating"  # the grace period, written before the launcher sends SIGTERM

@@ -1,0 +1,83 @@
+"""Keeps forked DataLoader processes alive when all processes of a machine receive SIGTERM.
+
+torch lets such a process die, and then raises in the training loop, which still needs batches to
+drain. So the signal is blocked from the fork on, and only the parent's ends the process. A
+``worker_init_fn`` would leave a gap, and loaders restart exactly when other nodes are preempted.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import signal
+import subprocess
+import threading
+import traceback
+from typing import Any, Final
+
+_TERM: Final = [signal.SIGTERM]
+
+
+class _Shield:
+    """The handlers for ``os.register_at_fork``."""
+
+    def __init__(self) -> None:
+        self._forking: set[int] = set()  # threads that are starting a loader's process
+        self._is_loader = False
+
+    def block(self) -> None:
+        frames = traceback.walk_stack(inspect.currentframe())
+        names = (frame.f_globals.get("__name__", "") for frame, _ in frames)
+        caller = next((n for n in names if not n.startswith((__name__, "multiprocessing"))), "")
+        if caller.startswith(("torch.utils.data.", "torchdata.")):
+            if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, _TERM):
+                self._forking.add(threading.get_ident())
+
+    def resume_parent(self) -> None:
+        if threading.get_ident() in self._forking:
+            self._forking.remove(threading.get_ident())
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+
+    def resume_child(self) -> None:
+        was_loader, self._is_loader = self._is_loader, threading.get_ident() in self._forking
+        self._forking.clear()
+        if was_loader:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+        elif self._is_loader:
+            threading.Thread(target=_obey_parent, name="gradsum-loader", daemon=True).start()
+            _unblock_in_subprocesses()
+
+
+def _obey_parent() -> None:
+    while signal.sigwaitinfo(_TERM).si_pid != os.getppid():
+        pass
+    os._exit(0)  # as torch's handler does
+
+
+def _unblock_in_subprocesses() -> None:
+    """Keep ``terminate()`` working for a dataset's programs, which would inherit the mask."""
+    popen: Any = subprocess.Popen
+    start = popen.__init__
+
+    @functools.wraps(start)
+    def start_unblocked(*args: Any, **kwargs: Any) -> None:
+        mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+        try:
+            start(*args, **kwargs)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    popen.__init__ = start_unblocked
+
+
+@functools.cache
+def shield_loaders() -> None:
+    """Make the loader processes that are forked from now on obey only their parent's SIGTERM."""
+    if hasattr(signal, "sigwaitinfo"):
+        shield = _Shield()
+        os.register_at_fork(
+            before=shield.block,
+            after_in_parent=shield.resume_parent,
+            after_in_child=shield.resume_child,
+        )
