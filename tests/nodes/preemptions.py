@@ -7,6 +7,7 @@ import argparse
 import os
 import random
 import signal
+import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -17,7 +18,8 @@ import psutil
 
 from gradsum.proto.transport.ports import find_lasting_port
 from tests.e2e.nodes import LIMIT, NodeJob
-from tests.support import ROOT
+from tests.support import ROOT, warm
+from tests.support.unmodified import PATH
 
 WORKER = ROOT / "tests/nodes/preempted_worker.py"
 SAMPLES, PLACES = 240, 3
@@ -48,7 +50,13 @@ class PreemptedJob(NodeJob):
 
     def add_node(self, *options, **env):
         self.live.append(len(self.launchers))
-        self.launch(f"--grace={self._grace}", *options, LAUNCHER=str(self.live[-1]), **env)
+        command = [sys.executable, *self.script]
+        if "--serve" in options:  # a warm coordinator would not see the signal that it holds
+            command = ["env", f"PYTHONPATH={warm.variables(command)['PYTHONPATH']}", *command]
+            env["PYTHONPATH"] = PATH
+        options += f"--coordinator={self.address}", f"--nproc-per-node={self.size}"
+        words = "launch", f"--grace={self._grace}", *options, "--", *command
+        self.launchers.append(self.gradsum(*words, LAUNCHER=str(self.live[-1]), **env))
 
     def wait_for_steps(self):
         last = max((record["step"] for record in self.read()), default=0)

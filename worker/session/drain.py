@@ -62,7 +62,7 @@ class Drain:
         self._job, self._gather, self._settings = job, gather, settings
         self._signaled_at = math.inf
         self._deferred: Callable[[], object] | None = None
-        self._is_finished = False
+        self._is_finished = self._follows_coordinator = False
 
     @property
     def is_short(self) -> bool:
@@ -119,7 +119,8 @@ class Drain:
                 signal.signal(signal.SIGTERM, _ScriptHandler(own, self))
         waited = time.monotonic() - self._signaled_at
         is_due = waited >= 0 and (self.saves or waited > self._read_grace() / 2)
-        if is_due or (self.saves and job.is_closing):
+        self._follows_coordinator = self.saves and job.is_closing
+        if is_due or self._follows_coordinator:
             gate.leave_soon()
 
     def stop_if_due(self, now: float, fence: int, *, told: bool, waited: bool) -> None:
@@ -161,7 +162,7 @@ class Drain:
 
     def exit(self) -> NoReturn:
         is_preempted = self._signaled_at < math.inf or self._read_grace() < math.inf
-        if self.saves and self._job.is_closing and not is_preempted:
+        if self._follows_coordinator and not is_preempted:
             raise PeerLost(f"the job has ended: {CLOSING}", peer="coordinator", hint=_RESUME)
         self._report_leaving()
         raise SystemExit(0)

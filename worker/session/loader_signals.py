@@ -8,13 +8,13 @@ drain. So the signal is blocked from the fork on, and only the parent's ends the
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 import signal
 import subprocess
 import threading
-import traceback
 from typing import Any, Final
+
+from gradsum.worker.compat.stack import calling_module
 
 _TERM: Final = [signal.SIGTERM]
 
@@ -27,9 +27,7 @@ class _Shield:
         self._is_loader = False
 
     def block(self) -> None:
-        frames = traceback.walk_stack(inspect.currentframe())
-        names = (frame.f_globals.get("__name__", "") for frame, _ in frames)
-        caller = next((n for n in names if not n.startswith((__name__, "multiprocessing"))), "")
+        caller = calling_module((__name__, "multiprocessing"))
         if caller.startswith(("torch.utils.data.", "torchdata.")):
             if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, _TERM):
                 self._forking.add(threading.get_ident())

@@ -1,0 +1,56 @@
+"""When a preempted rank stops, and who stops with it."""
+
+import signal
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from gradsum import config
+from gradsum.proto.plans import Fence
+from gradsum.settings.node_files import TERMINATING
+from gradsum.worker.protocol.drain import find_last_leavers
+from gradsum.worker.session.session import Session
+from tests.worker.network.messages import PLAN
+
+
+@pytest.fixture
+def session(unused_address, tmp_path):
+    settings = {"coordinator": unused_address, "node": str(tmp_path), "launcher": "a"}
+    session = Session(config.load(settings, {}))
+    session.job.adopt(PLAN)
+    session.protocol.welcome = SimpleNamespace(least=1)
+    former = signal.getsignal(signal.SIGTERM)
+    yield session
+    signal.signal(signal.SIGTERM, former)
+
+
+@pytest.mark.parametrize(("least", "size", "last"), [(2, 2, []), (3, 2, [2, 3]), (3, 1, [])])
+def test_a_drain_ends_the_job_only_below_its_minimum(least, size, last):
+    assert find_last_leavers({rank: rank == 3 for rank in range(4)}, least, size) == last
+
+
+def test_a_rank_with_long_steps_stays_for_an_announced_fence(session):
+    session.loop()
+    session.leave_soon()
+    session.job.step_gate.announce(Fence(1, 1, 2))
+    session.drain.stop_if_due(time.monotonic() + 20, 0, told=True, waited=False)
+    session.job.step_gate.open(1)
+    with pytest.raises(SystemExit):
+        session.drain.stop_if_due(time.monotonic() + 20, 0, told=True, waited=False)
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_the_handler_of_a_script_runs_once_and_its_rank_is_drained(session, tmp_path, saves):
+    calls = []
+    signal.signal(signal.SIGTERM, lambda *_: calls.append(1))
+    session.loop()
+    session.drain.saves = saves
+    signal.raise_signal(signal.SIGTERM)
+    session.drain.watch_signals()
+    assert (bool(calls), session.job.step_gate.is_asked) == (not saves, saves)
+    assert not session.drain.is_echo()
+    (tmp_path / TERMINATING).write_text("0")
+    session.drain.watch_signals()
+    session.drain.stop_saving()
+    assert calls == [1] and session.job.step_gate.is_asked and session.drain.is_echo()
