@@ -7,6 +7,7 @@ fence number, so a member can detect a missed update and fetch it.
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Any, NamedTuple, TypeAlias
 
 from gradsum.proto.key_lists import KeyListCodec
@@ -175,6 +176,14 @@ class Firings(NamedTuple):
 Fingerprint: TypeAlias = tuple[str, str, int, int]
 """A parameter's name; its device type, dtype, shape and shard; its checksum; and, at the end of
 training, the number of writes to it since the last step."""
+
+
+class Outcome(StrEnum):
+    """The values of ``Fingerprints.model`` for reports that are not about weights."""
+
+    DATA = "(data)"
+    RATES = "(rates)"
+    STATE = "(state)"
 
 
 class Fingerprints(NamedTuple):

@@ -39,7 +39,9 @@ def run_scenario(tmp_path_factory):
         number = next(played)
         if number % CASES_PER_LAUNCH == 0 or (number % 10 == 0 and count_threads() > MAX_THREADS):
             assert not runner.close()
-        return runner.run(scenario)
+        results = runner.run(scenario)
+        assert not any(result.get("alarms") for result in results), results
+        return results
 
     played, threads = itertools.count(), torch.get_num_threads()
     torch.set_num_threads(1)  # as in the workers, for the same order of additions

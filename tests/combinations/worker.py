@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import re
 from unittest import mock
 
 import torch
 import torch.distributed as dist
 
+import gradsum
 from gradsum.errors import UsageError
 from tests.combinations.cases import CASES, TOPOLOGIES, Case
 from tests.combinations.practices import SCRIPTS
@@ -15,6 +17,7 @@ from tests.e2e.stage import Scenario
 from tests.support.process_groups import process_group
 
 MACHINE_ID = "gradsum.worker.data_parallel.hierarchical.ranks.machine"
+ALARM = re.compile("same data|learning rates|optimizer states|not summed|bypass the service")
 
 
 class RefusedAtSetUp(Exception):
@@ -57,17 +60,19 @@ def run_case(stage):
     worker = Worker(stage)
     case = worker.case
     try:
-        with mock.patch.dict(os.environ):
+        with mock.patch.dict(os.environ), stage.listening():
             if case.compression != case.effective_compression:  # this way has no argument for it
                 os.environ["GRADSUM_COMPRESSION"] = case.compression
                 stage.again()
             history = SCRIPTS[case.practice].run(worker)
+            gradsum.shutdown()  # sends the last reports
     except RefusedAtSetUp as error:
         stage.meet()
         return {"refusal": str(error)}
     file = stage.folder / f"weights.{stage.rank}"
     torch.save(worker.weights, file)
-    return {"history": history, "weights": str(file)}
+    alarms = list(filter(ALARM.search, stage.notices))
+    return {"history": history, "weights": str(file), "alarms": alarms}
 
 
 def make_scenario(case):

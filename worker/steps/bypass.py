@@ -19,7 +19,9 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.fsdp import is_sharded_by_torch
 from gradsum.worker.compat.tensors import get_sparse_values
 from gradsum.worker.features import conflicts
+from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
+from gradsum.worker.steps.outcomes import OutcomeCheck, Outcomes, spans_nodes
 from gradsum.worker.steps.traffic import MAX_SCALAR, traffic
 from gradsum.worker.steps.weights import to_local
 
@@ -42,6 +44,14 @@ _FRONT_ENDS: Final = {
     conflicts.TABLES,
     conflicts.TORCH_DDP,
 }
+_CHECKED: Final = {conflicts.DDP, conflicts.TORCH_DDP, conflicts.FSDP}
+"""The front ends that have an OutcomeCheck between nodes, which knows what they have summed."""
+_UNATTACHED: Final = (
+    "the gradients of the optimizer {name} on rank {rank} were not summed between nodes in {steps} "
+    "steps, so each node trains its own weights: after init_node_group(), torch.distributed stays "
+    "within a node; unless that is intended, call gradsum.torch.attach(model) for each DDP or "
+    "FSDP2 model and run the forward pass through it, or use gradsum.DistributedOptimizer"
+)
 _SHARDED: Final = (
     "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
     "NCCL, and only all-reduces go through the servers; shard within each machine and replicate "
@@ -60,16 +70,21 @@ _UNWRAPPED: Final = (
 
 
 class BypassCheck:
-    """Watches the first steps of the optimizers that are not wrapped, on rank 0."""
+    """Watches the first steps of the optimizers that are not wrapped, on rank 0 and joiners."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._is_done = client.session.rank != 0 or client.session.size == 1
+        session = client.session
+        is_watched = session.rank == 0 or (session.outside and not session.settings.local_rank)
+        self._is_done = not is_watched or (session.size == 1 and not session.elastic)
         self._before, self._served = replace(traffic), 0
         self._broadcast: set[int] = set()  # addresses
         self._elements: dict[int, int] = {}  # of each gradient, by the ID of its parameter
         self._replicas: dict[int, str] = {}  # the optimizer's name, for broadcast parameters
         self._name = ""
+        self._summed: set[int] = set()  # IDs of parameters, as in the next
+        self._stepped: set[int] = set()
+        self._prefixes: set[str] = set()  # of the sums of other parameters
         self._is_sharded = self._has_own_backend = False
 
     def note_broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
@@ -81,14 +96,17 @@ class BypassCheck:
         """Record the gradients that an optimizer has just applied, if it is early in the job."""
         if self._is_done or steps > MIN_STEPS or self._has_front_end():
             return
-        self._name = type(optimizer).__name__
         self._has_own_backend = _has_own_backend()
         wrapped = {id(p) for other in self._client.optimizers() for p in parameters_of(other)}
+        self._stepped.update(wrapped, map(id, parameters_of(optimizer)))
+        self._summed.update(*(check.list_trained() for check in self._list_checks()))
+        wrapped.update(*(check.summed for check in self._list_checks()))
         for parameter in parameters_of(optimizer):
             if id(parameter) in wrapped or (grad := parameter.grad) is None:
                 continue
             stored = get_sparse_values(grad) if grad.is_sparse else to_local(grad)
             self._elements[id(parameter)] = stored.numel()
+            self._name = type(optimizer).__name__
             self._is_sharded |= is_sharded_by_torch(parameter)
             if _find_address(parameter) in self._broadcast:
                 self._replicas[id(parameter)] = self._name
@@ -98,7 +116,8 @@ class BypassCheck:
         if self._is_done:
             return
         if steps == 1:
-            self._before, self._served = replace(traffic), self._client.count_bytes(MAX_SCALAR)
+            self._prefixes = {f"{check.name}/" for check in self._list_checks()}
+            self._before, self._served = replace(traffic), self._count_served()
         is_last |= steps > (SLOW_STEPS if seconds > SLOW_SECONDS else LOCAL_STEPS)
         if steps == MIN_STEPS or (is_last and steps > MIN_STEPS):
             message = self._find_cause(steps, is_last)
@@ -106,21 +125,39 @@ class BypassCheck:
             if message:
                 note = " and are not encrypted" if self._client.session.settings.keys else ""
                 name = next(iter(self._replicas.values()), self._name)
-                _LOG.warning("%s", message.format(unencrypted=note, name=name, steps=steps))
+                rank = self._client.session.rank
+                text = message.format(unencrypted=note, name=name, steps=steps, rank=rank)
+                _LOG.warning("%s", text)
 
     def _has_front_end(self) -> bool:
-        return not self._client.features.announced.isdisjoint(_FRONT_ENDS)
+        return not self._list_unchecked().isdisjoint(_FRONT_ENDS)
+
+    def _list_unchecked(self) -> set[conflicts.Feature]:
+        features = self._client.features
+        return features.announced - _CHECKED if features.find(Outcomes) else features.announced
+
+    def _list_checks(self) -> list[OutcomeCheck]:
+        outcomes = self._client.features.find(Outcomes)
+        return [] if outcomes is None else list(outcomes.checks)
+
+    def _count_served(self) -> int:
+        """Return the bytes so far that may have been the watched gradients."""
+        return self._client.count_bytes(MAX_SCALAR, tuple(self._prefixes))
 
     def _find_cause(self, steps: int, is_last: bool) -> str | None:
+        for check in self._list_checks():  # its first pass may have followed a local warm-up
+            self._elements = {i: n for i, n in self._elements.items() if i not in check.summed}
         if self._has_front_end() or not (elements := sum(self._elements.values())):
             return None
+        if self._summed - self._stepped:  # the optimizer may have copies, such as master weights
+            return None
         client, before = self._client, self._before
-        served = client.count_bytes(MAX_SCALAR) - self._served
+        served = self._count_served() - self._served
         summed = max(served, traffic.all_reduced - before.all_reduced)
         scattered = traffic.scattered - before.scattered
         if summed < elements * (steps - 1) <= scattered:  # an element has at least a byte
             return _SHARDED
-        if not is_last or not client.features.announced.isdisjoint(
+        if not is_last or not self._list_unchecked().isdisjoint(
             (conflicts.FSDP, conflicts.ALL_REDUCES)
         ):
             return None
@@ -131,6 +168,8 @@ class BypassCheck:
             and client.count_sums() >= steps * len(self._elements)
         ):
             return None
+        if client.features.find(Node) is not None and spans_nodes(client):
+            return _UNATTACHED
         if conflicts.OPTIMIZER in client.features.announced:  # a second one may be meant as local
             wrapped = {id(p) for other in client.optimizers() for p in parameters_of(other)}
             if not wrapped or self._replicas.keys() <= wrapped:

@@ -181,6 +181,11 @@ class DriftCheck:
             if model is not None:
                 self._subject = reporter.models.setdefault(model, self._subject)
 
+    @property
+    def model(self) -> torch.nn.Module | None:
+        """The module whose parameters are compared, if it is known and alive."""
+        return None if self._model is None else self._model()
+
     def begin_step(self, *, accumulates: bool = False) -> None:
         """Take the fingerprints if a comparison is due. A rank may call this alone, or repeatedly.
 
@@ -304,7 +309,7 @@ class DriftCheck:
 
     def _list_parameters(self) -> Named:
         """Return the parameters, without those that the model declares to be each rank's own."""
-        model = None if self._model is None else self._model()
+        model = self.model
         named: Named = [] if model is None else list(model.named_parameters())
         ignored = get_ignored_names(model)
         aliases = model.named_parameters(remove_duplicate=False) if model and ignored else ()
@@ -341,7 +346,7 @@ class DriftCheck:
                 continue
             if can_checksum(local := to_local(p)):
                 label = holders.label if holders else name
-                part = _describe_part(name, p, local, holders)
+                part = describe_part(name, p, local, holders)
                 if in_sections:
                     sections = count_sections(local)
                     most = max(most, sections)
@@ -362,7 +367,7 @@ def _select_trainable(named: Named) -> Named:
     return [(name, p) for name, p in named if p.requires_grad and not p.is_inference()]
 
 
-def _describe_part(name: str, parameter: Any, local: torch.Tensor, holders: Holders | None) -> str:
+def describe_part(name: str, parameter: Any, local: torch.Tensor, holders: Holders | None) -> str:
     """Return what replicas have in common: type, shape and the part of the whole tensor."""
     part = f"{local.device.type} {local.dtype} {list(local.shape)}"
     if holders:

@@ -350,6 +350,11 @@ def _prepare_for_scaler(scaler: GradScaler, optimizer: Optimizer) -> list[Optimi
     return covered
 
 
+def is_loss_scaled() -> bool:
+    """Return whether an observed GradScaler is between ``scale()`` and ``update()``."""
+    return bool(_active_scalers)
+
+
 def find_last_scaler(optimizer: Optimizer) -> GradScaler | None:
     """Return the enabled GradScaler that has last unscaled or stepped an optimizer, if any."""
     reference = get_record(optimizer).last_scaler

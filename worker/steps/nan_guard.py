@@ -20,6 +20,7 @@ from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.compat.modules import plain_name
 from gradsum.worker.features.components import Resource, WrappedOptimizer
+from gradsum.worker.steps.events import is_loss_scaled
 from gradsum.worker.steps.models import find_model, observe_models
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers, parameters_of
 from gradsum.worker.tensors.anchors import find_tables
@@ -46,6 +47,13 @@ class NanGuard(Resource):
                 "optimizer.step() raises NonFinite unless GradScaler or the script discards them",
                 self._client.session.rank,
             )
+
+    def require_contribution(self, name: str, gradient: torch.Tensor) -> None:
+        """Raise NonFinite before a bad gradient reaches nodes that can go on without this one."""
+        if is_loss_scaled():  # all nodes must see an overflow, to skip the same step
+            self.inspect_contribution([gradient])
+        elif _find_nonfinite([gradient]) is not None:
+            raise describe_nonfinite(name, self._client.session.rank)
 
     @untraced
     def _before_step(

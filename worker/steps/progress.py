@@ -35,6 +35,7 @@ from gradsum.worker.features.components import Resource, WrappedOptimizer
 from gradsum.worker.steps.bypass import BypassCheck
 from gradsum.worker.steps.events import DCP_MODULE
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
+from gradsum.worker.steps.outcomes import Outcomes
 from gradsum.worker.steps.traffic import traffic
 
 _TURN: Final = "optimizer steps"
@@ -47,6 +48,7 @@ class StepCounter(Resource):
 
     def __init__(self, client: Client) -> None:
         self._session = cast(Any, client.session)
+        self._features = client.features
         self._bypass = BypassCheck(client)
         self._file = ProgressFile(os.environ.get(NODE_VARIABLE), client.session.rank)
         self._stepped: set[Hashable] = set()  # the optimizers of the current step
@@ -65,6 +67,8 @@ class StepCounter(Resource):
         if optimizer is not None and not isinstance(optimizer, WrappedOptimizer):
             self._bypass.inspect_optimizer(optimizer, self._steps + (key in self._stepped))
         self._take_turn(key, time.monotonic())
+        if optimizer is not None and (outcomes := self._features.find(Outcomes)) is not None:
+            outcomes.inspect_optimizer(optimizer, self._steps + self._missed)
 
     def count_compiled_step(self, ended: float = 0.0) -> None:
         """Count the step that compiled code has taken since the last collective, if any."""

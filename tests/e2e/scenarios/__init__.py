@@ -27,6 +27,7 @@ KINDS: Final = (
     "holders",
     "lifecycle",
     "numerics",
+    "outcomes",
     "pipelines",
     "ported",
     "horovod_calls",
@@ -55,6 +56,8 @@ NOT_EARLY: Final = (
     "sparse_gradients_refuse_split_and_sharded_models",
     "drift_is_found_between_replicas_of_shards",
     "compare_with_hsdp",
+    "outcomes_of_fsdp",
+    "a_sharded_node_with_nan_fails_alone",
 )
 """What needs a newer one: FSDP2 with hooks; hooks that stay with their module when compiled."""
 

@@ -40,7 +40,9 @@ from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.two_level_sums import begin_sum
 from gradsum.worker.features.conflicts import FSDP, require_compatible
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.events import observe_scalers
 from gradsum.worker.steps.nan_guard import NanGuard
+from gradsum.worker.steps.outcomes import OutcomeCheck
 from gradsum.worker.tensors.host_buffers import Staging
 from gradsum.worker.tensors.wire_bytes import spec_of
 
@@ -139,9 +141,14 @@ def _attach_on_node(client: Client, node: Node, model: torch.nn.Module) -> None:
     node_models.align_weights(client, node, group, [*kinds, buffers], sharded=True)
     if node.places == node.size:
         return
-    hooks = ShardSums(client, AccumulatedShards(client, node, group, shards))
+    if client.session.elastic and client.session.settings.nan_guard:
+        observe_scalers("scale", "update")
+    outcomes = OutcomeCheck(
+        client, group, model, lambda: [pair for m in modules.values() for pair in list_shards(m)]
+    )
+    hooks = ShardSums(client, AccumulatedShards(client, node, group, shards), outcomes)
     for name, module in modules.items():
-        hooks.attach(module, _ModuleSums(client, node, f"{group}/{name or 'root'}"))
+        hooks.attach(module, _ModuleSums(client, node, f"{group}/{name or 'root'}"), name)
 
 
 class _ModuleSums:
@@ -192,9 +199,15 @@ class ShardSums:
       registration order, and FSDP registers first.
     """
 
-    def __init__(self, client: Client, accumulated: AccumulatedShards | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        accumulated: AccumulatedShards | None = None,
+        outcomes: OutcomeCheck | None = None,
+    ) -> None:
         self._client = client
         self._accumulated = accumulated
+        self._outcomes = outcomes
         self._drift = GroupChecks(client, f"fsdp{client.turn('fsdp drift')}")
         self._first: Any = None
         self._passes: weakref.WeakValueDictionary[int, _BackwardPass] = (
@@ -202,7 +215,7 @@ class ShardSums:
         )
         self._direct: set[Any] = set()  # modules whose gradients are views of the summed memory
 
-    def attach(self, module: FSDPModule, sums: AllReduce | _ModuleSums) -> None:
+    def attach(self, module: FSDPModule, sums: AllReduce | _ModuleSums, name: str = "") -> None:
         """Register a hook that averages the gradients that ``module`` manages directly."""
 
         staging = Staging()
@@ -214,11 +227,15 @@ class ShardSums:
             self._first = self._first or module
             if module is self._first:
                 session.mark_step()
+            if (guard := self._client.features.find(NanGuard)) and session.elastic:
+                guard.require_contribution(name or type(module).__name__, gradient)
+            elif guard:
+                guard.inspect_contribution([gradient])
             if self._accumulated is not None:
                 self._accumulated.share()
             self._drift.count_shard_reduction(module)
-            if guard := self._client.features.find(NanGuard):
-                guard.inspect_contribution([gradient])
+            if self._outcomes is not None:
+                self._outcomes.add_gradient(gradient)
             if gradient.numel():
                 self._sum(module, sums.begin(gradient, average=True, staging=staging))
 
@@ -244,6 +261,8 @@ class ShardSums:
     @untraced
     def _finish(self, ended: _BackwardPass) -> None:
         """Wait for the outstanding all-reduces of a backward pass, and write their results."""
+        if self._outcomes is not None:
+            self._outcomes.end_pass()
         late = [call for call in ended.calls if not call.waits]
         for call in late:
             self._await(call.sum)

@@ -41,6 +41,7 @@ from gradsum.worker.data_parallel.hierarchical.two_level_sums import (
     sums_by_machine,
 )
 from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.outcomes import OutcomeCheck
 from gradsum.worker.tensors.compression import Compressor
 
 
@@ -95,6 +96,8 @@ class NodeSums:
         node_models.align_weights(client, node, group, [*kinds, buffers], sharded=False)
         self._drift = GroupChecks(client, group)
         self._drift.follow(model)
+        named = [(plain_name(name), p) for name, p in model.module.named_parameters()]
+        self._outcomes = OutcomeCheck(client, group, model, named.copy)
         self._coded = (
             CodedBuckets(client, model, compressor, self._machine, group, self._names)
             if compressor.coding
@@ -124,8 +127,10 @@ class NodeSums:
             self._begin_pass()
         if session.settings.nan_guard:
             require_finite(bucket, self._names, session.rank)
+        self._outcomes.add_gradient(bucket.buffer())
         future = self._add_bucket(bucket.parameters(), bucket.buffer())
         if bucket.is_last():
+            self._outcomes.end_pass()
             self._end_pass()
         return future
 

@@ -118,9 +118,11 @@ class LearningRateCheck:
 
     This happens if a scheduler depends on a rank's local loss or data. Rates are exchanged after
     the 1st, 2nd, 4th, 8th ... step, then after every 1024th. The result is read after a later step.
+    Between nodes and in elastic jobs, an OutcomeCheck compares them instead.
     """
 
-    def __init__(self, session: Session, group: str) -> None:
+    def __init__(self, session: Session, group: str, *, enabled: bool = True) -> None:
+        self._enabled = enabled
         self._session = session
         self._group = group
         self.steps = 0
@@ -132,7 +134,7 @@ class LearningRateCheck:
         if self._answer is not None:
             self._compare(self._answer)
         due = self.steps % MAX_CHECK_INTERVAL == 0 or self.steps & (self.steps - 1) == 0
-        if due and not self._session.elastic:  # workers that joined later have made fewer steps
+        if due and self._enabled and not self._session.elastic:  # joiners have made fewer steps
             mine = [_format_rate(group.get("lr")) for group in groups[:MAX_GROUPS]]
             self._answer = self._session.gather_async(f"learning rates of {self._group}", mine)
 

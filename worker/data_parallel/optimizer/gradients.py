@@ -49,6 +49,7 @@ from gradsum.worker.data_parallel.optimizer.window import FirstWindow, Window
 from gradsum.worker.features.components import STEPS, Component
 from gradsum.worker.features.conflicts import SPARSE, SPLIT, refuse
 from gradsum.worker.features.ignored_settings import COPIED_GRADIENTS
+from gradsum.worker.steps.outcomes import OutcomeCheck, is_checked
 from gradsum.worker.tensors.anchors import rewrite_gradients
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.holders import Holders, count_changes, find_holders, make_unique
@@ -119,8 +120,15 @@ class Gradients(Component):
         client.features.add(self)
         self._order = order
         self.discards = DiscardCheck(self._session, self.group)
-        self.rates = LearningRateCheck(self._session, self.group)
+        self.rates = LearningRateCheck(self._session, self.group, enabled=not is_checked(client))
         self.drift = create_drift_check(client, self.group, naming, groups, self._tracked)
+        tracked = self._tracked
+        self._outcomes = OutcomeCheck(
+            client,
+            self.group,
+            self.drift.model,
+            lambda: [(t.segment.name, t.parameter) for t in tracked],
+        )
         self._no_sync_depth = 0
         self._irregular: set[int] = set()  # fired more often in window 1 than ``passes`` declares
         self._passive = False  # another optimizer of the same parameters is stepping
@@ -130,6 +138,7 @@ class Gradients(Component):
         """Remove the hooks, and return a new instance for another job or for other holders."""
         self._client.features.remove(self)
         self.drift.cancel()
+        self._outcomes.cancel()
         for tracked in self._tracked:
             tracked.unhook()
         self._naming.forget()
@@ -332,7 +341,7 @@ class Gradients(Component):
             self._poll_counts()
         no_sync = self._no_sync_depth > 0 or (scale is not None and self._defer_split(index))
         if self._window.fire(index, no_sync=no_sync) and not self._passive:
-            self._check_finite(index)
+            self._inspect_gradient(index)
             self._pushes.push(index, self._window.version)
             self._window.mark_pushed(index)
 
@@ -494,12 +503,14 @@ class Gradients(Component):
         ]
         push = [i for i in self._window.unsent(modified) if self._tracked[i].has_grad()]
         for index in push:
-            self._check_finite(index)
+            self._inspect_gradient(index)
         return push
 
-    def _check_finite(self, index: int) -> None:
+    def _inspect_gradient(self, index: int) -> None:
         if self._session.settings.nan_guard:
             self._tracked[index].require_finite(self._session.rank)
+        if self._outcomes.sampled:
+            self._outcomes.add_gradient(self._tracked[index].parameter.grad)
 
     def _end(self) -> list[GradientRound]:
         if self._session.settings.share_gradients and self.windows and not self._session.sharing:
@@ -509,6 +520,7 @@ class Gradients(Component):
         end = self._window.close(push)
         self._report_first_window(first)
         rounds = self._pushes.end(end)
+        self._outcomes.end_pass(self.windows)
         for scale in self._scales:
             scale.stepped = False
         return rounds

@@ -1,0 +1,209 @@
+"""Mistakes between nodes are named, with adapters, dropout, accumulation and GradScaler."""
+
+import contextlib
+import re
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import gradsum
+import gradsum.torch
+from gradsum.errors import NonFinite
+from tests.e2e.stage import scenario
+from tests.support.polling import until
+
+ALARM = re.compile("same data|learning rates|optimizer states|not summed|bypass")
+elastic = scenario(services=("keys elastic",))
+_groups = []  # never freed; see process_groups.py
+
+
+class Adapted(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.base = nn.Linear(8, 8).requires_grad_(False)
+        self.down, self.up = nn.Linear(8, 4, bias=False), nn.Linear(4, 8, bias=False)
+        nn.init.zeros_(self.up.weight)
+
+    def forward(self, *, inputs, dropout):
+        inputs = inputs() if callable(inputs) else inputs
+        adapted = self.up(self.down(nn.functional.dropout(inputs, dropout)))
+        return (self.base(inputs) + adapted).square().mean()
+
+
+class Script:
+    def __init__(self, stage, way, attach=True, scale=4.0):
+        self.rank, self.model = stage.rank, Adapted()
+        if way != "single" and not dist.is_initialized():
+            gradsum.torch.init_node_group()
+        if way == "ddp":
+            self.model = DistributedDataParallel(self.model)
+        elif way == "fsdp":
+            from torch.distributed.fsdp import fully_shard
+
+            fully_shard(self.model, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.01)
+        if attach and way in ("ddp", "fsdp"):
+            gradsum.torch.attach(self.model)
+        elif attach:
+            self.optimizer = gradsum.DistributedOptimizer(
+                self.optimizer, model=self.model, backward_passes_per_step=2
+            )
+        self.scaler = torch.amp.GradScaler("cpu", scale or 1.0, enabled=bool(scale))
+        torch.manual_seed(stage.rank)
+
+    def train(self, steps, same=False, opaque=False, factor=1.0):
+        for step in steps:
+            self.optimizer.zero_grad()
+            generator = torch.Generator().manual_seed(2 * step + self.rank * (not same))
+            for x in torch.randn(2, 4, 8, generator=generator):
+                loss = self.model(inputs=x.clone if opaque else x, dropout=0.5 * (not opaque))
+                self.scaler.scale(loss * factor).backward()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+
+
+def leave():
+    gradsum.shutdown()
+    if dist.is_initialized():
+        _groups.append(dist.group.WORLD)
+        dist.destroy_process_group()
+
+
+@contextlib.contextmanager
+def expect(stage, *patterns):
+    """Run a job that must log one warning for each pattern, and no other."""
+    stage.notices.clear()
+    with stage.listening():
+        yield
+        gradsum.barrier()
+        leave()
+        stage.again()
+    found = [text for each in stage.gather(stage.notices) for text in each if ALARM.search(text)]
+    assert len(found) == len(patterns), (patterns, found)
+    assert all(re.search(pattern, "\n".join(found)) for pattern in patterns), found
+
+
+def train_through_a_join(stage, way, left_out=None):
+    def start():
+        script = Script(stage, way)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(script.optimizer, lambda n: 1 / (n + 1))
+        parts = {"optimizer": script.optimizer, "scheduler": scheduler, "scaler": script.scaler}
+        parts.pop(left_out, None)
+        return script, scheduler, gradsum.State(model=script.model, together=0, **parts)
+
+    script, scheduler, state = start()
+    for step in state.steps(3):
+        script.train([step])
+        scheduler.step()
+    job = stage.session.settings.job
+    if stage.rank:
+        leave()
+    else:
+        until(lambda: gradsum.size() == 1, 60.0, "rank 1 has left")
+    stage.meet()
+    if stage.rank:
+        stage.enter(job=job)
+        stage._jobs -= 1
+        script, scheduler, state = start()
+    for step in state.steps(3000):
+        script.train([step])
+        scheduler.step()
+        state.together += gradsum.size() == 2
+        if state.together == 5:
+            return
+        time.sleep(0.02 * (not state.together))
+    raise TimeoutError("rank 1 has not joined")
+
+
+def check_outcomes(stage, way):
+    with expect(stage, "ranks 0 and 1 train on the same data.* inputs"):
+        Script(stage, way).train(range(4), same=True)
+    with expect(stage, "identical gradients"):
+        Script(stage, way).train(range(4), same=True, opaque=True)
+    with expect(stage):  # overflows and zeros are equal everywhere
+        script = Script(stage, way)
+        script.train(range(3), factor=float("inf"))
+        script.train(range(33), factor=0.0)
+        assert "outcomes" not in str(
+            [h.__module__ for h in script.model._forward_pre_hooks.values()]
+        )
+    with expect(stage, "learning rates differ between ranks 0 and 1 before step 8"):
+        script = Script(stage, way)
+        for step in range(8):
+            script.optimizer.param_groups[0]["lr"] = 0.01 * (1 + stage.rank * (step == 5))
+            script.train([step])
+    with expect(stage, "AdamW were not summed" if way == "single" else "AdamW.*attach"):
+        Script(stage, way, attach=False).train(range(4))
+    with expect(stage):
+        train_through_a_join(stage, way)
+    with expect(stage, r"group 0 has 0\.\d+ and 0\.005;.*scheduler"):
+        train_through_a_join(stage, way, "scheduler")
+    with expect(stage, "learning rates", "optimizer states differ.*'step' of 'down.weight'"):
+        train_through_a_join(stage, way, "optimizer")
+
+
+@elastic
+def outcomes_of_ddp(stage):
+    check_outcomes(stage, "ddp")
+    with expect(stage):
+        model = Script(stage, "ddp").model
+        master = model.module.up.weight.detach().double()
+        optimizer = torch.optim.SGD([master, model.module.down.weight], 0.1)
+        for _ in range(4):
+            model(inputs=torch.randn(4, 8), dropout=0.0).backward()
+            master.grad = model.module.up.weight.grad.double()
+            optimizer.step()
+    with expect(stage, "not summed between nodes"):
+        script = Script(stage, "ddp")
+        wrapper = script.model
+        script.model = wrapper.module
+        script.train(range(4))
+    with expect(stage, "not summed between nodes"):
+        scripts = Script(stage, "ddp"), Script(stage, "ddp", attach=False)
+        for step in range(4):
+            for script in scripts:
+                script.train([step])
+
+
+@elastic
+def outcomes_of_fsdp(stage):
+    check_outcomes(stage, "fsdp")
+
+
+@elastic
+def outcomes_of_single_workers(stage):
+    check_outcomes(stage, "single")
+
+
+@scenario(services=("keys elastic",), long=True)
+def outcomes_of_wrapped_optimizers_on_nodes(stage):
+    check_outcomes(stage, "optimizer")
+
+
+@scenario(services=("keys elastic",), long=True)
+def outcomes_do_not_recompile_a_model(stage):
+    graphs = []
+    with expect(stage):
+        script = Script(stage, "ddp")
+        script.model = torch.compile(script.model, backend=lambda g, _: graphs.append(g) or g)
+        script.train(range(4))
+    assert len(graphs) == 1, graphs
+
+
+@elastic
+def a_sharded_node_with_nan_fails_alone(stage):
+    stage.again(nan_guard=True)
+    factor = stage.mine(1.0, float("nan"))
+    script = Script(stage, "fsdp")
+    script.train([0], factor=factor)
+    assert script.scaler.get_scale() == 2.0  # all nodes have skipped the step
+    script = Script(stage, "fsdp", scale=None)
+    with pytest.raises(NonFinite, match="rank 1") if stage.rank else contextlib.nullcontext():
+        script.train(range(3), factor=factor)
+    assert stage.rank or all(p.to_local().isfinite().all() for p in script.model.parameters())
+    leave()
