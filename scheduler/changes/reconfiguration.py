@@ -48,6 +48,7 @@ from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
+from gradsum.scheduler.members.minimum import Shortage
 from gradsum.scheduler.members.nodes import (
     check_joining_node,
     find_incomplete_nodes,
@@ -103,6 +104,7 @@ class Reconfiguration:
         )
         self._machines = machines(members)[0]  # of the workers, when shares were computed
         self.lost_relays = LostRelays(config.replacement, members)
+        self.shortage = Shortage(config, members, outbox)
         self._config = config
         self._members = members
         self._outbox = outbox
@@ -122,10 +124,17 @@ class Reconfiguration:
         """Whether no server is left and the job waits for a new one."""
         return self._server_outage is not None
 
+    def can_wait(self) -> bool:
+        """Return whether the remaining workers may wait below the minimum for new ones (E12)."""
+        if not self._config.min_workers_timeout or self.shortage.has_expired:
+            return False
+        workers = [self._members.workers[rank] for rank in self._members.training_ranks]
+        return bool(workers) and admission_error(self._table, workers) is None
+
     def overdue(self, now: float) -> PeerLost | None:
-        """Return the fatal error if the last server was not replaced in time, else None."""
+        """Return the fatal error if workers or the last server were not replaced in time."""
         if self._server_outage is None or now - self._server_outage[0] < self._config.replacement:
-            return None
+            return self.shortage.error
         return self._server_outage[1]
 
     def advance(self, now: float) -> set[int]:
@@ -135,6 +144,7 @@ class Reconfiguration:
         """
         if self.proposal or self._server_outage:
             return set()
+        self.shortage.update(self.current, now)
         if self.reopening is not None:
             return self._reopen(self.reopening)
         if self._table.running and self.fences.pending:
@@ -146,7 +156,8 @@ class Reconfiguration:
         if consume is not None:
             self._announce(consume)
         if self.fences.complete(training_ranks):
-            return self._propose()
+            is_held = not self.fences.immediate and self.shortage.hold(now)
+            return set() if is_held else self._propose()
         if self.fences.overdue(now, self._config.fence_limit):
             awaited = format_ranges(self.fences.awaited(training_ranks))
             self.abandon(f"rank {awaited} did not reach it in {self._config.fence_limit:g} s")
@@ -226,7 +237,7 @@ class Reconfiguration:
         """Return whether a fence is needed to release a worker or a
         server, or to rebalance after a loss.
         """
-        if any(worker.info.get(LEAVES) for worker in workers):
+        if self.shortage.is_open or any(worker.info.get(LEAVES) for worker in workers):
             return True
         if now >= self._retry_at and (self._can_release_server() or self._has_stale_shares()):
             return True
@@ -429,8 +440,10 @@ class Reconfiguration:
         left: set[int] = set()
         packing, packed = self.current.packing, self.current.packed
         if not self.fences.immediate:
+            least = 1 if self.can_wait() else self._config.min_workers
             joined += admit_ready_workers(self._members)
-            left = release_leaving_workers(self._config, self._members, self._outbox, joined)
+            left = release_leaving_workers(least, self._members, self._outbox, joined)
+            joined = [member for member in joined if member[0] not in left]
             packing, packed = self._packing(pack_bytes), len(self._table)
         stay = [member for member in self.current.members if member[0] not in left]
         before, self._machines = self._machines, machines(self._members)[0]
@@ -479,11 +492,11 @@ def admit_ready_workers(members: Membership) -> list[tuple[int, int]]:
 
 
 def release_leaving_workers(
-    config: Config, members: Membership, outbox: Outbox, joined: list[tuple[int, int]]
+    least: int, members: Membership, outbox: Outbox, joined: list[tuple[int, int]]
 ) -> set[int]:
     """Remove the workers that requested to leave an elastic job, and return their ranks.
 
-    None is removed if fewer than ``min_workers`` would remain (E6), or only those that have just
+    None is removed if fewer than ``least`` would remain (E6), or only those that have just
     ``joined``, which need their state. The rest of a node that a rank has left goes too.
     """
     workers = members.workers
@@ -491,7 +504,7 @@ def release_leaving_workers(
     leaving = {member.rank for worker in asking for member in list_node(members, worker)}
     leaving |= find_incomplete_nodes(members)
     stay = members.ranks(*PARTICIPATING) - leaving
-    if not config.elastic or len(stay) < config.min_workers or stay <= dict(joined).keys():
+    if not least or len(stay) < least or stay <= dict(joined).keys():
         return set()
     for rank in sorted(leaving):
         outbox.log("info", f"{workers[rank].title} leaves on request")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from gradsum.proto.key_lists import scale_retry
 from gradsum.proto.plans import PlanMessage
-from gradsum.scheduler.changes.next_plan import machines, server_info
+from gradsum.scheduler.changes.next_plan import server_info
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
@@ -34,11 +34,12 @@ def _first_slices(config: Config, members: Membership) -> int:
     return LOCAL if members.together else LARGEST // min(max(len(members.servers), 1), 4)
 
 
-def first_plan(config: Config, coordinator: str, members: Membership) -> PlanMessage:
+def first_plan(
+    config: Config, coordinator: str, members: Membership, workers: list[Member]
+) -> PlanMessage:
     """Return a job's initial plan, without tensors. ``Rollout.start`` assigns its version."""
-    workers = [member for _, member in sorted(members.workers.items())]
     servers = [member for _, member in sorted(members.servers.items())]
-    shares = weights(*machines(members))
+    shares = weights([m.machine for m in workers], [m.machine for m in servers])
     return PlanMessage(
         coordinator=coordinator,
         job=members.job or "",

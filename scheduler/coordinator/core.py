@@ -251,6 +251,8 @@ class CoordinatorCore:
             self._resync.refuse(peer)
         else:
             self._detector.record_message(member, self._now)
+            if member.state is MemberState.JOINING:  # the job may have started without it meanwhile
+                self._rendezvous.welcome(member)
             self._on_heartbeat(member, message)
             self._resync.remind(member)
 

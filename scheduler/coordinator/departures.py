@@ -104,7 +104,7 @@ class Departures:
         job = phases.job if member.is_worker and took_part else None
         if job is None or phases.phase is not JobPhase.RUNNING:
             return
-        if job.survives:
+        if job.survives or (is_drained and job.plans.can_wait()):
             self._evict(job, leaving, now)
         else:
             self._outbox.workers(Left(member.rank))
@@ -136,7 +136,8 @@ class Departures:
             return
         self._members.evicted[member.hello.role] += len(lost)
         if member.is_relay:
-            self._lose_relay(job, text, now, awaited=cause != REPLACED)
+            awaited = cause != REPLACED and self._has_live_workers(job, member, now)
+            self._lose_relay(job, text, now, awaited=awaited)
             return
         hint = "see its output for the cause; start the job again"
         if member.is_worker and self._config.elastic:
@@ -145,14 +146,28 @@ class Departures:
             if here:
                 hint = (
                     "see its output for the cause; with a lower --min-workers the others continue"
+                    ", and with min_workers_timeout a loop over a gradsum.State waits for new ones"
                 )
         error = PeerLost(text, peer=member.name, hint=hint)
-        if member.is_worker and job.survives:
+        if member.is_worker and (job.survives or job.plans.can_wait()):
             self._evict(job, lost, now)
         elif not member.is_worker and (not job.left or job.registry.table.running):
             self._recover_from_server_loss(job, member, error, now)
         elif not self._done_without(member) and not unused:
             phases.fail(failed(0, error), now)
+
+    def _has_live_workers(self, job: RunningJob, relay: Member, now: float) -> bool:
+        """Return whether a node that used a lost relay has outlived it."""
+        members, plan = self._members, job.plans.proposal or job.plans.current
+        ranks = {rank for m in plan.machines if m.number == relay.rank for rank in m.ranks}
+        recent = now - self._config.silence
+        return any(
+            all(
+                worker.closed is None and max(worker.heard, worker.alive) >= recent
+                for worker in list_node(members, members.workers[rank])
+            )
+            for rank in ranks & members.ranks(*PARTICIPATING)
+        )
 
     def _lose_relay(self, job: RunningJob, text: str, now: float, *, awaited: bool) -> None:
         """Start the replacement timeout for a lost relay, and notify the workers if ``awaited``."""
@@ -165,7 +180,8 @@ class Departures:
         """Evict workers whose relay was not replaced in time, or fail the job if it needs them."""
         workers, error = job.plans.lost_relays.take_timed_out(job.plans.current, now)
         left = len(self._members.ranks(*PARTICIPATING)) - len(workers)
-        if error is not None and not (self._config.elastic and left >= self._config.min_workers):
+        least = 1 if job.plans.can_wait() else self._config.min_workers
+        if error is not None and not (self._config.elastic and left >= least):
             self._phases.fail(failed(0, error), now)
         elif error is not None:
             for worker in workers:
@@ -197,7 +213,8 @@ class Departures:
     def _evict(self, job: RunningJob, workers: list[Member], now: float) -> None:
         """Propose a plan without these workers, superseding any unacknowledged plan."""
         left = len(self._members.active)
+        verb = "continues" if job.survives else "waits"
         for worker in workers:
-            self._outbox.log("info", f"the job continues without {worker.name}, with {left} left")
+            self._outbox.log("info", f"the job {verb} without {worker.name}, with {left} left")
             job.evict(worker.rank)
         self._phases.propose(job, now)

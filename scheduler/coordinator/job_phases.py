@@ -8,10 +8,12 @@ failed job receive the error and have a few seconds to exit.
 from __future__ import annotations
 
 import enum
+from typing import Final
 
 from gradsum.errors import PeerLost
 from gradsum.proto.control import Dump, Failed, JobEnd, Left
 from gradsum.proto.plans import PlanAck, PlanMessage
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
 from gradsum.scheduler.coordinator.job import RunningJob
 from gradsum.scheduler.members.durable_state import DurableState
@@ -21,7 +23,11 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.preemption import SIGNALED
+from gradsum.scheduler.members.reachability import EXPIRED, LEAVES
 from gradsum.scheduler.members.rendezvous import Rendezvous
+
+INTERRUPTED: Final = "its last workers were interrupted or preempted"
 
 
 class JobPhase(enum.Enum):
@@ -75,6 +81,7 @@ class JobPhases:
             self._members.restore(seat, closed, now, proven=plan is not None)
         self.rollout.resume(plan, durable.highest.epoch, now)
         if plan is not None:
+            self._set_aside_late_workers(plan)
             self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
             self.job.resume(durable)
             error = PeerLost("no server of the job is left", hint="start another one")
@@ -85,6 +92,7 @@ class JobPhases:
             self._members.sealed, self.phase = True, JobPhase.RUNNING
         elif self._members.workers:
             self._wait(now)
+            self._rendezvous.is_resumed = True
 
     @property
     def name(self) -> str:
@@ -129,11 +137,12 @@ class JobPhases:
 
     def advance(self, now: float) -> None:
         """Move to the next phase or plan if the state allows it; called after every event."""
-        if self.phase is JobPhase.WAITING and self._members.complete:
+        if self.phase is JobPhase.WAITING and (workers := self._rendezvous.choose_starters(now)):
             self.phase = JobPhase.PLANNING
             for server in self._members.renumber_servers():
                 self._rendezvous.welcome(server)
-            self.rollout.start(first_plan(self._config, self._coordinator, self._members), now)
+            plan = first_plan(self._config, self._coordinator, self._members, workers)
+            self.rollout.start(plan, now)
         job = self.job
         if job is None or self.phase is not JobPhase.RUNNING:
             return
@@ -162,10 +171,26 @@ class JobPhases:
         if self.job is not None:
             self.job.plans.adopt(plan)
             return
+        if missing := set(range(self._config.workers)) - dict(plan.members).keys():
+            text = f"job {plan.job!r} starts without worker rank {format_ranges(missing)}, which "
+            text += "did not come within start_timeout and can join later"
+            if 0 in missing:
+                text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"
+            self._outbox.log("warning", text)
+        for worker in self._set_aside_late_workers(plan):
+            self._rendezvous.welcome(worker)
         self.job = RunningJob(self._config, plan, self._members, self._outbox, self._fence)
         self.phase = JobPhase.RUNNING
         self._members.sealed = True
         self._outbox.workers(plan)
+
+    def _set_aside_late_workers(self, plan: PlanMessage) -> list[Member]:
+        """Make the workers that the job's first plan omits join later, and return them."""
+        ranks = () if plan.fence else self._members.training_ranks - dict(plan.members).keys()
+        late = [self._members.workers[rank] for rank in sorted(ranks)]
+        for worker in late:
+            worker.state = MemberState.JOINING
+        return late
 
     def admit(self, member: Member, now: float) -> bool:
         """Add a newly registered process to the running job.
@@ -193,8 +218,10 @@ class JobPhases:
         """Remove a member, and return to the rendezvous if the job has not started yet."""
         self._members.depart(member, state)
         if self.phase is JobPhase.PLANNING:
+            plan, self.phase = self.rollout.pending, JobPhase.WAITING
             self.rollout.drop()
-            self._wait(now)
+            if plan is None or len(plan.members) == self._config.workers:  # else the time is up
+                self._rendezvous.open(now)
         if self.phase is JobPhase.WAITING and not self._members.workers:
             self.phase = JobPhase.IDLE
 
@@ -221,9 +248,10 @@ class JobPhases:
             self._outbox.worker(rank, Left(rank))  # it was never part of the job
         self.ended = JobEnd(name, failed)
         self._outbox.servers(self.ended)
-        self._outbox.log("info", f"job {name!r} is over: {'failed' if failed else 'done'}")
         self._fence = max(self._fence, self.job.plans.fences.last if self.job else 0)
         outcome = self._describe_outcome(failed=failed)
+        how = outcome.state + (f", {outcome.failure}" if outcome.failure and not failed else "")
+        self._outbox.log("info", f"job {name!r} is over: {how}")
         self._members.reset(failed=failed)
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
@@ -232,5 +260,11 @@ class JobPhases:
     def _describe_outcome(self, *, failed: bool) -> JobOutcome:
         state = "stopped" if self._members.stopped else "failed" if failed else "done"
         failure = self.failure.message if self.failure else ""
+        last = self.job.plans.current.members if self.job and not failed else ()
+        workers = filter(None, (self._members.workers.get(rank) for rank, _ in last))
+        if any(worker.info.get(key) for worker in workers for key in (LEAVES, SIGNALED)):
+            state, failure = "stopped", INTERRUPTED
+        elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
+            state, failure = "stopped", EXPIRED
         steps = [worker.trained for worker in self._members.workers.values()]
         return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0))

@@ -80,7 +80,7 @@ class JournalDiff:
             ):
                 late = member.state is MemberState.JOINING
                 if kept is not None and kept.incarnation == member.incarnation:
-                    late = kept.late
+                    late |= kept.late
                 self._emit(_seat(member, late=late))
 
     def _diff_plan(self, plan: PlanMessage | None, job: RunningJob | None) -> None:

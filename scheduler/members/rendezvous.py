@@ -5,6 +5,7 @@
 - The log gets a line whenever the list of missing members changes.
 - The start has a deadline, counted from the job's first worker. A longer timeout of a script
   extends it while workers are missing.
+- At the deadline, an elastic job starts with its whole nodes if they reach its minimum (E12).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from gradsum.scheduler.members.admission import DelayedRefusal, decide_admission
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import RELAY, SERVER, Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
+from gradsum.scheduler.members.minimum import list_whole_nodes
 from gradsum.scheduler.members.nodes import find_node_size
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.waits import extend_timeout
@@ -40,17 +42,22 @@ class Rendezvous:
         self._cached_text = (0.0, "")
         self._repeat = 0.0
         self._deadline = 0.0
+        self.is_resumed = False  # the wait began under an earlier coordinator process
 
     def open(self, now: float) -> None:
         """Start the timeout within which all members of a job must register."""
         self._deadline = now + self._config.start_timeout
+        self.is_resumed = False
         self._repeat = now
         self._last = ""
 
     @property
     def text(self) -> str:
         """A message that lists the missing and the present members."""
-        return f"waiting for {self._members.missing()}"
+        config, text = self._config, f"waiting for {self._members.missing()}"
+        if 0 < config.min_workers <= len(self._members.workers) < config.workers:
+            text += f"; after {config.start_timeout:g} s (start_timeout), --min-workers are enough"
+        return text
 
     def _recent_text(self, now: float) -> str:
         """Return the list of missing members, cached for a second in large jobs."""
@@ -58,16 +65,36 @@ class Rendezvous:
             self._cached_text = (now, self.text)
         return self._cached_text[1]
 
-    def announce(self, now: float) -> StallTimeout | None:
-        """Periodically tell all members who is missing. Return an error after ``start_timeout``."""
+    def _find_expired_limit(self, now: float) -> float:
+        """Return the timeout of the start if it has expired, else 0."""
         limit, workers = self._config.start_timeout, self._members.workers
         if now >= self._deadline and len(workers) < self._members.size:
             limit = extend_timeout(limit, workers.values())
-        if now >= self._deadline + (limit - self._config.start_timeout):
-            return StallTimeout(
-                f"the job did not start within {limit:g} s: {self.text}",
-                hint="start the missing processes, or raise start_timeout",
-            )
+        return limit if now >= self._deadline + (limit - self._config.start_timeout) else 0.0
+
+    def choose_starters(self, now: float) -> list[Member]:
+        """Return the workers with which the job starts now, in rank order, or none."""
+        members, config = self._members, self._config
+        if members.complete:
+            return [worker for _, worker in sorted(members.workers.items())]
+        if not config.elastic or len(members.servers) < members.server_count:
+            return []
+        if self.is_resumed:  # the workers' own timeouts have not begun again
+            now += max(0.0, self._deadline - self._find_first_arrival() - config.start_timeout)
+        whole = list_whole_nodes(members) if self._find_expired_limit(now) else []
+        return whole if len(whole) >= config.min_workers else []
+
+    def _find_first_arrival(self) -> float:
+        return min((w.heard - w.idle for w in self._members.workers.values()), default=math.inf)
+
+    def announce(self, now: float) -> StallTimeout | None:
+        """Periodically tell all members who is missing. Return an error after ``start_timeout``."""
+        least = self._config.min_workers
+        if (limit := self._find_expired_limit(now)) and not self.choose_starters(now):
+            text = f"the job did not start within {limit:g} s: {self.text}"
+            if least and (whole := len(list_whole_nodes(self._members))) < least:
+                text += f"; workers in whole nodes: {whole}, needed: {least} (--min-workers)"
+            return StallTimeout(text, hint="start the missing processes, or raise start_timeout")
         if now >= self._repeat:
             self._repeat = now + self._config.waiting_every
             self._outbox.workers(Waiting(self.text))
@@ -155,15 +182,27 @@ class Rendezvous:
         told = self._deferred[peer][2] if peer in self._deferred else -math.inf
         if now - told >= self._config.waiting_every:
             told = now
-            text = f"job {self._members.job!r} is ending; waiting for the next one to begin"
-            if not (self._members.sealed or self._members.ending):
-                text = "no job is running yet; this worker has no rank and waits to join one"
-            if hello.role == RELAY:
-                text = "waiting for this machine's previous relay to reconnect or time out"
+            text = self._explain_deferral(hello)
             if doubt is not None:
                 text = f"{doubt.refusal.message}; waiting to see whether that changes"
             self._outbox.peer(peer, Waiting(text))
         self._deferred[peer] = (hello, since, told)
+
+    def _explain_deferral(self, hello: Hello) -> str:
+        members, job = self._members, f"job {self._members.job!r}"
+        if hello.role == RELAY:
+            return "waiting for this machine's previous relay to reconnect or time out"
+        present = [worker for worker in members.workers.values() if worker.present]
+        if not members.ending and any(not worker.peer for worker in present):
+            return f"waiting for the workers of {job} to reconnect to the restarted coordinator"
+        goes_on = members.places and any(worker.closed is None for worker in present)
+        if members.ending or (members.sealed and not goes_on):
+            return f"{job} is ending; waiting for the next one to begin"
+        if any(worker.rank == hello.rank and worker.closed is not None for worker in present):
+            return f"waiting for the previous process of rank {hello.rank} to reconnect or time out"
+        if members.sealed or members.job not in (None, hello.job):
+            return f"waiting for the end of {job}"
+        return "no job is running yet; this worker has no rank and waits to join one"
 
     def forget(self, peer: bytes) -> None:
         """Remove a process from the list of those awaiting admission."""

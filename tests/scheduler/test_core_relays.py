@@ -220,3 +220,16 @@ def test_l5_an_impossible_shard_is_refused(shard: int, shards: int) -> None:
     driver = CoreDriver()
     driver.send(b"r", relay(1, world=shards)._replace(rank=shard))
     assert driver.last(b"r", Refusal).message == f"relay shard {shard} of {shards} is out of range"
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_the_workers_of_a_dead_machine_are_not_said_to_wait_for_a_relay(is_silent):
+    driver = started(least=1)
+    if not is_silent:
+        driver.close(b"r0")
+    driver.wait(0.5, beat=(b"w0", b"w1"))
+    for peer in () if is_silent else (b"w0", b"w1"):
+        driver.close(peer)
+    driver.wait(102.0, beat=(b"w2", b"s0"))
+    assert driver.core.members.training_ranks == {2}
+    assert not driver.got(b"w2", Waiting)

@@ -18,6 +18,7 @@ from gradsum.proto.plans import Fence, FenceAck
 from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.members.preemption import CLOSING
+from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.waits import WAITS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.system import machine_limits
@@ -134,6 +135,8 @@ class CoordinatorHandler:
                     job.firings[event.group] = event.counts
                 case control.Waiting(text) if text == CLOSING:
                     job.is_closing = True
+                case control.Waiting(text) if text.startswith(EXPIRED):
+                    job.expiry = text
                 case control.Waiting():
                     self._log_wait(event.text, now)
                 case control.Drift(text, tensor, hint, fatal=True):

@@ -45,6 +45,7 @@ class JobState:
         self.clocks: dict[int, int] = {}  # tensor versions when this rank joined a running job
         self.firings: dict[str, dict[int, int]] = {}  # by optimizer, merged over the ranks (V4)
         self.failure: GradsumError | None = None
+        self.expiry = ""  # why all ranks stop at this fence, after waiting for more (E12)
         self.closed = False
         self.is_closing = False  # the coordinator is about to stop
         self.joining = False  # from the call of join() until this rank contributes again

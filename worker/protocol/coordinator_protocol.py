@@ -207,8 +207,8 @@ class WorkerProtocol(MemberProtocol):
     def _handle_welcome(self, message: control.Welcome, now: float) -> None:
         if self.welcome is None:
             self._heartbeat_due = now + message.heartbeat
-            if message.late:
-                self.events.append(message)
+        if message.late and not (self.welcome and self.welcome.late):  # possibly a second one (E12)
+            self.events.append(message)
         self._record_welcome(message)
         self.hello = self.hello._replace(rank=message.rank)
 

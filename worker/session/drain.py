@@ -24,6 +24,7 @@ from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.preemption import CLOSING, SIGNALED
+from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
 from gradsum.settings.table import Settings
 from gradsum.worker.network.job_state import JobState
@@ -138,7 +139,12 @@ class Drain:
             return  # the new ranks may need this one's state
         if has_passed and gate.loops and job.elastic:
             told |= gate.told and self.is_short  # such a job waits at the fence
-            self._stop_together(self._gather(f"leavers at fence {roster.fence}", told))
+            expiry, job.expiry = job.expiry, ""
+            asked = self._gather(f"leavers at fence {roster.fence}", expiry or told)
+            if expiry := next((each for each in asked.values() if isinstance(each, str)), ""):
+                self.is_last = True
+                raise PeerLost(expiry, hint=EXPIRY_HINT)
+            self._stop_together(asked)
         elif has_passed and told:
             self.exit()
         # The others count on this rank up to a fence that is on its way, however long steps take.
@@ -148,7 +154,8 @@ class Drain:
 
     def _stop_together(self, asked: dict[int, bool]) -> None:
         job = self._job
-        if not (leaving := find_last_leavers(asked, job.least, job.notes.get(NODE, 1))):
+        least = 1 if self.is_short else job.least  # any rank of a short job can go on waiting
+        if not (leaving := find_last_leavers(asked, least, job.notes.get(NODE, 1))):
             return
         self.is_last = True
         if job.rank in leaving or job.step_gate.is_asked or self._signaled_at < math.inf:
@@ -157,7 +164,7 @@ class Drain:
             f"rank {format_ranges(leaving)} has left the job on request, so fewer than the "
             f"{job.least} workers of --min-workers remain",
             peer=f"worker {leaving[0]}",
-            hint=_RESUME,
+            hint=f"{_RESUME}; with min_workers_timeout, the others wait for new workers",
         )
 
     def exit(self) -> NoReturn:

@@ -39,8 +39,9 @@ FLOW = (
 DATA_PLANE = ("encrypt", "cipher", "connections", "io_threads")
 TUNING = ("tune", "tune_file")
 LIMITS = ("max_tensors", "max_job_bytes")
-STALLS = ("stall_warning", "stall_timeout", "evict_after")
-COORDINATOR_ONLY = ("slice_bytes", "pack_bytes", "deterministic", "evict_after", *TUNING, *LIMITS)
+ELASTIC = ("evict_after", "min_workers_timeout")
+STALLS = ("stall_warning", "stall_timeout", *ELASTIC)
+COORDINATOR_ONLY = ("slice_bytes", "pack_bytes", "deterministic", *ELASTIC, *TUNING, *LIMITS)
 MONITORING = ("http", "http_token")
 DAEMON = (
     "keys",

@@ -285,6 +285,12 @@ class Settings:
         "time the first steps through the service and through the script's own backend, which is "
         "not encrypted, and continue with the faster",
     )
+    min_workers_timeout: float | None = _option(
+        None,
+        seconds(),
+        "seconds that an elastic job with fewer than --min-workers keeps its state and waits for "
+        "more; default: it ends at once",
+    )
 
     @property
     def ranks_per_node(self) -> int:
