@@ -38,6 +38,7 @@ class StepGate:
         self._marked = False  # the program marks its steps
         self._gate = Gate()
         self._opened = 0  # the last fence that has ended
+        self._opened_at = -math.inf
         self._lock = threading.Lock()
         self._release = threading.Event()
         self._passed = (0, time.monotonic())  # the last fence point: its number, and the time
@@ -98,8 +99,10 @@ class StepGate:
 
     @property
     def is_announced(self) -> bool:
-        """Whether a fence lies ahead, or this rank has refused one, which another follows."""
-        return self._gate.number > self._opened
+        """Whether a fence lies ahead, or may follow one that was refused or has just ended."""
+        return (
+            self._gate.number > self._opened or time.monotonic() < self._opened_at + LEAVE_TIMEOUT
+        )
 
     def must_leave(self, now: float) -> bool:
         """Return whether a request to leave the job has timed out waiting for a plan change."""
@@ -157,7 +160,8 @@ class StepGate:
         Call it when the change has completed or was aborted.
         """
         with self._lock:
-            self._opened = max(self._opened, number)
+            if number > self._opened:
+                self._opened, self._opened_at = number, time.monotonic()
             if self._gate.open(number):
                 self._release.set()
 
