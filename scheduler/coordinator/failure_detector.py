@@ -24,7 +24,7 @@ from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.nodes import find_hung_workers
+from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
 from gradsum.scheduler.members.outbox import Outbox
 from gradsum.scheduler.members.reachability import find_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
@@ -171,6 +171,12 @@ class FailureDetector:
         """Evict a node whose training thread hangs, while its process still responds (E11)."""
         members, job = self._members, self._phases.job
         gathers = {} if job is None else job.gathers.waiting(members.active)
+        for worker, name in list(find_stuck_newcomers(members, self._config.evict_after, gathers)):
+            text = (
+                f"it has just joined and waits for {name!r}, while the others wait for it: move "
+                "collectives from the start of an epoch, which a new rank runs alone, to its end"
+            )
+            self._departures.lose(worker, text, now)
         for worker, seconds in list(find_hung_workers(members, self._config.evict_after, gathers)):
             text = f"the others have waited {seconds:.0f} s for it, longer than evict_after allows"
             self._departures.lose(worker, text, now)

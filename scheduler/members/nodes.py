@@ -19,6 +19,9 @@ from gradsum.scheduler.members.waits import WAITS, waits
 NODE: Final = "node"
 """Counter of a worker: the ranks of its node, once it has called ``init_node_group``."""
 
+NEWCOMER: Final = "newcomer"
+"""Counter of a worker: whether it has joined the running job, and has not yet completed a step."""
+
 HANDOVER: Final = "handover: "
 """The prefix of the tags of the gathers in which ranks hand over their state."""
 
@@ -145,3 +148,27 @@ def find_hung_workers(
             )
             if not (is_waiting or is_active):
                 yield worker, seconds
+
+
+def find_stuck_newcomers(
+    members: Membership, limit: float, gathers: Mapping[str, list[int]]
+) -> Iterator[tuple[Member, str]]:
+    """Yield each new worker that is in a deadlock with older ones, and what it waits for.
+
+    Args:
+        limit: The seconds for which both sides must have made no progress.
+        gathers: The missing ranks of each open gather.
+    """
+    workers = {rank: members.workers[rank] for rank in members.training_ranks}
+    new = {rank for rank, worker in workers.items() if worker.info.get(NEWCOMER) is True}
+    awaited: dict[int, dict[int, str]] = {}
+    for rank, worker in workers.items() if new else ():
+        if worker.idle > limit and (WAITS not in worker.info or worker.stalled > limit):
+            calls = {tag: missing for tag, missing in gathers.items() if rank not in missing}
+            calls |= {wait["tensor"]: wait["missing"] for wait in waits([worker])}
+            awaited[rank] = {other: name for name, ranks in calls.items() for other in ranks}
+    for rank in sorted(new):
+        for other, name in awaited.get(rank, {}).items():
+            if other not in new and rank in awaited.get(other, ()):
+                yield workers[rank], name
+                break

@@ -5,7 +5,7 @@ import pytest
 from gradsum.proto.control import Enter, Failed, Gather, Heartbeat, Leave, Left, Welcome
 from gradsum.proto.plans import Fence, Go, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.nodes import NODE
+from gradsum.scheduler.members.nodes import NEWCOMER, NODE
 from gradsum.scheduler.members.reachability import LEAVES, LOOPS
 from gradsum.scheduler.members.waits import WAITS
 from tests.scheduler.driver import CoreDriver, hello, spec
@@ -125,6 +125,16 @@ def test_e11_a_node_hangs_if_others_wait_for_it_while_it_waits_for_nothing(waite
     advance(driver, 0.3)
     plans = [list_ranks(plan) for plan in driver.got(b"s0", PlanMessage)]
     assert plans == ([[0, 1]] if is_evicted else [])
+
+
+@pytest.mark.parametrize("node", [2, 0])
+@pytest.mark.parametrize(("waited", "left"), [(301.0, [[0, 1]]), (299.0, [])])
+def test_a_new_worker_in_a_deadlock_with_the_others_is_evicted(node, waited, left):
+    driver, common = start(node), {"node": node, "idle": waited, "stalled": waited}
+    beat(driver, *FIRST, **common, **{WAITS: (waited, "a", (2, 3))})
+    beat(driver, *SECOND, **common, **{WAITS: (waited, "b", (0, 1)), NEWCOMER: True})
+    advance(driver, 0.3)
+    assert [list_ranks(plan) for plan in driver.got(b"s0", PlanMessage)][-1:] == left
 
 
 @pytest.mark.parametrize(("tag", "left"), [("handover: transfer", [[0, 1]]), ("barrier", [])])
