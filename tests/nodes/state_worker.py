@@ -15,7 +15,7 @@ from state_model import build_model, build_optimizer, compute_loss
 
 import gradsum
 from gradsum.worker.checkpoint import storage
-from gradsum.worker.data_parallel.elastic import stream
+from gradsum.worker.data_parallel.elastic import frozen, stream
 from gradsum.worker.session.global_session import default
 
 MODE = sys.argv[1]
@@ -49,6 +49,7 @@ def hash_tensors(tensors):
 
 
 stream._Buffers.start_broadcast, storage.commit = start_broadcast, commit
+frozen.MIN_BYTES = 1 << 40  # the table makes the stream long, also for a node that has loaded it
 gradsum.torch.init_node_group()
 rank = gradsum.rank()
 model = build_model(rank // dist.get_world_size())

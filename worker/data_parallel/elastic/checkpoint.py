@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -31,8 +32,15 @@ SHARD_HINT = (
 )
 
 
-def save_parts(named: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str, Any]:
-    """Return a checkpoint of a State's parts. ``mid_epoch``: a data loader is being iterated."""
+def save_parts(
+    named: dict[str, Any], rank: int, *, mid_epoch: bool, originals: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Return a checkpoint of a State's parts.
+
+    Args:
+        mid_epoch: Whether a data loader is being iterated.
+        originals: The paths of the plain values that loading fills in place (plain_values.py).
+    """
     prepare_dcp_loading()
     parts, saved, values, buffers, wrappers = Parts(named), {}, {}, {}, {}
     for name, part in parts.items():
@@ -54,6 +62,8 @@ def save_parts(named: dict[str, Any], rank: int, *, mid_epoch: bool) -> dict[str
     local = {"values": values, "buffers": buffers, **parts.save_process_state()}
     local |= {"mid_epoch": mid_epoch, "wrappers": wrappers, "shards": _locate_shards(parts)}
     shared = {"names": sorted(parts), "values": values}
+    if originals:
+        local["originals"] = shared["originals"] = list(originals)
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
 
 
@@ -87,6 +97,12 @@ def load_parts(
             part.load_state_dict(values.pop(name))
     parts.load_process_state(local)
     return values, local
+
+
+def read_originals(saved: dict[str, Any], rank: int) -> list[str]:
+    """Return the ``originals`` of a checkpoint. Those of earlier releases have none."""
+    shared, local = unpack_entry(saved[KEY], rank)
+    return list((local or shared).get("originals", ()))
 
 
 def _locate_shards(parts: Parts) -> list[int]:

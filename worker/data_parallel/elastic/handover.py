@@ -6,23 +6,31 @@
 - A node has the state once all of its ranks have all of it from one sender. Until then, the next
   sender begins anew.
 - A node that cannot take the state leaves the job with the error, and the others go on.
+- The job's weights are those of most nodes or, in a tie, of the one that has been there longest.
+  A node with other weights leaves too, or receives the state if the job is too small without it.
+- At a join, a single worker counts as a node of one rank.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, NoReturn
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 
-from gradsum.errors import GradsumError, MismatchError, PeerLost, UsageError
+from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import HANDOVER
 from gradsum.worker.calls import counterparts
 from gradsum.worker.calls.agreement import describe_error, format_by_rank, rebuild_error
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic import stream
+from gradsum.worker.data_parallel.elastic.arrival import leave_job
+from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
 from gradsum.worker.data_parallel.elastic.snapshot import Half, Snapshot
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
@@ -41,6 +49,8 @@ class Standing(NamedTuple):
         has_own: Whether that checkpoint had this rank's own state.
         weights: The ``digest_weights`` of a rank that starts the job.
         was_written: Whether those differ from the weights that it had loaded.
+        has_frozen: Whether it has hashes of frozen tensors.
+        has_drifted: See ``History``.
     """
 
     begins: bool
@@ -49,6 +59,22 @@ class Standing(NamedTuple):
     has_own: bool
     weights: bytes = b""
     was_written: bool = False
+    has_frozen: bool = False
+    has_drifted: bool = False
+
+
+@dataclass
+class History:
+    """What a rank keeps from one handover to the next.
+
+    Attributes:
+        since: The fence at which it last received the state of a running job.
+        has_drifted: Whether a join has found running nodes with different weights.
+    """
+
+    frozen: FrozenTensors
+    since: int = -1
+    has_drifted: bool = False
 
 
 def digest_weights(client: Client, parts: Parts) -> bytes:
@@ -65,13 +91,20 @@ class Handover:
     """One rank's part in giving all nodes the same State after a fence."""
 
     def __init__(
-        self, client: Client, node: Node, parts: Parts, assign: Callable[[str, Any], None]
+        self,
+        client: Client,
+        node: Node,
+        parts: Parts,
+        assign: Callable[[str, Any], None],
+        history: History | None = None,
     ) -> None:
         self._client, self._session, self._node = client, client.session, node
         self._parts, self._assign = parts, assign
         self._fence = client.session.roster.fence
         self._ranks: tuple[int, ...] = ()
-        self._starts = False
+        self._starts = self._compares_frozen = False
+        self._history = history or History(FrozenTensors(client))
+        self._noun = "node" if client.features.find(Node) else "rank"
 
     def run(self, own: Standing) -> tuple[int, ...]:
         """Send or receive the state if any node lacks it, and return the job's ranks. Collective.
@@ -79,10 +112,13 @@ class Handover:
         Raises:
             PeerLost: If all nodes that had the state are lost.
         """
-        node = self._node
+        node, history = self._node, self._history
+        own = own._replace(has_frozen=not history.frozen.is_empty, has_drifted=history.has_drifted)
         standings = {rank: Standing(*s) for rank, s in self._gather("ranks", tuple(own)).items()}
         running = [rank for rank, standing in standings.items() if not standing.begins]
         self._starts = not running
+        self._compares_frozen = all(s.has_frozen for s in standings.values() if s.begins)
+        history.has_drifted = any(standing.has_drifted for standing in standings.values())
         waiting = [n for n in node.list_nodes(standings) if n not in node.list_nodes(running)]
         if not waiting:
             return self._ranks
@@ -94,17 +130,24 @@ class Handover:
                 stepper.apply_pending()
         holders = node.list_nodes(roots)
         for root in roots:  # which grows, since a node that has the state can pass it on
-            served = self._send_from(root, waiting)
-            roots += [number * node.size for number in served]
+            if not self._starts and root // node.size in waiting:
+                continue
+            served, drifted = self._send_from(root, waiting)
             present = node.list_nodes(self._ranks)
-            waiting = [number for number in waiting if number in present and number not in served]
+            waiting = [n for n in (*waiting, *drifted) if n in present and n not in served]
+            roots += [n * node.size for n in (present if drifted else served) if n not in waiting]
             if not waiting:
                 return self._ranks
         raise PeerLost(
-            f"all nodes that held the job's state were lost (node {format_ranges(holders)}) "
-            f"before node {format_ranges(waiting)} had received it",
+            f"all {self._noun}s that held the job's state were lost "
+            f"({self._noun} {format_ranges(holders)}) "
+            f"before {self._noun} {format_ranges(waiting)} had received it",
             hint="start the job again from its last checkpoint",
         )
+
+    def evict_drifted(self) -> None:
+        """Have the nodes with other weights than the job's leave, if it can spare them."""
+        self._compare_weights("weights", True, -1, [])
 
     def _gather(self, subject: str, value: Any) -> dict[int, Any]:
         """Return the values of the ranks of whole nodes, and note that these are the job."""
@@ -153,14 +196,21 @@ class Handover:
                 best.setdefault(rank // node.size, rank)
         return list(best.values())
 
-    def _send_from(self, root: int, waiting: list[int]) -> list[int]:
-        """Serve the waiting nodes from the node of ``root``. Return those that have the state."""
+    def _send_from(self, root: int, waiting: list[int]) -> tuple[list[int], list[int]]:
+        """Serve the waiting nodes from the node of ``root``.
+
+        Returns:
+            The waiting nodes that now have the state, and the other nodes that have drifted.
+        """
         node, sender = self._node, root // self._node.size
         snapshot = Snapshot(self._client, self._parts, self._assign)
         halves: tuple[Half | None, ...] = ()
-        failure = None
+        failure, frozen, common = None, self._history.frozen, set()
+        if self._compares_frozen:
+            gather = partial(self._gather, f"{HANDOVER}frozen tensors")
+            common = frozen.find_common(self._parts, node, root, waiting, gather)
         try:
-            halves = snapshot.pack_halves() if node.number == sender else ()
+            halves = snapshot.pack_halves(common) if node.number == sender else ()
         except (TypeError, UsageError) as error:
             failure = describe_error(error)
         offers = self._gather(
@@ -168,28 +218,23 @@ class Handover:
         )
         readers = [n for n in node.list_nodes(offers) if n in waiting and n != sender]
         if root not in offers:
-            return []
+            return [], []
         if failure := next(filter(None, (failure for failure, _ in offers.values())), None):
             if node.number in waiting:
-                self._leave(rebuild_error(failure, f"node {sender} cannot send its state: "))
+                prefix = f"{self._noun} {sender} cannot send its state: "
+                leave_job(self._session, rebuild_error(failure, prefix))
             self._ranks = tuple(rank for rank in offers if rank // node.size not in waiting)
-            return []
+            return [], []
         counterpart = sender * node.size + node.local_rank
         streams = [(root, offers[root][1][0]), (counterpart, offers[counterpart][1][1])]
         succeeded = True
         if node.number in waiting or (node.number == sender and readers):
             succeeded = self._run_streams(snapshot, halves, streams, readers)
         del halves
-        named = [] if self._starts or not succeeded else _name_parameters(self._parts)
-        checksums = counterparts.compute_checksums(self._client, named)
-        outcomes = self._gather(
-            f"{HANDOVER}transfer", (succeeded, counterparts.digest_checksums(checksums))
-        )
-        failed = node.list_nodes(rank for rank, (is_done, _) in outcomes.items() if not is_done)
-        digests = {r: digest for r, (_, digest) in outcomes.items() if r // node.size not in failed}
-        if differing := counterparts.find_differing(node, digests, sender):
-            self._reject_copies(differing, readers, [name for name, _ in named], checksums)
-        return [n for n in node.list_nodes(self._ranks) if n in waiting and n not in failed]
+        frozen.keep_hashes(self._parts, snapshot.unchanged)
+        if node.number in waiting and not self._starts:
+            self._history.since = self._fence
+        return self._compare_weights(f"{HANDOVER}transfer", succeeded, sender, waiting)
 
     def _run_streams(
         self,
@@ -226,8 +271,8 @@ class Handover:
             self._session.check()
             if node.number == sender and not self._starts:
                 raise
-            prefix = f"node {node.number} cannot take the state of node {sender}: "
-            self._leave(rebuild_error(describe_error(error), prefix), error)
+            prefix = f"{self._noun} {node.number} cannot take the state of {self._noun} {sender}: "
+            leave_job(self._session, rebuild_error(describe_error(error), prefix), error)
         return True
 
     def _open_chunks(
@@ -239,24 +284,47 @@ class Handover:
         chunks = stream.receive_chunks(self._client, route, device)
         return chunks if relay is None else relay.forward_chunks(chunks)
 
-    def _reject_copies(
-        self, differing: dict[int, int], readers: list[int], names: list[str], checksums: list[int]
-    ) -> None:
-        """Fail the new nodes whose parameters differ, or the job if those of an old one do."""
-        node = self._node
-        tag = f"checksums at fence {self._fence}"
-        error = counterparts.describe_difference(
-            self._client, node, tag, differing, names, checksums
-        )
+    def _compare_weights(
+        self, subject: str, succeeded: bool, sender: int, waiting: list[int]
+    ) -> tuple[list[int], list[int]]:
+        """Remove the nodes whose parameters are not the job's. Returns as ``_send_from`` does."""
+        client, node = self._client, self._node
+        named = [] if self._starts or not succeeded else _name_parameters(self._parts)
+        checksums = counterparts.compute_checksums(client, named)
+        digest = counterparts.digest_checksums(checksums) if succeeded else None
+        outcomes = self._gather(subject, (digest, self._history.since))
+        failed = node.list_nodes(rank for rank, (each, _) in outcomes.items() if each is None)
+        outcomes = {
+            rank: pair for rank, pair in outcomes.items() if rank // node.size not in failed
+        }
+        digests = {rank: each for rank, (each, _) in outcomes.items()}
+        reference = _choose_reference(node, outcomes, waiting)
+        differing = counterparts.find_differing(node, digests, reference)
         wrong = node.list_nodes(differing)
-        if not set(wrong) <= set(readers):
-            raise error
-        if node.number in wrong:
-            self._leave(error)
-        self._ranks = tuple(rank for rank in self._ranks if rank // node.size not in wrong)
+        right = [number for number in node.list_nodes(digests) if number not in wrong]
+        drifted = [number for number in wrong if number not in waiting]
+        if wrong:
+            tag, names = f"checksums at fence {self._fence}", [name for name, _ in named]
+            error = counterparts.describe_difference(client, node, tag, differing, names, checksums)
+            self._history.has_drifted |= bool(drifted)
+            leaving = [number for number in wrong if number in waiting and sender in right]
+            if len(right) * node.size >= self._session.min_workers:
+                leaving += drifted
+            if node.number in leaving:
+                leave_job(self._session, error)
+            if node.number in drifted:
+                text = "%s. This %s stays, since the job needs it, and gets its state at each join"
+                client.warn_once(text, error.message, self._noun)
+            self._ranks = tuple(rank for rank in self._ranks if rank // node.size not in leaving)
+        return [number for number in right if number in waiting], drifted
 
-    def _leave(self, error: Exception, cause: Exception | None = None) -> NoReturn:
-        """Leave the job at once, so that nobody waits for this node, and raise ``error``."""
-        _LOG.error("%s", error)  # the launcher may end this process before it prints a traceback
-        self._session.abort(error.message if isinstance(error, GradsumError) else str(error))
-        raise error from cause
+
+def _choose_reference(node: Node, outcomes: dict[int, Any], waiting: list[int]) -> int:
+    """Return a node with the job's weights, given each rank's digest and ``History.since``."""
+    weights = {
+        number: tuple(outcomes[number * node.size + local][0] for local in range(node.size))
+        for number in node.list_nodes(outcomes)
+        if number not in waiting
+    }
+    votes = Counter(weights.values())
+    return min(weights, key=lambda n: (-votes[weights[n]], outcomes[n * node.size][1]), default=-1)

@@ -9,7 +9,7 @@ import enum
 import sys
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -17,6 +17,9 @@ from torch.nn.parameter import is_lazy
 from gradsum.worker.compat.fsdp import shard_like
 from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.wire_bytes import dtype_name, is_expanded, require_dense
+
+UNCHANGED: Final = object()
+"""Stands for a tensor that the receiver has already."""
 
 
 class Loading(enum.IntEnum):
@@ -71,7 +74,7 @@ class Packer:
         if type(state) in (list, tuple):
             children = (self.pack(v, loading, f"{path}.{i}") for i, v in enumerate(state))
             return "sequence", type(state)(children)
-        return "value", state
+        return ("unchanged", None) if state is UNCHANGED else ("value", state)
 
     def _describe_layout(self, tensor: Any, path: str) -> tuple[Any, ...]:
         """Return a template with a DTensor's layout, or one with its mesh and the differences."""
@@ -110,7 +113,7 @@ class Unpacker:
         if tag == "sequence":
             own = dict(enumerate(own)) if isinstance(own, list | tuple) else {}
             return type(content)(self.unpack(v, loading, own.get(i)) for i, v in enumerate(content))
-        return content
+        return own if tag == "unchanged" else content
 
     def _unpack_tensor(self, manifest: Any, loading: Loading, own: Any) -> Any:
         _, position, name, shape, is_cpu, layout = manifest

@@ -7,17 +7,18 @@ the state of their optimizers and of ZeRO, and the global parameters of sharded 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from gradsum.errors import MismatchError
+from gradsum.errors import MismatchError, UsageError
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.tensors import tree_leaves
 from gradsum.worker.data_parallel.elastic.manifest import (
+    UNCHANGED,
     Loading,
     Packer,
     Unpacker,
@@ -26,6 +27,7 @@ from gradsum.worker.data_parallel.elastic.manifest import (
 )
 from gradsum.worker.data_parallel.elastic.stream import Cursor
 from gradsum.worker.data_parallel.local_sgd.synchronizer import Synchronizer, reshard
+from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.optimizer_wrappers import unwrap_optimizer
 from gradsum.worker.steps.parts import Parts, find_zero_shard
 from gradsum.worker.tensors.saved_state import without_local
@@ -63,9 +65,16 @@ class Snapshot:
         self._templates = [p for p in held if is_dtensor(p) and isinstance(p, torch.nn.Parameter)]
         self.device = next((t.device for t in held if not t.is_cpu), torch.device("cpu"))
         self._received: dict[str, Any] = {}
+        self._has_nodes = client.features.find(Node) is not None
+        self.unchanged: set[tuple[str, str]] = set()
+        """The modules' entries that the sender has left out, by name and key."""
 
-    def pack_halves(self) -> tuple[Half, Half | None]:
-        """Return the shared and the sharded half, which refer to the tensors of the parts."""
+    def pack_halves(self, common: Collection[tuple[str, str]] = ()) -> tuple[Half, Half | None]:
+        """Return the shared and the sharded half, which refer to the tensors of the parts.
+
+        Args:
+            common: The modules' entries that the receivers have already, by name and key.
+        """
         shared: dict[str, Any] = {_TURNS: dict(self._session.turns)}
         sharded: dict[str, Any] = {}
         whole = set(self._parts) - set(self._parts.list_sharded())
@@ -78,6 +87,8 @@ class Snapshot:
             else:
                 is_whole = name in whole and not any(map(is_shard, tree_leaves(state)))
                 (shared if is_whole else sharded)[name] = state
+        for name, key in common:
+            (shared if key in shared[name] else sharded)[name][key] = UNCHANGED
         for name, stepper in self._steppers.items():
             (sharded if stepper.group.shard else shared)[name] = stepper.state()
         return self._pack(shared, self._describe()), self._pack(sharded, {}) if sharded else None
@@ -105,6 +116,7 @@ class Snapshot:
             own = self._save_part(name) if name in self._parts.trained else None
             state = unpacker.unpack(manifest, self._get_loading(name), own)
             if own is not None and name in self._parts.modules:  # whose shards arrive separately
+                self.unchanged |= {(name, k) for k, v in manifest[1].items() if v[0] == "unchanged"}
                 shards = {key: value for key, value in own.items() if is_shard(value)}
                 state = self._received.get(name, shards) | state
             self._received[name] = state
@@ -160,8 +172,10 @@ class Snapshot:
     def _describe(self) -> dict[str, str]:
         """Return what must be equal on all nodes, by its name in errors."""
         parts, names = self._parts, {}
-        description = {"the list of parts": ", ".join(parts)}
+        description = {"the list of parts": ", ".join(n for n in parts if n[0] != "_")}
         description["the number of LocalSGD or DiLoCo blocks"] = str(len(self._steppers))
+        if not self._has_nodes:  # a single worker's load_state_dict may convert or resize
+            return description
         for name, module in parts.modules.items():
             for key, parameter in module.named_parameters():
                 names[id(parameter)] = label = repr(f"{name}.{key}")
@@ -178,7 +192,7 @@ class Snapshot:
         for key in theirs | own:
             here, there = own.get(key, "missing"), theirs.get(key, "missing")
             if here not in (there, _LAZY):
-                raise MismatchError(
+                raise (MismatchError if self._has_nodes else UsageError)(
                     f"{key} is {here} here, but {there} there",
                     hint="build the same model, mesh, optimizer and State on every node",
                 )

@@ -1,0 +1,193 @@
+"""A rank that joins becomes like the others, or fails alone."""
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from gradsum.errors import MismatchError, UsageError
+from gradsum.worker.data_parallel.elastic import frozen, stream
+from gradsum.worker.data_parallel.elastic.arrival import Arrival, describe_loader
+from gradsum.worker.data_parallel.elastic.handover import Handover, History, Standing
+from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
+from gradsum.worker.data_parallel.elastic.state import State
+from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.parts import Parts
+from tests.worker.naive import NaiveCluster, NaiveSession
+from tests.worker.naive_nodes import run_nodes
+
+
+@pytest.fixture(params=["nodes", "workers"])
+def run(request):
+    if request.param == "nodes":
+        return run_nodes
+    return lambda count, work: NaiveCluster(count).run(lambda c: work(c, c.session.rank))
+
+
+@pytest.fixture
+def left(monkeypatch):
+    ranks = []
+    monkeypatch.setattr(NaiveSession, "abort", lambda session, message: ranks.append(session.rank))
+    return ranks
+
+
+def hand_over(client, parts, joins, history):
+    node = Node(client.session.rank, 1, client.session.size)
+    return Handover(client, node, parts, print, history).run(
+        Standing(joins, joins, (0, 0, False), False)
+    )
+
+
+def test_tensors_and_containers_are_filled_in_place(run):
+    def work(client, rank):
+        tensor, array, items = torch.full((2,), 5.0 + rank), np.full(2, 5 + rank), [7] * (2 - rank)
+        nested = {"pair": (tensor, array), "items": items, rank: None}
+        state = State(client, {"nested": nested})
+        state.sync()
+        assert state.nested is nested and nested["pair"][0] is tensor
+        return tensor.tolist(), array.tolist(), items, list(nested)
+
+    assert run(2, work) == [([5, 5], [5, 5], [7, 7], ["pair", "items", 0])] * 2
+
+
+def test_objects_that_the_source_has_replaced_are_left_alone():
+    def build(client):
+        model, zero, total = torch.nn.Linear(1, 1), torch.zeros(1), torch.zeros(1)
+        parts = {"model": model, "best": model.state_dict(), "sums": [zero] * 2, "total": total}
+        return State(client, parts), zero, total
+
+    def work(client):
+        (source, _, _), (state, zero, total) = build(client), build(client)
+        source.best = {key: value + 1 for key, value in source.best.items()}
+        source.sums[0] = source.sums[0] + 2
+        source.total += 3
+        state.load_state_dict(source.state_dict())
+        assert (zero, total, state.sums) == (0, 3, [2, 0])
+        assert (state.model.bias, state.best) == (source.model.bias, source.best)
+
+    NaiveCluster(1).run(work)
+
+
+def test_values_that_cannot_be_filled_are_replaced(run, caplog):
+    def work(client, rank):
+        pair = [torch.zeros(1)] * 2 if rank else [torch.ones(1), torch.full((1,), 2.0)]
+        state = State(client, {"pair": pair, "grown": torch.ones(2 - rank)})
+        state.sync()
+        return state.pair, state.grown.tolist()
+
+    assert run(2, work) == [([1, 2], [1, 1])] * 2
+    assert "state.grown cannot be filled in place" in caplog.text
+
+
+@pytest.mark.parametrize("change", [None, "permuted on a receiver", "written on the sender"])
+def test_only_frozen_tensors_that_differ_are_sent(run, monkeypatch, change):
+    sent, hashed, send, compute = [], [], stream.send_tensors, frozen._hash
+    monkeypatch.setattr(stream, "send_tensors", lambda *a: (sent.append(a[1].nbytes), send(*a)))
+    monkeypatch.setattr(frozen, "_hash", lambda *a: (hashed.append(a[0]), compute(*a))[1])
+
+    def work(client, rank):
+        model = torch.nn.Linear(2, 1)
+        model.base = torch.nn.Parameter(torch.arange(50_000.0), requires_grad=False)
+        model.register_buffer("table", torch.arange(25_000.0))
+        if (change, rank) == ("permuted on a receiver", 2):
+            model.table[1:] = model.table[1:].flip(0)
+        parts, history = Parts({"model": model}), History(frozen.FrozenTensors(client))
+        history.frozen.update_hashes(parts)
+        if (change, rank) == ("written on the sender", 0):
+            model.table.data[9] = 0
+        hand_over(client, parts, rank > 0, history)
+        if not change:
+            history.frozen.update_hashes(parts)
+        return model.state_dict()
+
+    first, *others = run(3, work)
+    torch.testing.assert_close(others, [first] * 2, rtol=0, atol=0)
+    assert 0 < sum(sent) - 100_000 * bool(change) < 1000
+    assert len(hashed) == 6
+
+
+@pytest.mark.parametrize(
+    ("biases", "since", "least", "expected"),
+    [
+        ([1, 2], [-1, 4], 1, [1, None, 1]),
+        ([1, 2], [-1, 4], 3, [1, 1, 1]),
+        ([1, 2], [4, -1], 2, [2, 2, 2]),
+        ([1, 2, 2], [-1, 4, 4], 3, [2, 2, 2, 2]),
+    ],
+)
+def test_a_drifted_node_leaves_or_is_refilled(run, left, biases, since, least, expected):
+    def work(client, rank):
+        model, client.session.min_workers = torch.nn.Module(), least
+        model.bias = torch.nn.Parameter(torch.tensor(float([*biases, 9][rank])))
+        history = History(frozen.FrozenTensors(client), [*since, -1][rank])
+        try:
+            hand_over(client, Parts({"model": model}), rank == len(biases), history)
+        except MismatchError as error:
+            assert (error.tensor, left) == ("model.bias", [rank])
+            return None
+        assert history.has_drifted
+        return model.bias.item()
+
+    assert run(len(expected), work) == expected
+
+
+def describe(size=4, shuffle=True):
+    sampler = ElasticSampler(range(16), shuffle=shuffle)
+    return describe_loader(DataLoader(range(16), size, sampler=sampler), Parts({"s": sampler}))
+
+
+def arrive(parts):
+    session = NaiveSession(NaiveCluster(1), 0)
+    arrival = Arrival(session)
+    arrival.await_loops((dict([describe()]), []))
+    arrival.begin_solo(parts)
+    return session, arrival
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"size": 2}, "batch size is 2, but the job's is 4"),
+        ({"shuffle": False}, "shuffle is False"),
+    ],
+)
+def test_a_joiner_with_another_loader_leaves(left, options, text):
+    _, arrival = arrive(parts := Parts({}))
+    with pytest.raises(MismatchError, match=text), arrival.run_loop(*describe(**options), parts):
+        pass
+    assert left == [0]
+
+
+def test_ranks_that_start_with_different_loaders_are_warned(run, caplog):
+    def work(client, rank):
+        client.session.elastic = True
+        with Arrival(client.session).run_loop(*describe(2 + rank), Parts({})):
+            pass
+
+    run(2, work)
+    assert caplog.text.count("loaders differ in their batch size") == 1
+
+
+def test_a_collective_behind_an_earlier_loop_fails_the_joiner(left):
+    session, arrival = arrive(parts := Parts({}))
+    with arrival.run_loop("steps 5", {}, parts):
+        assert session.solo is None
+    with pytest.raises(UsageError, match="joined within an epoch"):
+        session.solo("a sum")
+    assert left == [0]
+
+
+def test_the_top_of_an_epoch_takes_effect_once_or_is_named(caplog):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    optimizer.step()
+    parts = Parts({"model": model, "optimizer": optimizer, "decay": decay, "a": 1, "b": [2]})
+    session, arrival = arrive(parts)
+    decay.step()
+    torch.nn.init.zeros_(model.bias)
+    parts["b"].append(3)
+    with arrival.run_loop(*describe(), parts):
+        assert (optimizer.param_groups[0]["lr"], decay.last_epoch) == (1.0, 0)
+    assert session.solo is None
+    assert "changed state.model, state.b in" in caplog.text

@@ -1,0 +1,90 @@
+"""Connects a State to what makes a rank that joins like the others."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from gradsum.scheduler.members.nodes import NEWCOMER
+from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.arrival import Arrival
+from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
+from gradsum.worker.data_parallel.elastic.handover import Handover, History, Standing
+from gradsum.worker.data_parallel.elastic.plain_values import PlainValues
+from gradsum.worker.features.components import LocalStepper
+from gradsum.worker.features.nodes import Node
+from gradsum.worker.steps.parts import Parts
+
+_MAX_INTERVAL: Final = 256  # steps between two comparisons, in a job that has had a drifted node
+
+
+class Joining:
+    """What one State keeps from one handover to the next."""
+
+    def __init__(self, client: Client, parts: Parts) -> None:
+        self._client = client
+        self.values, self.arrival = PlainValues(), Arrival(client.session)
+        self.values.record_originals(parts, is_final=False)
+        self._history = History(FrozenTensors(client))
+        self._has_begun = self._is_new = False
+
+    @contextlib.contextmanager
+    def enclose_sync(self, get_parts: Callable[[], Parts]) -> Iterator[None]:
+        """Do what precedes and follows each ``State.sync``."""
+        session = self._client.session
+        self.arrival.end_solo()
+        if self._is_new:
+            session.notes[NEWCOMER] = False
+        self._is_new = not self._has_begun and session.outside
+        if not self._has_begun:
+            self._has_begun = True
+            self.values.record_originals(get_parts())
+            if session.elastic:  # before the job waits for this rank
+                self._history.frozen.update_hashes(get_parts())
+        yield
+        if self._is_new:
+            session.notes[NEWCOMER] = True
+            self.arrival.begin_solo(get_parts())
+
+    def hand_over(
+        self, parts: Parts, assign: Callable[[str, Any], None], standing: Standing, *, in_step: bool
+    ) -> tuple[int, ...]:
+        """Give the state to the nodes or workers that lack it, and return the job's ranks.
+
+        Args:
+            in_step: Whether the script itself has called ``sync`` from the body of a loop.
+        """
+        notes = _Notes(self, parts, standing.joins, in_step)
+        return self._open(Parts({"_notes": notes} | parts), assign).run(standing)
+
+    def watch_weights(self, get_parts: Callable[[], Parts], syncs: int) -> None:
+        """Compare the weights at growing intervals, once a join has found a drifted node.
+
+        Such a node is usually restarted with the same code. ``syncs`` counts from the last fence.
+        """
+        is_due = syncs > 1 and (syncs.bit_count() == 1 or not syncs % _MAX_INTERVAL)
+        if is_due and self._history.has_drifted and not self._client.features.select(LocalStepper):
+            self._open(get_parts(), lambda name, value: None).evict_drifted()
+
+    def _open(self, parts: Parts, assign: Callable[[str, Any], None]) -> Handover:
+        client, session = self._client, self._client.session
+        node = client.features.find(Node) or Node(session.rank, 1, session.places)
+        return Handover(client, node, parts, assign, self._history)
+
+
+class _Notes:
+    """A hidden part, which is loaded first: how the sender's script uses its State."""
+
+    def __init__(self, joining: Joining, parts: Parts, joins: bool, in_step: bool) -> None:
+        self._values, self._arrival = joining.values, joining.arrival
+        self._parts, self._joins, self._in_step = parts, joins, in_step
+
+    def state_dict(self) -> Any:
+        loops, compared = self._arrival.describe_loops()
+        return self._values.list_originals(self._parts), ({} if self._in_step else loops, compared)
+
+    def load_state_dict(self, state_dict: Any) -> None:
+        self._values.begin_filling(self._parts, state_dict[0])
+        if self._joins:
+            self._arrival.await_loops(state_dict[1])
