@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from gradsum.settings.node_files import ELASTIC, EVICTED, INTACT
+from gradsum.settings.node_files import ELASTIC, EVICTED, INTACT, TERMINATING
 
 EVICTION_GRACE: Final = 3.0
 """Seconds for the workers of an evicted node to exit on their own, with their own errors."""
@@ -37,6 +37,11 @@ class NodeDirectory:
             os.mkfifo(self.path / INTACT, 0o600)
             self._pipe = os.open(self.path / INTACT, os.O_RDWR)
         return str(self.path)
+
+    def announce_termination(self, grace: float) -> None:
+        """Tell the workers that the launcher's SIGTERM follows, which is no second request."""
+        with suppress(OSError):  # no worker has started
+            (self.path / TERMINATING).write_text(str(grace))
 
     def announce_failure(self) -> None:
         """Let the workers report the failure, which spares the job the wait for a reconnect."""

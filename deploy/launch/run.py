@@ -427,6 +427,9 @@ class _Launcher:
         """Terminate all remaining processes, workers first, and wait for them to exit."""
         start, monitor = time.monotonic(), self._monitor
         monitor.ending = True
+        self._node.announce_termination(self._launch.grace)
+        if monitor.signals:
+            self._service.announce_stop()
         for spare in self._spares.values():
             spare.close()
         is_needed = self._service.plan.is_shared and bool(self._workers)
@@ -462,7 +465,12 @@ class _Launcher:
             return
         start, has_said = time.monotonic(), False
         deadline = math.inf if is_host else start + EXIT_BARRIER  # the job has its own deadlines
-        while time.monotonic() < (grace_deadline if monitor.signals else deadline):
+        while True:
+            if monitor.signals and not self._answered and is_elastic:  # the job may have to save
+                self._answered, grace_deadline = 1, time.monotonic() + launch.grace
+                self._service.announce_stop()
+            if time.monotonic() >= (grace_deadline if monitor.signals else deadline):
+                return
             status = fetch_status(launch.serve, address)
             is_here = any(child.label == COORDINATOR for child in monitor.running(daemons=True))
             is_running = is_here if status is None else status.get("state") == "running"

@@ -5,11 +5,13 @@ Its daemons outlive the workers. SIGTERM reaches one only if the launcher is not
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -147,6 +149,13 @@ class Service:
             if has_signal(pid, "ShdPnd", signal.SIGTERM):
                 if now - self._signaled.setdefault(pid, now) >= SIGNAL_SPREAD:
                     self._release(pid)
+
+    def announce_stop(self) -> None:
+        """Send a shared coordinator SIGTERM, which it holds while it has its job saved."""
+        for child in self._monitor.running(daemons=True):
+            if self.plan.is_shared and child.label == COORDINATOR:
+                with suppress(ProcessLookupError):
+                    os.kill(child.process.pid, signal.SIGTERM)
 
     def stop(self) -> None:
         """Ask the daemons to exit, a shared coordinator last. Call it until all have."""

@@ -42,6 +42,7 @@ from gradsum.scheduler.members.admission import refuse_protocol
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.scheduler.members.events import (
     Action,
+    Closing,
     ConnectionsRefused,
     Disconnected,
     Event,
@@ -57,6 +58,7 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import SMALL_JOB_WORKERS, Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.rendezvous import Rendezvous
 from gradsum.scheduler.members.spare_servers import explain_eviction
 
@@ -164,6 +166,8 @@ class CoordinatorCore:
                 self._on_disconnect(peer)
             case Tick():
                 self._tick()
+            case Closing() if self.job is not None and self._config.elastic:
+                self._outbox.workers(Waiting(CLOSING))
             case Stop(reason):
                 self._stop(reason)
             case Dump():

@@ -59,6 +59,7 @@ from gradsum.scheduler.journal.file import JournalFile
 from gradsum.scheduler.members.admission import decode, require_role
 from gradsum.scheduler.members.events import (
     Action,
+    Closing,
     ConnectionsRefused,
     Disconnected,
     Event,
@@ -331,6 +332,8 @@ class CoordinatorDaemon:
             if time.monotonic() >= self._guard.due:
                 self._guard.check(time.monotonic())
             if due:
+                if signal.SIGTERM in signal.sigpending():  # see system/held_signal.py
+                    self._events.append(Closing())
                 self._events.append(Tick())
                 self._process_events()
         self._status_line.soon()

@@ -34,6 +34,7 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.preemption import StrandedSaves
 from gradsum.scheduler.members.reply_cache import ReplyCache
 
 
@@ -58,6 +59,7 @@ class RunningJob:
             lambda: self.plans.proposal or self.plans.current,
         )
         self.gathers = Gathers()
+        self._stranded_saves = StrandedSaves(members, self.gathers, config.heartbeat)
         self.joins = Joins()
         self.hook_reports = HookReports(self.registry.table)
         self.plans = Reconfiguration(
@@ -141,6 +143,8 @@ class RunningJob:
     def advance(self, now: float) -> None:
         """Issue due stall warnings, advance plan changes, and fail if no server arrived in time."""
         active, limit = self._members.active, self._config.stall_warning
+        for rank, reply in self._stranded_saves.release(now):
+            self._outbox.worker(rank, reply)
         for ranks, text in self.gathers.stalled(active, now, limit):
             self._outbox.log("warning", text)
             for rank in ranks:

@@ -35,6 +35,10 @@ class Stop(NamedTuple):
     reason: str
 
 
+class Closing(NamedTuple):
+    """Event: the coordinator has received SIGTERM, which its launcher still holds back."""
+
+
 class JournalStatus(NamedTuple):
     """Event: writing the journal failed with ``cause``, or works again if that is empty."""
 
@@ -100,7 +104,7 @@ class SaveTuning(NamedTuple):
     record: TuneRecord
 
 
-Event = Received | Disconnected | Tick | Stop | Dump | JournalStatus | ConnectionsRefused
+Event = Received | Disconnected | Tick | Stop | Closing | Dump | JournalStatus | ConnectionsRefused
 """A Dump asks all processes to write their flight records."""
 
 Action = WriteRecord | Send | Log | InvalidMessage | JobOver | SaveTuning | Dump

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, cast
 
 import torch
@@ -271,3 +274,28 @@ class State(_State):
 
     def __init__(self, /, **parts: Any) -> None:
         super().__init__(default.get(), parts)
+
+    def autosave(self, directory: str | os.PathLike[str], every: int | None = None) -> None:
+        """Resume from a directory, and keep a checkpoint there. Call it before the loop.
+
+        The State is saved at intervals, at the end of the loop, and before SIGTERM ends an elastic
+        job. All ranks must call this; those that join a running job load nothing.
+
+        Args:
+            directory: A directory on a file system that all ranks share.
+            every: The number of steps between two saves, or None for no saves at intervals.
+        """
+        from gradsum.worker.checkpoint.directory import load_checkpoint, save_checkpoint
+
+        def name_parts() -> dict[str, Any]:
+            trained: dict[str, Any] = self._parts().trained
+            return trained | {"_state" if "state" in trained else "state": self}
+
+        path = Path(directory).absolute()
+        if self._autosave.enable(
+            path,
+            0 if every is None else require_int(every, "every", 1),
+            lambda: load_checkpoint(self._client, path, name_parts()),
+            lambda: save_checkpoint(self._client, path, name_parts()),
+        ):
+            logging.getLogger("gradsum.worker").info("loaded step %d from %s", self.step, path)

@@ -23,6 +23,7 @@ from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast, join_call
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
+from gradsum.worker.data_parallel.elastic.autosave import Autosave
 from gradsum.worker.data_parallel.elastic.checkpoint import SHARD_HINT, load_parts, save_parts
 from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
 from gradsum.worker.data_parallel.elastic.handover import Handover, Standing, digest_weights
@@ -119,6 +120,8 @@ class State:
         self._client = client
         self._names = tuple(sorted(_COUNTERS | parts))
         self._fence = -1
+        self._autosave = Autosave(client)
+        self._is_between_steps = False  # also after a drain has ended the loop there
         self._unsynced = 0  # iterations since the last fence point
         self._number, self._syncs = client.turn("State"), 0
         self._drift: list[DriftCheck] = []
@@ -142,13 +145,14 @@ class State:
         self._client.apply_delayed_steps()
         parts = dict(self._parts(exclude))
         parts["step"] += self._step.done
-        parts["epoch"] += self._epoch.done and not self._step.running
+        is_inner = self._step.running or self._is_between_steps
+        parts["epoch"] += self._epoch.done and not is_inner
         if self._step.done and self._batch is not None:
             sampler, size = self._batch
             ahead = copy.copy(sampler)
             ahead.advance(size)
             parts = {name: ahead if part is sampler else part for name, part in parts.items()}
-        mid_epoch = self._step.running and self._batch is not None
+        mid_epoch = is_inner and self._batch is not None
         return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch)
 
     def load_state_dict(
@@ -190,6 +194,8 @@ class State:
             self._step.begin()
             yield self.step
             self._end_step()
+        if not self._epoch.running:
+            self._autosave.end_loop((self.step, self.epoch))
 
     def epochs(self, total: int) -> Iterator[int]:
         """Iterate over the remaining epochs. Use ``batches`` for the inner loop.
@@ -206,6 +212,7 @@ class State:
             self._epoch.begin()
             yield self.epoch
             self.epoch += self._epoch.end()
+        self._autosave.end_loop((self.step, self.epoch))
 
     def batches(self, loader: DataLoader[Any], *, global_batch: int | None = None) -> Iterator[Any]:
         """Yield this rank's remaining batches of the current epoch, counting each as a ``step``.
@@ -265,8 +272,10 @@ class State:
         if is_accumulating and is_lock_step and self._unsynced < _MAX_ACCUMULATION:
             self._unsynced += 1
         else:
-            self._unsynced = 0
+            self._unsynced, self._is_between_steps = 0, True
+            self._autosave.is_accumulating = is_accumulating and not is_lock_step
             self.sync()
+            self._is_between_steps = False
 
     def sync(self) -> None:
         """Let ranks join and leave the job at this point.
@@ -293,7 +302,7 @@ class State:
         elif begins:
             session.loop()
         else:
-            session.pass_fence_point()
+            self._autosave.pass_fence_point((self.step, self.epoch))
         roster = session.roster
         if roster.fence != self._fence:
             if node is None or client.split:
@@ -306,6 +315,7 @@ class State:
             self._divide(ranks)
             self._restart_drift_checks(roster.fence)
         self._fence = roster.fence
+        self._autosave.end_sync((self.step, self.epoch))
         self._syncs += 1
         for check in () if self._list_steppers() else self._drift:
             check.end_step(self._syncs, self.step)
