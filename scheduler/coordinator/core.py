@@ -168,6 +168,7 @@ class CoordinatorCore:
                 self._tick()
             case Closing() if self.job is not None and self._config.elastic:
                 self._outbox.workers(Waiting(CLOSING))
+                self.job.plans.shortage.is_closing = True
             case Stop(reason):
                 self._stop(reason)
             case Dump():
