@@ -60,6 +60,7 @@ class Drain:
         self, job: JobState, gather: Callable[[str, Any], dict[int, Any]], settings: Settings
     ) -> None:
         self.is_last = self.saves = False
+        self.has_left_others = False
         self._job, self._gather, self._settings = job, gather, settings
         self._signaled_at = math.inf
         self._deferred: Callable[[], object] | None = None
@@ -172,6 +173,7 @@ class Drain:
         if self._follows_coordinator and not is_preempted:
             raise PeerLost(f"the job has ended: {CLOSING}", peer="coordinator", hint=_RESUME)
         self._report_leaving()
+        self.has_left_others = not self.is_last and self._job.size > self._job.notes.get(NODE, 1)
         raise SystemExit(0)
 
     def close(self) -> None:

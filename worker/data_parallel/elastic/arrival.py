@@ -24,6 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from gradsum.errors import GradsumError, MismatchError, UsageError
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.compat.tensors import get_version, tree_leaves
+from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.parts import Parts
@@ -48,7 +49,7 @@ def describe_loader(loader: Any, parts: Parts, **options: Any) -> tuple[str, dic
     sources = [x for x in (sampler, getattr(loader, "dataset", None)) if x is not None]
     name = next((n for n, part in parts.items() if any(part is x for x in sources)), "")
     options["batch size"] = getattr(batches, "batch_size", 1)
-    if isinstance(sampler, ElasticSampler):
+    if any(isinstance(source, ElasticSampler | ElasticStream) for source in sources):
         options |= {
             "sampler's shuffle": bool(vars(sampler).get("_shuffle")),
             "drop_last": bool(getattr(batches, "drop_last", False)),

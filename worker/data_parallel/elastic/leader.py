@@ -49,7 +49,8 @@ class Leader(Component):
     def is_own(self) -> bool:
         """Return whether this rank leads."""
         session, loop = self._session, self._loop
-        if session.outside or session.protocol.gone or isinstance(session.job.failure, Evicted):
+        has_left = session.protocol.gone or session.drain.has_left_others
+        if session.outside or has_left or isinstance(session.job.failure, Evicted):
             return False
         step = session.job.step_gate.step
         if step != self._answer[0] or (loop is not None and loop.has_begun and not loop.running):
