@@ -122,6 +122,8 @@ class Session(Protocol):
     """The number of gather calls per tag, used to match calls across ranks."""
     trace: Trace | None
     """Where spans are recorded; None unless the setting ``trace`` is on."""
+    solo: Callable[[str], None] | None
+    """Checks each collective while a new rank runs code that the others have already passed."""
     notes: dict[str, Any]
     """Information that this rank reports to ``gradsum status``, by topic."""
 
@@ -262,6 +264,10 @@ class Session(Protocol):
     @property
     def outside(self) -> bool:
         """Whether this rank waits for admission to a running job."""
+
+    @property
+    def min_workers(self) -> int:
+        """The fewest workers with which an elastic job continues; 0 in any other job."""
 
     @property
     def places(self) -> int:

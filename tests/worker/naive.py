@@ -321,7 +321,8 @@ class NaiveSession:
 
     pass_fence_point = mark_step
     outside = False
-    node_size = 0
+    node_size = min_workers = 0
+    solo = None
 
     @property
     def places(self):

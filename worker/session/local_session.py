@@ -204,6 +204,8 @@ class LocalSession:
     pass_fence_point = enter = loop
     outside = False
     places = 1
+    min_workers = 0
+    solo: Callable[[str], None] | None = None
     node_size = 0
 
     def declare_node(self, size: int) -> None:

@@ -60,6 +60,7 @@ class Session:
     """
 
     alone = False
+    solo: Callable[[str], None] | None = None
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -333,6 +334,10 @@ class Session:
         return self.job.outside
 
     @property
+    def min_workers(self) -> int:
+        return self.job.least
+
+    @property
     def places(self) -> int:
         return self.protocol.welcome.places if self.protocol.welcome else 0
 
@@ -425,6 +430,8 @@ class Session:
         self.check()
         if self.job.outside:
             self._require_admitted(f"tensor {spec.name!r}")
+        if self.solo is not None and spec.policy.op != STATE and spec.policy.ranks != (self.rank,):
+            self.solo(f"the collective on tensor {spec.name!r}")
         if self.joined and spec.policy.kind == SUM:
             raise UsageError(
                 f"tensor {spec.name!r}: this rank cannot push after calling join()"
@@ -451,6 +458,8 @@ class Session:
     def gather_async(self, tag: str, value: Any) -> Callable[[float], dict[int, Any]]:
         self.check()
         self._require_admitted(f"gather {tag!r}")
+        if self.solo is not None:
+            self.solo(f"the collective {tag!r}")
         packed = pack(value)
         if len(packed) > MAX_GATHER:
             raise UsageError(
@@ -469,7 +478,7 @@ class Session:
     def barrier(self) -> None:
         """Block until all ranks have reached the barrier. Do nothing on a rank not yet admitted."""
         self.check()
-        if not self.outside:
+        if not self.outside and self.solo is None:
             self.gather("barrier", None)
 
     def report_window(self, group: str, counts: dict[int, int], order: list[int]) -> None:

@@ -89,6 +89,8 @@ class Autosave:
 
     def end_loop(self, position: Position) -> None:
         """Save after the last iteration, so that the same command repeats none."""
+        if self._session.solo is not None:  # the other ranks are in a later loop
+            return
         if position != self._saved:
             self._save(position)
         if self._drain is not None:

@@ -20,13 +20,16 @@ import torch
 from torch.utils.data import DataLoader
 
 from gradsum.errors import MismatchError, PeerLost, UsageError
-from gradsum.worker.calls import broadcast, join_call
+from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.autosave import Autosave
+from gradsum.worker.data_parallel.elastic.arrival import describe_loader
+from gradsum.worker.data_parallel.elastic.checkpoint import read_originals
+from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.checkpoint import SHARD_HINT, load_parts, save_parts
 from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
-from gradsum.worker.data_parallel.elastic.handover import Handover, Standing, digest_weights
+from gradsum.worker.data_parallel.elastic.handover import Standing, digest_weights
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
@@ -131,6 +134,7 @@ class State:
         self._batch: tuple[Source, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
         self._resumed = False
+        self._joining = Joining(client, self._parts())
         self._loaded_weights = b""  # their hash, in a job of nodes
         self._split: list[str] = []  # the parts that are split over the ranks
 
@@ -153,7 +157,8 @@ class State:
             ahead.advance(size)
             parts = {name: ahead if part is sampler else part for name, part in parts.items()}
         mid_epoch = is_inner and self._batch is not None
-        return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch)
+        originals = self._joining.values.list_originals(self._parts(exclude))
+        return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch, originals=originals)
 
     def load_state_dict(
         self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
@@ -169,6 +174,7 @@ class State:
         """
         rank, node = self._client.session.rank, self._client.features.find(Node)
         values, own = load_parts(self._parts(exclude), state_dict, rank, node)
+        self._joining.values.begin_filling(self._parts(), read_originals(state_dict, rank))
         for name, value in values.items():
             self._assign(name, value)
         self._resumed = True
@@ -189,11 +195,12 @@ class State:
             The current ``step``, which is the same on all ranks.
         """
         self._begin()
-        while self.step < total:
-            self._batch = None
-            self._step.begin()
-            yield self.step
-            self._end_step()
+        with self._joining.arrival.run_loop(f"steps {total}", {}, self._parts()):
+            while self.step < total:
+                self._batch = None
+                self._step.begin()
+                yield self.step
+                self._end_step()
         if not self._epoch.running:
             self._autosave.end_loop((self.step, self.epoch))
 
@@ -230,10 +237,12 @@ class State:
         """
         feed = Feed(self._client, self._parts(), loader, global_batch)
         self._begin()
-        try:
-            yield from self._run_batches(feed)
-        finally:
-            feed.close()
+        loop = describe_loader(loader, self._parts(), global_batch=global_batch)
+        with self._joining.arrival.run_loop(*loop, self._parts()):
+            try:
+                yield from self._run_batches(feed)
+            finally:
+                feed.close()
 
     def _run_batches(self, feed: Feed) -> Iterator[Any]:
         sampler = feed.source
@@ -288,38 +297,40 @@ class State:
             SystemExit: With code 0, if this process was asked to leave or the job finished before
                 it could join.
         """
-        client, session = self._client, self._client.session
-        client.apply_delayed_steps()
-        client.settle_calls()
-        node = client.features.find(Node)
-        if node is not None and session.elastic:
-            self._require_scalers()
-        begins = self._fence < 0
-        joins = begins and session.outside
-        if joins:
-            session.enter()
-            client.catch_up()
-        elif begins:
-            session.loop()
-        else:
-            self._autosave.pass_fence_point((self.step, self.epoch))
-        roster = session.roster
-        if roster.fence != self._fence:
-            if node is None or client.split:
-                ranks = self._sync_ranks(roster, starts=begins and not joins)
+        with self._joining.enclose_sync(self._parts):
+            client, session = self._client, self._client.session
+            client.apply_delayed_steps()
+            client.settle_calls()
+            node = client.features.find(Node)
+            if node is not None and session.elastic:
+                self._require_scalers()
+            begins = self._fence < 0
+            joins = begins and session.outside
+            if joins:
+                session.enter()
+                client.catch_up()
+            elif begins:
+                session.loop()
             else:
-                standing = self._describe_standing(begins, joins)
-                ranks = Handover(client, node, self._parts(), self._assign).run(standing)
-                if joins:  # the generators of its checkpoint belong to an earlier step
-                    self._loaded = {}
-            self._divide(ranks)
-            self._restart_drift_checks(roster.fence)
-        self._fence = roster.fence
-        self._autosave.end_sync((self.step, self.epoch))
-        self._syncs += 1
-        for check in () if self._list_steppers() else self._drift:
-            check.end_step(self._syncs, self.step)
-            check.begin_step()
+                self._autosave.pass_fence_point((self.step, self.epoch))
+            roster = session.roster
+            if roster.fence != self._fence:
+                if node is None or client.split:
+                    ranks = self._sync_ranks(roster, starts=begins and not joins)
+                else:
+                    standing = self._describe_standing(begins, joins)
+                    ranks = self._hand_over(standing)
+                    if joins:  # the generators of its checkpoint belong to an earlier step
+                        self._loaded = {}
+                self._divide(ranks)
+                self._restart_drift_checks(roster.fence)
+            self._fence = roster.fence
+            self._autosave.end_sync((self.step, self.epoch))
+            self._syncs += 1
+            self._joining.watch_weights(self._parts, self._syncs)
+            for check in () if self._list_steppers() else self._drift:
+                check.end_step(self._syncs, self.step)
+                check.begin_step()
 
     def _describe_standing(self, begins: bool, joins: bool) -> Standing:
         position = int(self.step), int(self.epoch), self._resumed
@@ -335,8 +346,9 @@ class State:
         ranks = tuple(sorted(seen))
         if starts:
             self._start(roster.fence, seen)
-        elif roster.joined:
-            self._send_to_new_ranks(roster.fence, ranks, roster.joined)
+        elif set(ranks) & set(roster.joined) and set(ranks) - set(roster.joined):
+            joins = self._client.session.rank in roster.joined
+            return self._hand_over(Standing(joins, joins, (0, 0, False), False))
         return ranks
 
     def _require_scalers(self) -> None:
@@ -402,20 +414,9 @@ class State:
                 hint=SHARD_HINT,
             )
 
-    def _send_to_new_ranks(
-        self, fence: int, ranks: tuple[int, ...], joined: tuple[int, ...]
-    ) -> None:
-        """Send the state from the lowest existing rank to the ranks that just joined."""
-        before = [rank for rank in ranks if rank not in joined]
-        new = [rank for rank in ranks if rank in joined]
-        if not before or not new:
-            return
-        if self._client.session.rank in before:
-            for steps in self._list_steppers():
-                steps.apply_pending()
-        self._share(fence, before, new)
-        for module in self._parts().modules.values():
-            join_call.require_in_sync(self._client, dict(module.named_parameters()))
+    def _hand_over(self, standing: Standing) -> tuple[int, ...]:
+        in_step = self._step.running
+        return self._joining.hand_over(self._parts(), self._assign, standing, in_step=in_step)
 
     def _share(self, fence: int, senders: Sequence[int], receivers: Sequence[int]) -> None:
         """Send the state from the first sender to all receivers, trying the next if it is lost."""
@@ -435,15 +436,17 @@ class State:
         mine = None
         if session.rank == root:
             alone = {steps.name: steps.state() for steps in self._list_steppers()}
-            mine = (session.turns, self._snapshot(), *([alone] if alone else []))
+            originals = self._joining.values.list_originals(self._parts())
+            mine = (session.turns, originals, self._snapshot(), *([alone] if alone else []))
         try:
-            turns, snapshot, *outer = broadcast.value(
+            turns, originals, snapshot, *outer = broadcast.value(
                 self._client, mine, root, "state", ranks, sparse=True
             )
         except PeerLost:
             return False
         if session.rank != root:
             session.turns = turns
+            self._joining.values.begin_filling(self._parts(), originals)
             self._restore(snapshot)
             for steps in self._list_steppers():
                 steps.restore(outer[0][steps.name])
@@ -477,15 +480,8 @@ class State:
                 parts.load_shared(name, snapshot[name], self._client.session.rank)
 
     def _assign(self, name: str, value: Any) -> None:
-        """Set a plain value. A tensor keeps its device, and a trainable one is written in place."""
-        own = getattr(self, name)
-        if isinstance(own, torch.Tensor) and isinstance(value, torch.Tensor):
-            trainable = isinstance(own, torch.nn.Parameter) or (own.is_leaf and own.requires_grad)
-            if trainable and own.shape == value.shape:  # an optimizer may hold it
-                own.detach().copy_(value.detach())
-                return
-            value = value.to(own.device)
-        setattr(self, name, value)
+        """Set a plain value, in place if its source has kept the original object too."""
+        setattr(self, name, self._joining.values.fill_part(name, getattr(self, name), value))
 
     def _divide(self, ranks: tuple[int, ...]) -> None:
         place = ranks.index(self._client.session.rank)
