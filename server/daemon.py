@@ -37,6 +37,7 @@ def run(
     relay: bool = False,
     jobs: int = 0,
     shard: int | None = None,
+    outlives_job: bool = False,
 ) -> int:
     """Run a server or relay until SIGTERM or SIGINT, and return the exit code.
 
@@ -50,6 +51,7 @@ def run(
         relay: Run as this machine's relay.
         jobs: Serve up to this many jobs concurrently, each in its own process.
         shard: Run only this shard of a relay.
+        outlives_job: On SIGTERM, wait for the end of a running job instead.
     """
     shards = count_shards(shards, relay=relay)
     if shard is not None and not (relay and shard < shards):
@@ -90,9 +92,11 @@ def run(
             return _serve(server)
 
         return Agent(serve, jobs, settings.drain_timeout).run()
-    if shard is not None:
-        return _serve(_RelayShard(settings, once, shard, shards), port_file, relay=True)
-    return _serve(Shard(settings, once, relay=relay), port_file, relay=relay)
+    if shard is None:
+        server = Shard(settings, once, relay=relay)
+    else:
+        server = _RelayShard(settings, once, shard, shards)
+    return _serve(server, port_file, relay=relay, outlives_job=outlives_job)
 
 
 class _RelayShard(Shard):
@@ -103,8 +107,9 @@ class _RelayShard(Shard):
         self._protocol.claim_shard(shard, shards)
 
 
-def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False) -> int:
-    signal.signal(signal.SIGTERM, lambda *_: shard.stop() if relay else shard.drain())
+def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False, outlives_job: bool = False) -> int:
+    leave = shard.stop if relay else shard.drain
+    signal.signal(signal.SIGTERM, lambda *_: shard.stop_after_job() if outlives_job else leave())
     signal.signal(signal.SIGINT, lambda *_: shard.stop())
     signal.signal(signal.SIGUSR1, lambda *_: shard.record("SIGUSR1"))
     if port_file is not None:

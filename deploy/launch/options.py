@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from gradsum.deploy.launch import worker_environment
 from gradsum.deploy.launch.service import (
@@ -44,6 +46,8 @@ class Launch:
     table_servers: int = 0  # to start in a standalone job
     override_backend: bool = False
     preload: tuple[str, ...] = ()  # modules that a restarted worker need not import again
+    leave_exit_code: int = 0  # if the workers have left the job on request
+    finished_file: Path | None = None  # created if they have finished instead
     serve: Settings | None = (
         None  # with --serve, the settings of this machine's part of the service
     )
@@ -96,6 +100,11 @@ def validate_options(args: argparse.Namespace) -> None:
         raise ConfigError(
             "--join cannot be combined with --standalone or --nnodes",
             hint="use it with --coordinator HOST:PORT only",
+        )
+    if args.finished_file and not os.access(args.finished_file.parent, os.W_OK):
+        raise ConfigError(
+            f"--finished-file {args.finished_file} cannot be created",
+            hint="choose a file in a directory that exists and is writable",
         )
     if args.preload and not args.max_restarts:
         raise ConfigError(

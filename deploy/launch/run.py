@@ -296,9 +296,11 @@ class _Launcher:
 
     def _has_lost_its_node(self, worker: Child) -> bool:
         """Return whether another worker has taken the node out of the job without this one."""
+        return self._is_node_leaving() and not worker.is_leaving
+
+    def _is_node_leaving(self) -> bool:
         started = [child for child in self._monitor.children if not child.daemon]
-        others_leave = any(child.is_leaving for child in started[-len(self._workers) :])
-        return self._node.is_elastic and others_leave and not worker.is_leaving
+        return self._node.is_elastic and any(c.is_leaving for c in started[-len(self._workers) :])
 
     def _fail_node(self, child: Child, cause: str) -> None:
         """Kill the node's workers, which cannot go on without ``child``, and plan their restart."""
@@ -410,6 +412,10 @@ class _Launcher:
             override = self._launch.override_backend
             if note := unmodified_scripts.describe_unused_service(envs, override):
                 self._console.note(note)
+            if not self._done or self._is_node_leaving():
+                return self._launch.leave_exit_code
+            if self._launch.finished_file is not None:
+                self._launch.finished_file.touch()
             return 0
         root_cause = min(self._failed, key=lambda child: (child.victim, child.label != COORDINATOR))
         if "MASTER_ADDR" in (root_cause.cause or "") and "MASTER_ADDR" not in root_cause.env:

@@ -107,6 +107,7 @@ def run(
     journal: Path | None = None,
     jobs: int = 0,
     shares: Sequence[tuple[str, float]] = (),
+    outlives_job: bool = False,
 ) -> int:
     """Run the coordinator until it receives a signal.
 
@@ -124,6 +125,7 @@ def run(
         journal: File in which to persist state, and from which to resume.
         jobs: Maximum concurrent jobs, or 0 for a single-job coordinator.
         shares: Bandwidth weights by job name pattern.
+        outlives_job: On SIGTERM, wait for the end of a running job.
 
     Returns:
         The exit code: 0, 1 for a failed or interrupted job, or 130 for SIGINT.
@@ -160,7 +162,7 @@ def run(
         daemon = CoordinatorDaemon(
             sockets, settings, host, port, config, once, tune_file, file, service
         )
-        return _run_loop(lambda: daemon.serve(port_file))
+        return _run_loop(lambda: daemon.serve(port_file, outlives_job))
 
 
 def _create_service(
@@ -295,12 +297,14 @@ class CoordinatorDaemon:
         sys.stdout.flush()
         notify("READY=1", self._status_line.text())
 
-    async def serve(self, port_file: Path | None) -> int:
+    async def serve(self, port_file: Path | None, outlives_job: bool = False) -> int:
         """Serve until a signal or, with ``once``, until the job ends. Return the exit code."""
         loop = asyncio.get_running_loop()
         self._exit_code = loop.create_future()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop, number)
+        if outlives_job:
+            loop.add_signal_handler(signal.SIGTERM, self._stop_after_job)
         loop.add_signal_handler(signal.SIGUSR1, self._request_dumps)
         self._announce(port_file)
         self._monitoring.start()
@@ -482,6 +486,13 @@ class CoordinatorDaemon:
 
     def _dump(self, reason: str) -> None:
         self._recorder.write(reason, None, lambda: recorder.snapshot(self._core), lambda key: "")
+
+    def _stop_after_job(self) -> None:
+        if self._core.phase is JobPhase.RUNNING:
+            _LOG.info("SIGTERM: exiting when the job has ended")
+            self._once = True
+        else:
+            self._stop(signal.SIGTERM)
 
     def _stop(self, number: int) -> None:
         """Handle SIGTERM and SIGINT.

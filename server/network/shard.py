@@ -103,7 +103,7 @@ class Shard:
         self._monitoring = Monitoring(settings, role)
         self._tell, self._told, self._link = tell, "", link
         self._exit: int | None = None
-        self._is_draining = False
+        self._is_draining = self._stops_after_job = False
         self._open_sockets(role)
         self._workers = Workers(
             Pipe(self._listeners.data, self._poller, frames=True),
@@ -187,6 +187,11 @@ class Shard:
         self._exit = 0
         os.eventfd_write(self._wake, 1)
 
+    def stop_after_job(self) -> None:
+        """Ask the event loop to exit once it has no job. Safe to call from a signal handler."""
+        self._stops_after_job = True
+        os.eventfd_write(self._wake, 1)
+
     def drain(self) -> None:
         """Ask the event loop to exit once other servers have taken over its slices.
 
@@ -215,6 +220,8 @@ class Shard:
                 self._turn()
                 if self._is_draining:
                     self._advance_drain(time.monotonic())
+                elif self._stops_after_job and not self._protocol.has_job:
+                    self._exit = self._exit or 0
             notify("STOPPING=1")
             self._protocol.leave()
             self._coordinator.flush()

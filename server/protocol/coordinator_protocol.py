@@ -76,6 +76,11 @@ class ServerProtocol(MemberProtocol):
         self._is_in_plan = False  # the last plan gives it slices
         self.start(now)
 
+    @property
+    def has_job(self) -> bool:
+        """Whether the coordinator has sent the plan of a job that has not ended."""
+        return bool(self._members)
+
     def claim_shard(self, shard: int, shards: int) -> None:
         """Register as relay process ``shard`` of ``shards``. Call it before anything is sent."""
         self.hello = self.hello._replace(rank=shard, world=shards)

@@ -29,6 +29,8 @@ spec:
     rules:
     - action: Ignore  # preemptions and drains do not count as failures
       onPodConditions: [{type: DisruptionTarget, status: "True"}]
+    - action: Ignore  # nor does a pod that has left the job after SIGTERM
+      onExitCodes: {containerName: worker, operator: In, values: [143]}
   successPolicy:
     rules: [{succeededCount: 1}]  # a pod that is still starting then has nothing left to do
   template:
@@ -47,6 +49,7 @@ spec:
         - --min-workers=2
         - --max-restarts=10
         - --grace=110
+        - --leave-exit-code=143
         - --
         - python
         - -m

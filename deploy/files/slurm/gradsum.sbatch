@@ -13,6 +13,7 @@
 # Optional variables:
 #   MIN_NODES           makes the job elastic: it goes on while this many nodes of workers are left
 #   MAX_RESTARTS        how often each node of an elastic job restarts its workers; default: 10
+#   GRACE               seconds that workers have after SIGTERM; default: 25, within Slurm's KillWait
 #   WORKERS_PER_NODE    default: the GPUs of a node, or 1 without GPUs
 #   NETWORK_INTERFACE   such as ib0; default: the network by which Slurm reaches the nodes
 #   MASTER_PORT         for torch.distributed; default: derived from the job ID
@@ -73,6 +74,7 @@ finish() {   # SIGTERM stops the daemons; srun itself would kill them
     rm -rf "$folder"
 }
 trap finish EXIT
+trap : TERM USR1   # the workers get these too, and need the daemons and the keys to save
 gradsum keygen "$folder/keys" >/dev/null
 export GRADSUM_KEYS=$folder/keys
 
@@ -96,7 +98,7 @@ colocated=$((server_count < worker_nodes ? worker_nodes : 0))
 first=$(first_of "$cpu_nodes")
 srun "${servers[@]}" --nodes=1 --ntasks=1 --nodelist="$first" \
     bash -c 'find_address; exec gradsum coordinator --bind "[$address]:0" "$@"' - \
-    --port-file "$folder/address" \
+    --port-file "$folder/address" --outlive-job \
     --workers $((worker_nodes * workers_per_node)) --servers $((server_count + colocated)) \
     ${elastic[@]+"${elastic[@]}"} &
 for ((tenths = 0; tenths < 600; tenths++)); do
@@ -109,19 +111,20 @@ GRADSUM_COORDINATOR=$(cat "$folder/address")
 export GRADSUM_COORDINATOR
 
 srun "${servers[@]}" --nodes="$server_count" --ntasks-per-node=1 \
-    bash -c 'find_address; exec gradsum server --bind "$address"' &
+    bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job' &
 if ((colocated)); then
     workers+=(--overlap)
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
-        bash -c 'find_address; exec gradsum server --bind "$address"' &
+        bash -c 'find_address; exec gradsum server --bind "$address" --outlive-job' &
 fi
 if [ -n "${MIN_NODES:-}" ]; then   # srun reports its worst task, but one that finishes is enough
     srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
-        bash -c 'find_address; gradsum launch "$@" && touch "$0"' "$folder/finished" \
+        bash -c 'find_address; exec gradsum launch "$@"' - --finished-file "$folder/finished" \
         --nproc-per-node "$workers_per_node" "${elastic[@]}" --max-restarts "${MAX_RESTARTS:-10}" \
-        -- "$@" || [ -e "$folder/finished" ] || fail "no node has finished; see above"
+        --grace "${GRACE:-25}" -- "$@" || true
+    [ -e "$folder/finished" ] || fail "no node has finished; see above"
     exit
 fi
 srun "${workers[@]}" --nodes="$worker_nodes" --ntasks-per-node=1 \
     bash -c 'find_address; exec gradsum launch "$@"' - --nproc-per-node "$workers_per_node" \
-    --master-addr "$master_addr" --master-port "$master_port" -- "$@"
+    --master-addr "$master_addr" --master-port "$master_port" --grace "${GRACE:-25}" -- "$@"

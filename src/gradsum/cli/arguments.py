@@ -246,6 +246,15 @@ def _alias(parser: argparse.ArgumentParser) -> None:
             known.setdefault("--" + text[2:].replace("-", "_"), action)
 
 
+def _add_exit_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--once", action="store_true", help="exit after the first job")
+    parser.add_argument(
+        "--outlive-job",
+        action="store_true",
+        help="on SIGTERM, exit only when the running job has ended, so that its workers can save",
+    )
+
+
 def _coordinator_options(parser: argparse.ArgumentParser) -> None:
     number = checked(count(1))
     parser.add_argument(
@@ -269,7 +278,7 @@ def _coordinator_options(parser: argparse.ArgumentParser) -> None:
         help="store the coordinator's state in FILE; a coordinator restarted with the same file, "
         "after a crash or SIGTERM, resumes the running job",
     )
-    parser.add_argument("--once", action="store_true", help="exit after the first job")
+    _add_exit_options(parser)
     parser.add_argument(
         "--port-file", type=typed, metavar="FILE", help="write the address to FILE as HOST:PORT"
     )
@@ -298,7 +307,7 @@ def _server_options(parser: argparse.ArgumentParser) -> None:
         help="sum the pushes of this machine's workers, and pass one copy on to the servers "
         "(gradsum launch starts such a server itself)",
     )
-    parser.add_argument("--once", action="store_true", help="exit after the first job")
+    _add_exit_options(parser)
     parser.add_argument(
         "--port-file",
         type=typed,
@@ -436,6 +445,19 @@ def _launch_options(parser: argparse.ArgumentParser) -> None:
         default=10.0,
         metavar="SECONDS",
         help="time between SIGTERM and SIGKILL (default 10)",
+    )
+    add(
+        "--leave-exit-code",
+        type=checked(count(0, 255)),
+        default=0,
+        metavar="N",
+        help="exit code if the workers have left an elastic job before its end (default 0)",
+    )
+    add(
+        "--finished-file",
+        type=typed,
+        metavar="FILE",
+        help="create FILE if the workers have run the script to its end",
     )
     add("-v", "--verbose", action="store_true", help="also show the log of coordinator and servers")
     add("words", nargs=argparse.REMAINDER, metavar="command", help="command to run")

@@ -101,6 +101,8 @@ def _reader_gone() -> bool:
 def _run(words: list[str]) -> int:
     words, after_dashes = _split(words)
     args = parse(words)
+    if getattr(args, "outlive_job", False) and args.jobs:
+        raise ConfigError("--outlive-job cannot be combined with --jobs", hint="remove one of them")
     if after_dashes:  # a second -- belongs to the script
         args.words += ["--", *after_dashes] if args.words else after_dashes
     return _COMMANDS[args.command](args)
@@ -155,6 +157,7 @@ def _coordinator(args: argparse.Namespace) -> int:
         args.journal,
         args.jobs,
         tuple(args.share or ()),
+        args.outlive_job,
     )
 
 
@@ -187,6 +190,7 @@ def _server(args: argparse.Namespace) -> int:
         relay=args.relay,
         jobs=args.jobs,
         shard=args.shard,
+        outlives_job=args.outlive_job,
     )
 
 
@@ -260,6 +264,8 @@ def _launch(args: argparse.Namespace) -> int:
             verbose=args.verbose,
             override_backend=settings.override_backend,
             preload=args.preload,
+            leave_exit_code=args.leave_exit_code,
+            finished_file=args.finished_file,
             serve=settings if args.serve else None,
         )
     )
