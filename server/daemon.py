@@ -107,7 +107,9 @@ class _RelayShard(Shard):
         self._protocol.claim_shard(shard, shards)
 
 
-def _serve(shard: Shard, port_file: Path | None = None, *, relay: bool = False, outlives_job: bool = False) -> int:
+def _serve(
+    shard: Shard, port_file: Path | None = None, *, relay: bool = False, outlives_job: bool = False
+) -> int:
     leave = shard.stop if relay else shard.drain
     signal.signal(signal.SIGTERM, lambda *_: shard.stop_after_job() if outlives_job else leave())
     signal.signal(signal.SIGINT, lambda *_: shard.stop())

@@ -221,7 +221,7 @@ class Shard:
                 if self._is_draining:
                     self._advance_drain(time.monotonic())
                 elif self._stops_after_job and not self._protocol.has_job:
-                    self._exit = self._exit or 0
+                    self._exit = 0
             notify("STOPPING=1")
             self._protocol.leave()
             self._coordinator.flush()

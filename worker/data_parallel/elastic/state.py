@@ -23,13 +23,17 @@ from gradsum.errors import MismatchError, PeerLost, UsageError
 from gradsum.worker.calls import broadcast
 from gradsum.worker.calls.agreement import format_by_rank
 from gradsum.worker.calls.client import Client
-from gradsum.worker.data_parallel.elastic.autosave import Autosave
 from gradsum.worker.data_parallel.elastic.arrival import describe_loader
-from gradsum.worker.data_parallel.elastic.checkpoint import read_originals
-from gradsum.worker.data_parallel.elastic.joining import Joining
-from gradsum.worker.data_parallel.elastic.checkpoint import SHARD_HINT, load_parts, save_parts
+from gradsum.worker.data_parallel.elastic.autosave import Autosave
+from gradsum.worker.data_parallel.elastic.checkpoint import (
+    SHARD_HINT,
+    load_parts,
+    read_originals,
+    save_parts,
+)
 from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_stream
 from gradsum.worker.data_parallel.elastic.handover import Standing, digest_weights
+from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
@@ -158,7 +162,9 @@ class State:
             parts = {name: ahead if part is sampler else part for name, part in parts.items()}
         mid_epoch = is_inner and self._batch is not None
         originals = self._joining.values.list_originals(self._parts(exclude))
-        return save_parts(parts, self._client.session.rank, mid_epoch=mid_epoch, originals=originals)
+        return save_parts(
+            parts, self._client.session.rank, mid_epoch=mid_epoch, originals=originals
+        )
 
     def load_state_dict(
         self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
