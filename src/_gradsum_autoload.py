@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import gc
 import os
 import sys
 from contextlib import suppress
@@ -29,6 +30,7 @@ JOINED: Final = "joined"
 STARTED: Final = "started-torch-distributed"
 _TOLD: Final = "told-of-unused-service"
 _UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
+_IMPORT_COLLECTIONS: Final = 300  # of the middle generation; torch's imports cause about 70
 _C10D: Final = "torch.distributed.distributed_c10d"
 
 
@@ -172,8 +174,22 @@ class _TorchLoader(SourceFileLoader):
         register()
 
 
+def _postpone_full_collection() -> None:
+    """Skip the first full garbage collections, which take a sixth of torch's import time."""
+    usual = gc.get_threshold()
+
+    def restore(phase: str, info: dict[str, int]) -> None:
+        if info["generation"] == 2 and gc.get_threshold()[2] == _IMPORT_COLLECTIONS:
+            gc.set_threshold(*gc.get_threshold()[:2], usual[2])
+
+    gc.set_threshold(*usual[:2], _IMPORT_COLLECTIONS)
+    gc.callbacks.append(restore)
+
+
 def start() -> None:
     """Stand in for torch's entry points. The launcher's ``sitecustomize`` calls this."""
+    if os.environ.get("GRADSUM_RESTART_COUNT", "0") != "0":
+        _postpone_full_collection()
     atexit.register(_record_start)
     if _is_overriding():
         sys.meta_path.insert(0, _TorchFinder())

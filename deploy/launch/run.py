@@ -385,6 +385,7 @@ class _Launcher:
         if child.daemon:
             self._service.start_again(child, **variables)
         else:
+            variables |= unmodified_scripts.prepare_site(self._launch.env, self._folder)
             env = {**child.env, **variables}
             self._spawn(child.command, env, child.label, child.name, has_stdin=child.has_stdin)
 

@@ -54,10 +54,16 @@ def prepare_workers(
     if WORKER_VARIABLE in env:  # a worker of another job has started this launcher
         variables[WORKER_VARIABLE] = ""
     if override or preload or not _has_autoload(env):
-        (site := folder / "site").mkdir(exist_ok=True)
-        (site / "sitecustomize.py").write_text(_SITECUSTOMIZE, "utf-8")
-        variables["PYTHONPATH"] = os.pathsep.join(filter(None, (str(site), env.get("PYTHONPATH"))))
+        variables |= prepare_site(env, folder)
     return variables
+
+
+def prepare_site(env: Mapping[str, str], folder: Path) -> dict[str, str]:
+    """Write the ``sitecustomize`` module once, and return the variable that makes Python run it."""
+    (site := folder / "site").mkdir(exist_ok=True)
+    if not (module := site / "sitecustomize.py").exists():
+        module.write_text(_SITECUSTOMIZE, "utf-8")
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(site), env.get("PYTHONPATH"))))}
 
 
 def _has_autoload(env: Mapping[str, str]) -> bool:
