@@ -1,4 +1,4 @@
-"""Keeps forked DataLoader processes alive when all processes of a machine receive SIGTERM.
+"""Keeps DataLoader processes alive when all processes of a machine receive SIGTERM.
 
 torch lets such a process die, and then raises in the training loop, which still needs batches to
 drain. So the signal is blocked from the fork on, and only the parent's ends the process. A
@@ -7,11 +7,16 @@ drain. So the signal is blocked from the fork on, and only the parent's ends the
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import functools
+import multiprocessing
 import os
 import signal
 import subprocess
 import threading
+from collections.abc import Callable, Iterator
+from multiprocessing import resource_tracker
 from typing import Any, Final
 
 from gradsum.worker.compat.stack import calling_module
@@ -79,3 +84,39 @@ def shield_loaders() -> None:
             after_in_parent=shield.resume_parent,
             after_in_child=shield.resume_child,
         )
+
+
+@functools.cache
+def _share_exit_flag() -> Any:
+    """Return a shared flag that is set just before multiprocessing terminates its children."""
+    flag = multiprocessing.RawValue("b", 0)
+    atexit.register(setattr, flag, "value", 1)
+    return flag
+
+
+def _await_parent(flag: Any, init: Callable[[int], object] | None, worker: int) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0) if flag.value else None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _TERM)
+    if init is not None:
+        init(worker)
+
+
+@contextlib.contextmanager
+def shield_unforked(loader: Any) -> Iterator[None]:
+    """Make processes that ``loader`` starts without a fork ignore SIGTERM until this one exits."""
+    method = "fork"
+    if getattr(loader, "num_workers", 0):
+        method = (loader.multiprocessing_context or multiprocessing).get_start_method()
+    if method == "fork":
+        yield
+        return
+    init = loader.worker_init_fn
+    loader.worker_init_fn = functools.partial(_await_parent, _share_exit_flag(), init)
+    resource_tracker.ensure_running()  # which unblocks the signal
+    # A fork server would pass the mask on to all of its children.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _TERM if method == "spawn" else [])
+    try:
+        yield
+    finally:
+        loader.worker_init_fn = init
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
