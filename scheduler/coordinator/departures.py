@@ -115,13 +115,21 @@ class Departures:
         job = self._phases.job
         return member.hello.role == SERVER and job is not None and not job.plans.needs(member)
 
+    def _is_deserted(self, member: Member) -> bool:
+        """Return whether a member is the relay of a launcher whose workers have all left."""
+        launcher, workers = member.hello.launcher, self._members.workers.values()
+        if not (member.is_relay and launcher and self._phases.phase is JobPhase.RUNNING):
+            return False
+        return not any(each.present and each.hello.launcher == launcher for each in workers)
+
     def lose(self, member: Member, cause: str, now: float) -> None:
         """Remove a failed member, and then recover or fail the job if it is running."""
         if not member.present:  # it was lost with its node
             return
         phases = self._phases
         text = f"{member.title} ended: {cause}"
-        self._outbox.log("info" if phases.phase is JobPhase.FAILED else "warning", text)
+        is_expected = phases.phase is JobPhase.FAILED or self._is_deserted(member)
+        self._outbox.log("info" if is_expected else "warning", text)
         unused = self._is_spare(member)
         drained = member.is_draining and unused
         took_part = member.state in PARTICIPATING and not drained
