@@ -38,6 +38,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--batch-size", type=int, default=4, help="of each rank")
     parser.add_argument("--length", type=int, default=64, help="tokens per sample")
     parser.add_argument("--save-steps", type=int, default=20, help="steps between checkpoints")
+    parser.add_argument("--autosave", action="store_true", help="also save when preempted or done")
     parser.add_argument("--output", type=Path, default="finetuned", help="for model and checkpoint")
     return parser.parse_args()
 
@@ -93,8 +94,11 @@ def main() -> None:
     # A machine that joins gets this state from the others. The checkpoint is for the loss of all.
     state = gradsum.State(model=model, optimizer=optimizer, sampler=sampler)
     checkpoint = args.output / "checkpoint"
-    with suppress(FileNotFoundError):
-        gradsum.load_checkpoint(checkpoint, model, optimizer, state=state)
+    if args.autosave:
+        state.autosave(checkpoint, every=args.save_steps)
+    else:
+        with suppress(FileNotFoundError):
+            gradsum.load_checkpoint(checkpoint, model, optimizer, state=state)
 
     for _ in state.epochs(args.epochs):
         for batch in state.batches(loader):  # machines join and leave between two batches
@@ -106,7 +110,7 @@ def main() -> None:
             optimizer.step()
             if dist.get_rank() == 0:
                 print(f"step {state.step + 1}, {gradsum.size()} ranks: loss {loss.item():.3f}")
-            if (state.step + 1) % args.save_steps == 0:
+            if not args.autosave and (state.step + 1) % args.save_steps == 0:
                 with suppress(PeerLost):  # the previous checkpoint then stays
                     gradsum.save_checkpoint(checkpoint, model, optimizer, state=state)
 

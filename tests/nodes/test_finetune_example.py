@@ -43,3 +43,9 @@ def test_the_model_is_saved_without_rank_0(options, tmp_path):
         assert job.launchers[0].wait(LIMIT) == 0, job.describe()
         resumed = list_steps(job.launchers[0])
     assert (resumed[0][0], resumed[-1][0]) == (len(steps) // 5 * 5 + 1, len(steps) + 256 // 4)
+
+    for epochs, start in (3, resumed[-1][0] // 5 * 5), (4, resumed[-1][0] + 256 // 4):
+        (folder := tmp_path / str(epochs)).mkdir()
+        with run_nodes(folder, [*script, f"--epochs={epochs}", "--autosave"], nodes=1) as job:
+            assert job.launchers[0].wait(LIMIT) == 0, job.describe()
+            assert list_steps(job.launchers[0])[0][0] == start + 1

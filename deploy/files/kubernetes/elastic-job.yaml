@@ -54,6 +54,7 @@ spec:
         - python
         - -m
         - gradsum.examples.elastic_finetune
+        - --autosave
         - --output=/output
         env:
         - name: GRADSUM_JOB  # keeps the workers of two jobs apart

@@ -8,7 +8,7 @@
 # larger one, its nodes run a server too, so that the job is never slower than a ring all-reduce.
 #
 # An elastic job outlives the loss of any node but the first one, which has the coordinator:
-#   MIN_NODES=1 sbatch --no-kill gradsum.sbatch python -m gradsum.examples.elastic_finetune
+#   MIN_NODES=1 sbatch --no-kill gradsum.sbatch python -m gradsum.examples.elastic_finetune --autosave
 #
 # Optional variables:
 #   MIN_NODES           makes the job elastic: it goes on while this many nodes of workers are left
