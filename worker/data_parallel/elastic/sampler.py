@@ -227,6 +227,8 @@ def _count_initial_ranks() -> int:
         return 0
     if not client.session.elastic and client.features.find(Node) is None:
         return 0
+    if client.session.settings.behavior is not None:  # up to 0.3, it was divided only in the loop
+        return 0
     return client.session.settings.world_size or client.session.size
 
 
