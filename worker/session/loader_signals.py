@@ -102,19 +102,23 @@ def _await_parent(flag: Any, init: Callable[[int], object] | None, worker: int) 
 
 
 @contextlib.contextmanager
-def shield_unforked(loader: Any) -> Iterator[None]:
-    """Make processes that ``loader`` starts without a fork ignore SIGTERM until this one exits."""
-    method = "fork"
+def shield_spawned(loader: Any, warn: Callable[[str], object]) -> Iterator[None]:
+    """Make the processes that ``loader`` spawns ignore SIGTERM until this one exits."""
+    method = None
     if getattr(loader, "num_workers", 0):
         method = (loader.multiprocessing_context or multiprocessing).get_start_method()
-    if method == "fork":
+    if method == "forkserver":  # which would pass a blocked signal on to all of its children
+        warn(
+            "the DataLoader's fork server dies if every process of this machine gets SIGTERM, and "
+            "the node then fails instead of draining; pass multiprocessing_context='spawn'"
+        )
+    if method != "spawn":
         yield
         return
     init = loader.worker_init_fn
     loader.worker_init_fn = functools.partial(_await_parent, _share_exit_flag(), init)
     resource_tracker.ensure_running()  # which unblocks the signal
-    # A fork server would pass the mask on to all of its children.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _TERM if method == "spawn" else [])
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _TERM)
     try:
         yield
     finally:

@@ -17,7 +17,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.global_batch import Accumulator, GlobalBatch, split_batch
 from gradsum.worker.data_parallel.elastic.sample_stream import ElasticStream
 from gradsum.worker.data_parallel.elastic.sampler import ElasticSampler, sampler_of
-from gradsum.worker.session.loader_signals import shield_unforked
+from gradsum.worker.session.loader_signals import shield_spawned
 from gradsum.worker.steps.parts import Parts
 
 Source = ElasticSampler | ElasticStream
@@ -110,7 +110,8 @@ class Feed:
         source.set_epoch(epoch)
         if isinstance(source, ElasticSampler):
             source.set_layout(self.size, self._total, self._drop_last)
-        with shield_unforked(self._loader) if self._client.session.elastic else nullcontext():
+        shield = shield_spawned(self._loader, self._client.warn_once)
+        with shield if self._client.session.elastic else nullcontext():
             if not self.is_planned:
                 return ((batch, self.size) for batch in self._loader)
             steps: deque[tuple[int, list[float]]] = deque()
