@@ -97,12 +97,9 @@ class StepGate:
         """Whether this process was asked to leave."""
         return self._leaving < math.inf
 
-    @property
-    def is_announced(self) -> bool:
-        """Whether a fence lies ahead, or may follow one that was refused or has just ended."""
-        return (
-            self._gate.number > self._opened or time.monotonic() < self._opened_at + LEAVE_TIMEOUT
-        )
+    def expects_fence(self, now: float) -> bool:
+        """Return whether a fence lies ahead, or may follow one that was refused or just ended."""
+        return self._gate.number > self._opened or now < self._opened_at + LEAVE_TIMEOUT
 
     def must_leave(self, now: float) -> bool:
         """Return whether a request to leave the job has timed out waiting for a plan change."""

@@ -149,7 +149,7 @@ class Drain:
         elif has_passed and told:
             self.exit()
         # The others count on this rank up to a fence that is on its way, however long steps take.
-        has_fence = gate.loops and (waited or gate.is_announced)
+        has_fence = gate.loops and (waited or gate.expects_fence(now))
         if gate.must_leave(now - self._settings.stall_timeout if has_fence else now):
             self.exit()
 

@@ -288,7 +288,7 @@ class Settings:
     min_workers_timeout: float | None = _option(
         None,
         seconds(),
-        "seconds that an elastic job with fewer than --min-workers keeps its state and waits for "
+        "seconds that an elastic job with too few workers keeps its state and waits for "
         "more; default: it ends at once",
     )
 

@@ -16,6 +16,7 @@ from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.steps.parts import Parts
 
+_NOTES: Final = "_(notes)"  # no part of a script begins with an underscore
 _MAX_INTERVAL: Final = 256  # steps between two comparisons, in a job that has had a drifted node
 
 
@@ -56,7 +57,7 @@ class Joining:
             in_step: Whether the script itself has called ``sync`` from the body of a loop.
         """
         notes = _Notes(self, parts, standing.joins, in_step)
-        return self._open(Parts({"_notes": notes} | parts), assign).run(standing)
+        return self._open(Parts({_NOTES: notes} | parts), assign).run(standing)
 
     def watch_weights(self, get_parts: Callable[[], Parts], syncs: int) -> None:
         """Compare the weights at growing intervals, once a join has found a drifted node.
