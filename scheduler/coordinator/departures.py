@@ -154,7 +154,7 @@ class Departures:
             if here:
                 hint = (
                     "see its output for the cause; with a lower --min-workers the others continue"
-                    ", and with min_workers_timeout a loop over a gradsum.State waits for new ones"
+                    ", and with min_workers_wait a loop over a gradsum.State waits for new ones"
                 )
         error = PeerLost(text, peer=member.name, hint=hint)
         if member.is_worker and (job.survives or job.plans.can_wait()):

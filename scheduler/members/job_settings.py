@@ -54,7 +54,7 @@ class Config:
     replacement: float = 30.0  # seconds that a job without servers waits for a new one
     share: float = 1.0  # weight of the job on links that its servers share with those of other jobs
     one_job: bool = False  # the core serves only one job, as part of a multi-job service
-    min_workers_timeout: float = 0.0  # seconds that a job below its minimum waits for workers
+    min_workers_wait: float = 0.0  # seconds that a job below its minimum waits for workers
 
     @property
     def elastic(self) -> bool:
@@ -130,10 +130,10 @@ def config_of(
             raise ConfigError(
                 f"--{name} {value} is out of range", hint=f"it must be at most {MAX_RANKS}"
             )
-    wait = (settings.min_workers_timeout or 0.0) if least else 0.0
+    wait = (settings.min_workers_wait or 0.0) if least else 0.0
     if wait >= settings.stall_timeout:
         raise ConfigError(
-            f"min_workers_timeout ({wait:g} s) must be less than stall_timeout "
+            f"min_workers_wait ({wait:g} s) must be less than stall_timeout "
             f"({settings.stall_timeout:g} s), after which waiting workers fail",
             hint="raise stall_timeout for the coordinator and the workers",
         )
@@ -143,7 +143,7 @@ def config_of(
         servers=servers,
         min_workers=least,
         max_workers=most,
-        min_workers_timeout=wait,
+        min_workers_wait=wait,
         slice_bytes=settings.slice_bytes or fixed or START,
         auto_slices=settings.slice_bytes is None and fixed is None,
         pack_bytes=settings.pack_bytes,

@@ -37,7 +37,7 @@ def list_whole_nodes(members: Membership) -> list[Member]:
 
 
 class Shortage:
-    """Holds a short job at a fence until workers join, or ``min_workers_timeout`` has passed.
+    """Holds a short job at a fence until workers join, or ``min_workers_wait`` has passed.
 
     Attributes:
         has_expired: Whether the ranks have been told to stop, which lets them save first.
@@ -69,7 +69,7 @@ class Shortage:
         elif dict(plan.members).keys() != members.training_ranks:
             self._deadline = math.inf  # some have finished, and the rest is about to
         elif not self.is_open:
-            self._deadline = now + config.min_workers_timeout
+            self._deadline = now + config.min_workers_wait
             self._outbox.log("warning", self._describe_wait())
         elif now >= self._deadline:
             present = sum(worker.present for worker in members.workers.values())
@@ -113,12 +113,12 @@ class Shortage:
         return f"workers left: {count}, needed: {self._config.min_workers} (--min-workers)"
 
     def _describe_wait(self) -> str:
-        limit = self._config.min_workers_timeout
-        return f"{self._describe_count()}; waiting up to {limit:g} s for more (min_workers_timeout)"
+        limit = self._config.min_workers_wait
+        return f"{self._describe_count()}; waiting up to {limit:g} s for more (min_workers_wait)"
 
     def _describe_expiry(self) -> str:
         missing = format_ranges(set(range(self._config.workers)) - self._members.training_ranks)
         return (
             f"{EXPIRED}: worker rank {missing} was not replaced within "
-            f"{self._config.min_workers_timeout:g} s; {self._describe_count()}"
+            f"{self._config.min_workers_wait:g} s; {self._describe_count()}"
         )

@@ -15,8 +15,8 @@ LOOPS: Final = "loops"  # counter: whether its training loop can hand over its s
 LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so at the next fence
 PAUSED: Final = "paused"  # counter: the immediate fence for which it holds back operations, if any
 UNREACHED: Final = "workers cannot reach this server"  # begins the Waiting that tells it so
-EXPIRED: Final = "min_workers_timeout has passed"  # begins the Waiting that stops all ranks (E12)
-EXPIRY_HINT: Final = "start the job again; raise min_workers_timeout, or lower --min-workers"
+EXPIRED: Final = "min_workers_wait has passed"  # begins the Waiting that stops all ranks (E12)
+EXPIRY_HINT: Final = "start the job again; raise min_workers_wait, or lower --min-workers"
 
 
 class Partition(NamedTuple):

@@ -26,11 +26,11 @@ def beat(driver, *peers, **info):
 
 def test_e12_the_wait_must_end_before_the_workers_give_up():
     with pytest.raises(ConfigError, match="less than stall_timeout"):
-        config_of(Settings(min_workers_timeout=1800.0), 2, 1, (2, 0))
+        config_of(Settings(min_workers_wait=1800.0), 2, 1, (2, 0))
 
 
 def test_e12_workers_that_finish_first_are_not_waited_for():
-    driver = start(min_workers=4, min_workers_timeout=1.0)
+    driver = start(min_workers=4, min_workers_wait=1.0)
     for peer in SECOND:
         driver.send(peer, Leave("shutdown"))
     driver.wait(3.0)
@@ -39,7 +39,7 @@ def test_e12_workers_that_finish_first_are_not_waited_for():
 
 @pytest.mark.parametrize(("step", "text"), [(3, "ended"), (0, "not replaced within 2 s")])
 def test_e12_a_script_that_cannot_admit_workers_does_not_go_on_below_the_minimum(step, text):
-    driver = CoreDriver(min_workers=2, min_workers_timeout=2.0)
+    driver = CoreDriver(min_workers=2, min_workers_wait=2.0)
     driver.start()
     driver.beat(b"w0", step)
     driver.close(b"w1")

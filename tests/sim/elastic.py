@@ -126,7 +126,7 @@ class ElasticJob:
             least * self.size,
             slice_bytes=24,
             start_timeout=START_TIMEOUT,
-            min_workers_timeout=wait,
+            min_workers_wait=wait,
         )
         self.coordinator = CoordinatorPort(self.config, self.clock)
         self.workers = []

@@ -173,4 +173,4 @@ def test_e12_the_error_below_the_minimum_names_the_setting(how):
         job.train()
         getattr(job, how)(1)
         job.wait_for_end()
-        assert "min_workers_timeout" in job.workers[0].exit.hint
+        assert "min_workers_wait" in job.workers[0].exit.hint

@@ -165,7 +165,7 @@ class Drain:
             f"rank {format_ranges(leaving)} has left the job on request, so fewer than the "
             f"{job.least} workers of --min-workers remain",
             peer=f"worker {leaving[0]}",
-            hint=f"{_RESUME}; with min_workers_timeout, the others wait for new workers",
+            hint=f"{_RESUME}; with min_workers_wait, the others wait for new workers",
         )
 
     def exit(self) -> NoReturn:

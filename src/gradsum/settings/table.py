@@ -285,7 +285,7 @@ class Settings:
         "time the first steps through the service and through the script's own backend, which is "
         "not encrypted, and continue with the faster",
     )
-    min_workers_timeout: float | None = _option(
+    min_workers_wait: float | None = _option(
         None,
         seconds(),
         "seconds that an elastic job with too few workers keeps its state and waits for "

@@ -42,7 +42,7 @@ OF_SERVICE = {
     "evict_after": 700,
     "max_job_bytes": 7,
     "max_tensors": 7,
-    "min_workers_timeout": 7,
+    "min_workers_wait": 7,
     "pack_bytes": 7,
     "park_bytes": 7,
     "skew_bytes": 7,
