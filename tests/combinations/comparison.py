@@ -3,11 +3,12 @@
 import os
 from unittest import mock
 
+from gradsum.worker.data_parallel.backend.comparison import Comparison
 from tests.combinations import worker
 from tests.combinations.cases import TOPOLOGIES, Case
 from tests.combinations.practices import SCRIPTS
 from tests.e2e.stage import Scenario
-from tests.support.comparison import get_comparison, shorten_comparison
+from tests.support.comparison import shorten_comparison
 
 CASES = [
     Case("backend", "none", practice, topology)
@@ -19,10 +20,11 @@ QUICK = [case for case in CASES if "+" in case.practice][:2]
 
 
 def run_case(stage):
-    with shorten_comparison(), mock.patch.dict(os.environ, GRADSUM_COMPARE="1"):
+    spy = mock.patch.object(Comparison, "__init__", autospec=True, side_effect=Comparison.__init__)
+    with spy as create, shorten_comparison(), mock.patch.dict(os.environ, GRADSUM_COMPARE="1"):
         stage.again()
         result = worker.run_case(stage)
-    assert get_comparison().schedule.block, "the path has never changed"
+    assert create.call_args.args[0].schedule.block, "the path has never changed"
     return result
 
 
