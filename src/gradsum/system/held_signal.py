@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_RELEASE: Final = signal.SIGRTMIN
+_RELEASE: Final = signal.SIGRTMAX
 
 
 def hold_sigterm() -> None:

@@ -54,7 +54,7 @@ def hand_over(words):
     for number in {1, 2, 10, 12, 15} - set(ignored):
         signal.signal(number, forward)
     # A launcher's daemon holds SIGTERM until this signal: see gradsum.system.held_signal.
-    signal.signal(signal.SIGRTMIN, lambda *_: signal.pthread_sigmask(signal.SIG_UNBLOCK, [15]))
+    signal.signal(signal.SIGRTMAX, lambda *_: signal.pthread_sigmask(signal.SIG_UNBLOCK, [15]))
     os.set_inheritable(0, False)
     status = int(answers.readline() or signal.SIGKILL)
     code = os.waitstatus_to_exitcode(status)
