@@ -27,6 +27,7 @@ from gradsum.worker.compat.autograd import get_backward_id
 from gradsum.worker.features.components import Component
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.tracker import Step, StepListener, StepTracker, parameters_of
+from gradsum.worker.tensors.checksums import compute_checksum
 from gradsum.worker.tensors.coder import Coder, CoderState, make_seed
 from gradsum.worker.tensors.compression import Compressor
 from gradsum.worker.tensors.saved_state import COMPRESSION, SavedState
@@ -188,7 +189,7 @@ class CompressionState(StepListener):
         self._summed = True
         if self.tracker is not None and not self._checksums:
             trained = (p for p in self._unoptimized.values() if p.requires_grad)
-            self._checksums = [(p, _checksum(p)) for p in trained]
+            self._checksums = [(p, compute_checksum(p)) for p in trained]
 
     def record_mean(
         self, segment: Segment, mean: torch.Tensor, used: torch.Tensor | bool = True
@@ -226,7 +227,7 @@ class CompressionState(StepListener):
             return
         self._checked_task = task
         watched = [pair for pair in self._checksums if id(pair[0]) in self._unoptimized]
-        if any(before != _checksum(parameter) for parameter, before in watched):
+        if not all(before.equal(compute_checksum(parameter)) for parameter, before in watched):
             self._checksums = []
             self.commit(self._unoptimized.values())
 
@@ -362,11 +363,6 @@ def _find_factor(before: torch.Tensor, gradient: torch.Tensor | None) -> float |
     if torch.allclose(now, factor * then, tolerance, 0):
         return factor
     return None if then.isfinite().all() else 0.0
-
-
-def _checksum(parameter: torch.Tensor) -> torch.Tensor:
-    """Return a checksum of all elements, since a sparse update may change only a few."""
-    return parameter.detach().reshape(-1).view(torch.int16).sum(dtype=torch.int16)
 
 
 class _ModuleStates(Component):

@@ -49,6 +49,11 @@ def select_section(tensor: torch.Tensor, index: int, count: int) -> torch.Tensor
     return tensor.narrow(dim, start, (index + 1) * size // count - start)
 
 
+def compute_checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the terms of one tensor's checksum, on its device. An empty tensor has none."""
+    return torch.stack(_sum_bits(tensor.detach())) if tensor.numel() else torch.empty(0)
+
+
 class Checksums(Download):
     """The checksums of several tensors, on their way to the host."""
 

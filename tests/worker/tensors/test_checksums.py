@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gradsum.worker.tensors import checksums
-from gradsum.worker.tensors.checksums import Checksums, can_checksum
+from gradsum.worker.tensors.checksums import Checksums, can_checksum, compute_checksum
 
 
 @pytest.mark.parametrize(
@@ -41,3 +41,5 @@ def test_sections_cover_each_element_once(shape, monkeypatch):
 def test_constant_tensors_differ(dtype):
     tensors = [torch.full((4096,), value, dtype=dtype) for value in (0, 1, 2, -1)]
     assert len(set(Checksums(tensors).read())) == 4
+    tensors.append(tensors[0][:0])  # an empty shard
+    assert len({tuple(compute_checksum(tensor).tolist()) for tensor in tensors}) == 5

@@ -21,6 +21,7 @@ from gradsum.worker.data_parallel.optimizer.gradients import Gradients
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.steps.tracker import parameters_of
 from gradsum.worker.steps.weights import to_local
+from gradsum.worker.tensors.checksums import compute_checksum
 
 
 class UncoveredParameters:
@@ -32,7 +33,7 @@ class UncoveredParameters:
         self._client = client
         self._model = model
         self._optimizer = optimizer
-        self._initial: dict[str, int] = {}  # checksums
+        self._initial: dict[str, list[int]] = {}  # checksums
         self._hooks: list[Any] = []
         self._reached: set[str] = set()  # by a backward pass
         self._has_warned = False
@@ -102,7 +103,6 @@ def _add_name(names: set[str], name: str, _parameter: torch.Tensor) -> None:
     names.add(name)
 
 
-def _compute_checksum(parameter: torch.Tensor) -> int:
+def _compute_checksum(parameter: torch.Tensor) -> list[int]:
     """Return a checksum of all elements, since a sparse update may change only a few."""
-    dtype = {1: torch.int8, 2: torch.int16}.get(parameter.itemsize, torch.int32)
-    return int(to_local(parameter).reshape(-1).view(dtype).sum(dtype=dtype))
+    return compute_checksum(to_local(parameter)).tolist()
