@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from typing import Final, TextIO
 
-from gradsum.errors import MAX_MESSAGE, shorten
+from gradsum.long_text import MAX_MESSAGE, shorten
 
 ROOT = "gradsum"
 
