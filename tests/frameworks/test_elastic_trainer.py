@@ -1,5 +1,6 @@
 """The elastic Trainer in one process: what it refuses, and what it computes for a larger job."""
 
+import json
 import sys
 
 import datasets
@@ -15,6 +16,8 @@ import gradsum
 from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
 from gradsum.huggingface.checkpoints import find_checkpoint
+from tests.promises.models import flatten
+from tests.samples.v0_4_0 import make_trainer
 
 
 @pytest.fixture
@@ -122,6 +125,14 @@ def test_a_stock_trainer_resumes_an_elastic_checkpoint(node):
     third = build(elastic(Recording), max_steps=7)
     third.train(True)
     assert len({*first.seen, *third.seen}) == 14
+
+
+def test_a_checkpoint_of_release_0_4_0_resumes_with_its_global_batch(node, caplog):
+    trainer = make_trainer.build(seed=1)
+    assert trainer.train(str(make_trainer.SAMPLE)).global_step == 8
+    expected = json.loads(make_trainer.EXPECTED.read_text())
+    torch.testing.assert_close(flatten(trainer.model), torch.tensor(expected))
+    assert "other samples" not in caplog.text
 
 
 def test_incomplete_checkpoints_are_skipped(node, tmp_path):

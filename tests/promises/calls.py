@@ -107,6 +107,7 @@ def _sharded() -> bool:
 
 NOT_CALLED = {
     "gradsum.horovod.add_process_set",  # needs two ranks; programs.py calls it
+    "gradsum.huggingface.elastic",  # needs transformers; samples/v0_4_0 calls it
     "gradsum.load_pretrained",  # needs transformers, which is optional
 }
 
@@ -129,6 +130,7 @@ CALLS: dict[str, Callable[[], Any]] = {
     "gradsum.get_pushpull_speed": gradsum.get_pushpull_speed,
     "gradsum.init": lambda: [gradsum.shutdown(), gradsum.init(load({}, {}))],
     "gradsum.is_initialized": gradsum.is_initialized,
+    "gradsum.is_leader": gradsum.is_leader,
     "gradsum.join": gradsum.join,
     "gradsum.load_checkpoint": _checkpoint,
     "gradsum.local_rank": gradsum.local_rank,

@@ -816,3 +816,18 @@ def state_rollback():
         elif len(seen) == 3:
             state.load_state_dict(saved)
     return [seen, state.step, flatten(model)]
+
+
+@program
+def constant_global_batch():
+    data, model, seen = make_values(0, 11, 3), make_mlp(), []
+    loader = DataLoader(data, batch_size=2, sampler=gradsum.ElasticSampler(data, shuffle=False))
+    optimizer = wrap(model)
+    state = gradsum.State(model=model, optimizer=optimizer, sampler=loader.sampler)
+    for batch in state.batches(loader, global_batch=5):
+        optimizer.zero_grad()
+        for inputs in batch:
+            batch.scale_loss(model(inputs).square().mean()).backward()
+            seen.append([len(loader), len(inputs), batch.weight])
+        optimizer.step()
+    return [seen, gradsum.is_leader(), flatten(model)]

@@ -29,6 +29,7 @@ MODULES = (
     "gradsum.errors",
     "gradsum.horovod",
     "gradsum.horovod.elastic",
+    "gradsum.huggingface",
     "gradsum.moe",
     "gradsum.torch",
 )
