@@ -1,7 +1,7 @@
 """Drain: ends the training loop of a rank that is preempted, or whose job is (E6).
 
-A script's own SIGTERM handler decides for itself, but a rank that still trains when half of its
-launcher's grace period is over is drained. With ``autosave``, every rank is drained at once, and
+A script's own SIGTERM handler decides for itself, but a rank that still trains shortly before its
+launcher would kill it is drained. With ``autosave``, every rank is drained at once, and
 the handler runs afterward, since it might end the loop on one node alone.
 """
 
@@ -35,6 +35,8 @@ _LOG = logging.getLogger("gradsum.worker")
 _LEAVING: Final = "leaving the job as asked"  # by which a launcher tells leaving from finishing
 _RESUME: Final = "start the job again from its last checkpoint"
 _FORWARDING: Final = 2.0  # seconds in which another launcher passes on the machine's SIGTERM
+_EXITING: Final = 5.0  # seconds that a drained rank is left to exit
+_DRAINING: Final = 3  # steps to the fence of a drain
 
 
 class Handler:
@@ -62,7 +64,7 @@ class Drain:
         self.is_last = self.saves = False
         self.has_left_others = False
         self._job, self._gather, self._settings = job, gather, settings
-        self._signaled_at = math.inf
+        self._signaled_at = self._watched_at = math.inf
         self._deferred: Callable[[], object] | None = None
         self._is_finished = self._follows_coordinator = False
 
@@ -119,11 +121,18 @@ class Drain:
         elif gate.loops and callable(own) and not isinstance(own, Handler):
             if threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, _ScriptHandler(own, self))
-        waited = time.monotonic() - self._signaled_at
-        is_due = waited >= 0 and (self.saves or waited > self._read_grace() / 2)
+        now = time.monotonic()
+        waited, step = now - self._signaled_at, max(0.0, now - self._watched_at)
+        self._watched_at = now
+        is_due = waited >= 0 and (self.saves or self._is_grace_ending(waited, step))
         self._follows_coordinator = self.saves and job.is_closing
         if is_due or self._follows_coordinator:
             gate.leave_soon()
+
+    def _is_grace_ending(self, waited: float, step: float) -> bool:
+        """Return whether a drain must begin now to end before the launcher kills this rank."""
+        grace = self._read_grace()
+        return waited > max(grace / 2, grace - _EXITING - _DRAINING * step)
 
     def stop_if_due(self, now: float, fence: int, *, told: bool, waited: bool) -> None:
         """Raise SystemExit if this rank leaves here, or PeerLost if others end the job here.

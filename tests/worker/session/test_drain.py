@@ -10,6 +10,7 @@ from gradsum import config
 from gradsum.proto.plans import Fence
 from gradsum.settings.node_files import TERMINATING
 from gradsum.worker.protocol.drain import find_last_leavers
+from gradsum.worker.session import drain
 from gradsum.worker.session.session import Session
 from tests.worker.network.messages import PLAN
 
@@ -54,3 +55,19 @@ def test_the_handler_of_a_script_runs_once_and_its_rank_is_drained(session, tmp_
     session.drain.watch_signals()
     session.drain.stop_saving()
     assert calls == [1] and session.job.step_gate.is_asked and session.drain.is_echo()
+
+
+@pytest.mark.parametrize(("grace", "step", "due"), [(120, 1, 113), (120, 10, 90), (10, 1, 6)])
+def test_a_script_with_a_handler_keeps_most_of_a_long_grace(
+    session, tmp_path, monkeypatch, grace, step, due
+):
+    now = 0
+    monkeypatch.setattr(drain, "time", SimpleNamespace(monotonic=lambda: now))
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    session.loop()
+    (tmp_path / TERMINATING).write_text(str(grace))
+    signal.raise_signal(signal.SIGTERM)
+    while not session.job.step_gate.is_asked and now < grace:
+        now += step
+        session.drain.watch_signals()
+    assert now == due
