@@ -34,6 +34,7 @@ BYTESCHEDULER: Final = Claim(
     "the links",
     "complete overlap",
     _time_one_copy,
+    baseline="FIFO",
 )
 HERRING: Final = Claim(
     "Herring",

@@ -94,7 +94,7 @@ def compute_result(row: Row, timings: Mapping[Spec, Timing], options: Options) -
 
 
 def _describe_row(row: Row) -> Result:
-    texts = ("system", "text", "emulated", "limit")
+    texts = ("system", "text", "emulated", "limit", "baseline")
     return Result(
         name=row.name,
         title=row.title,

@@ -23,7 +23,7 @@ def draw_headlines(rows: Sequence[Result], path: Path) -> None:
     by_link = [row for row in steps if _read_spec(row).get("workers") == 4]
     bars = links.bar([_name_links(row) for row in by_link], _list_speedups(by_link), color=_OURS)
     links.bar_label(bars, fmt="%.2f", fontsize=8, label_type="center", color="white")
-    links.set(title="Stock DDP, GPT-2, encrypted: 4 workers", ylabel="speedup over DDP on Gloo")
+    links.set(title="DDP with attach, encrypted: 4 workers", ylabel="speedup over DDP on Gloo")
 
     slowest = _name_links(by_link[0])
     sizes = {_read_spec(r).get("workers", 2): r for r in steps if _name_links(r) == slowest}

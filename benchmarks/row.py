@@ -63,6 +63,7 @@ class Claim(NamedTuple):
     emulated: str
     limit: str  # what no system can beat
     compute_limit: Callable[[Comparison], float] | None  # None: the contender "limit" measures it
+    baseline: str = ""  # the peer that tests the claim, if that need not be the fastest
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,12 +142,16 @@ def digest_rows(rows: Sequence[Result]) -> str:
 
 
 def state_verdict(row: Result) -> str:
-    """Return one line that compares the first contender with its fastest peer."""
+    """Return one line that compares the first contender with its baseline and its fastest peer."""
     seconds = row["seconds"]
-    speedup = compute_speedup(seconds, next(iter(seconds)))
-    peer = min(list_peers(list(seconds)), key=seconds.__getitem__)
+    own = next(iter(seconds.values()))
+    fastest = min(list_peers(list(seconds)), key=seconds.__getitem__)
+    peer = (row.get("claim") or {}).get("baseline") or fastest
+    speedup = seconds[peer] / own
     outcome = "Faster" if speedup > 1.05 else "Slower" if speedup < 0.95 else "A tie"
     text = f"{outcome}: {speedup:.2f} times the speed of {peer}"
+    if peer != fastest:
+        text += f", {seconds[fastest] / own:.2f} times that of {fastest}"
     spreads = (row["contenders"][label][0]["spread"] for label in (next(iter(seconds)), peer))
     losses = [f"{spread['loss']['median']:.2g}" for spread in spreads if "loss" in spread]
     return f"{text}, at a loss of {' against '.join(losses)}" if len(set(losses)) > 1 else text

@@ -32,6 +32,9 @@ def test_a_verdict_names_the_fastest_peer(seconds, start):
     assert state_verdict(row) == f"{start} times the speed of fast"
     row["contenders"]["gradsum"][0]["spread"]["loss"]["median"] = 0.5
     assert state_verdict(row).endswith("fast, at a loss of 0.5 against 0.25")
+    row["claim"] = {"baseline": "slow"}
+    both = f"{6 / seconds:.2f} times the speed of slow, {4 / seconds:.2f} times that of fast"
+    assert both in state_verdict(row)
 
 
 def test_rows_have_unique_names_and_groups_have_equal_links():
