@@ -270,8 +270,8 @@ class Settings:
     behavior: str | None = _option(
         None,
         release("0.2", "0.3"),
-        "release whose results a script gets where releases differ; if unset, those of 0.3, "
-        "with a warning",
+        "release whose results a script gets where releases differ; if unset, the newest, "
+        "with a message",
     )
     drop_in: bool = _option(
         False,

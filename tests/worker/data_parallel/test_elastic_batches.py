@@ -119,7 +119,11 @@ def test_a_length_that_is_not_the_steps_of_an_epoch_is_reported(warnings):
 
 
 @pytest.mark.parametrize(("behavior", "length"), [(None, 4), ("0.2", 7), ("0.3", 7)])
-def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(monkeypatch, behavior, length):
+def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(
+    monkeypatch, caplog, behavior, length
+):
+    caplog.set_level("INFO", "gradsum.worker")
+
     def work(client):
         if client.session.rank:
             return None
@@ -134,6 +138,7 @@ def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(monkeypatch
     cluster = NaiveCluster(2)
     cluster.settings = load({}, {"GRADSUM_BEHAVIOR": behavior} if behavior else {})
     assert cluster.run(work)[0] == (length, 4)
+    assert caplog.text.count("set GRADSUM_BEHAVIOR=0.3") == (behavior is None)
 
 
 class Counting(IterableDataset):

@@ -14,6 +14,7 @@ there on each of n ranks takes every n-th sample. Rules:
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Iterator, Sized
 from itertools import islice
 from typing import Any
@@ -25,6 +26,8 @@ from gradsum.errors import UsageError
 from gradsum.integers import require_int
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
+
+_LOG = logging.getLogger("gradsum.worker")
 
 
 class ElasticSampler(Sampler[int]):
@@ -72,6 +75,12 @@ class ElasticSampler(Sampler[int]):
             return self._count_steps(*self._layout) * self._layout[0]
         if not self._is_divided and ranks == 1 and (initial := _count_initial_ranks()):
             rest, ranks = self._samples, initial
+            if ranks > 1 and not self._planned and not default.get().session.rank:
+                _LOG.info(
+                    "len(loader) counts the batches of one of %d ranks; if the script divides it "
+                    "by gradsum.size() itself, set GRADSUM_BEHAVIOR=0.3",
+                    ranks,
+                )
         if self._samples - rest < ranks:  # the previous epoch may have borrowed these
             self._planned = -(-self._samples // ranks)
         elif default.client is not None and (self._layout or default.client.session.elastic):
