@@ -28,7 +28,7 @@ from typing import IO, Protocol
 
 import psutil
 
-from gradsum.deploy.launch.output import Lines
+from gradsum.deploy.launch.output import TORCH_PREFIX, Lines
 from gradsum.system.held_signal import has_signal, hold_sigterm
 from gradsum.system.parent_death import end_with_parent
 
@@ -77,6 +77,13 @@ class Child:
     lines: dict[int, Lines] = field(default_factory=lambda: {1: Lines(), 2: Lines()})
     tail: collections.deque[str] = field(default_factory=lambda: collections.deque(maxlen=_TAIL))
     """The last lines of the child's stderr."""
+    is_leaving: bool = False
+    """Whether the worker has said that it leaves an elastic job on request."""
+
+    def record_line(self, line: bytes) -> None:
+        """Keep a line of stderr without torch's prefix, which may be a rank within the node."""
+        self.tail.append(TORCH_PREFIX.sub(b"", line, count=1).decode(errors="replace"))
+        self.is_leaving |= b"leaving the job as asked" in line
 
     @property
     def running(self) -> bool:
@@ -132,13 +139,8 @@ class Child:
         return _CODES.get(kind, 1) if self.code == 1 and not self.daemon else self.code or 1
 
     @property
-    def is_leaving(self) -> bool:
-        """Whether the worker has said that it leaves an elastic job on request."""
-        return any("leaving the job as asked" in line for line in self.tail)
-
-    @property
     def left(self) -> bool:
-        """Whether it has then exited without an error, so that the job continues without it."""
+        """Whether it has left on request and without an error, so that the job continues."""
         return self.code == 0 and self.is_leaving
 
     def describe_failure(self) -> str:

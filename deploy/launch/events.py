@@ -112,7 +112,7 @@ class ChildMonitor:
     def _show(self, child: Child, number: int, line: bytes) -> None:
         line = strip_rank_prefix(line, child.label)
         if number == 2:
-            child.tail.append(line.decode(errors="replace"))
+            child.record_line(line)
         if not child.daemon:
             self._console.line(number, child.label, line)
         elif self._verbose or (number == 2 and not self.ending):

@@ -24,7 +24,7 @@ MAX_LINE = 1 << 20  # bytes after which a line is cut, to limit memory
 BAR_INTERVAL = 10.0  # seconds between states of a progress bar where there is no terminal
 _NAMED = re.compile(rb"\[(w\d+|s\d+|coordinator)\] ")
 _UNNUMBERED = re.compile(rb"\[(w|server|relay)\] ")  # from a process that does not know its number
-_TORCH_PREFIX = re.compile(rb"\[rank(\d+)\]: ?")  # which torch puts before each line of a traceback
+TORCH_PREFIX = re.compile(rb"^\[rank(\d+)\]: ?")  # which torch puts before each line of a traceback
 _CLEAR = b"\r\x1b[K"
 
 
@@ -70,7 +70,7 @@ def _final(line: bytes) -> bytes:
 
 def strip_rank_prefix(line: bytes, label: str) -> bytes:
     """Strip torch's ``[rankN]:`` prefix from a line if the launcher's label names the same rank."""
-    named = _TORCH_PREFIX.match(line)
+    named = TORCH_PREFIX.match(line)
     return line[named.end() :] if named and label == f"w{named[1].decode()}" else line
 
 

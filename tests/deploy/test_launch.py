@@ -133,6 +133,21 @@ def test_first_failing_rank_gives_the_code_and_ends_the_others(stubs: StubLaunch
     assert not stubs.find_pids()
 
 
+def test_the_cause_is_found_behind_the_rank_within_a_node(stubs: StubLaunchers) -> None:
+    text = "[rank7]: gradsum.errors.Unreachable: no answer\n[rank7]:   hint: start it"
+    status, _, err = stubs.python(f"raise SystemExit({text!r})").finish()
+    assert status == 3
+    assert err.splitlines()[-1].endswith("exit code 1: gradsum.errors.Unreachable: no answer")
+
+
+def test_leaving_is_remembered_through_a_long_output() -> None:
+    child = Child("w0", "rank 0", daemon=False, process=SimpleNamespace(returncode=0))
+    assert not child.left
+    for line in [b"leaving the job as asked"] + [b"saving"] * 100:
+        child.record_line(line)
+    assert child.left
+
+
 def test_exception_is_named_and_its_traceback_shown_once(stubs: StubLaunchers) -> None:
     code = (
         "import os, time\nif os.environ['RANK'] == '1': raise ValueError('boom')\ntime.sleep(600)"

@@ -66,7 +66,7 @@ class Drain:
         self._job, self._gather, self._settings = job, gather, settings
         self._signaled_at = self._watched_at = math.inf
         self._deferred: Callable[[], object] | None = None
-        self._is_finished = self._follows_coordinator = False
+        self._is_finished = self._follows_coordinator = self._has_reported = False
 
     @property
     def is_short(self) -> bool:
@@ -191,6 +191,9 @@ class Drain:
             self._report_leaving()
 
     def _report_leaving(self) -> None:
+        if self._has_reported:
+            return
+        self._has_reported = True
         if _LOG.isEnabledFor(logging.INFO):
             _LOG.info(_LEAVING)
         else:
