@@ -93,6 +93,8 @@ class StepCounter(Resource):
         start = self._start = now if self._steps == 1 else self._start
         is_bypassed = now.forwarded - start.forwarded > 2 * (now.served - start.served)
         self._session.job.notes[BYPASSED] = is_bypassed
+        if self._session.settings.compare:  # the path changes, so only the last step counts
+            self._start = now
         self._bypass.check_steps(self._steps, self._last - self._first)
 
     def _report(self) -> Totals:

@@ -71,6 +71,7 @@ def compare_alternates_and_keeps_the_faster(stage):
         with compare(stage, f"Continuing with {name}", winner=winner):
             model = DistributedDataParallel(make_model())
             paths = train(stage, model, 34)
+            assert stage.session.job.notes["bypassed"] == (winner is Path.BACKEND)
             called = stage.session.job.called
             dist.all_reduce(torch.ones(1))
             assert stage.session.job.called > called, "the status would show a stall"
