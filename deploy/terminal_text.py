@@ -110,3 +110,10 @@ def draw(line: Iterable[Span], width: int, *, color: bool) -> str:
         if shown != text:
             break
     return "".join(parts).rstrip(" ")
+
+
+def format_count(present: int, expected: int) -> str:
+    """Return "2 of 3", or "3 + 1" if more than the expected number have joined."""
+    return (
+        f"{present} of {expected}" if present <= expected else f"{expected} + {present - expected}"
+    )

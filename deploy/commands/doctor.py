@@ -23,7 +23,7 @@ import zmq
 from gradsum.deploy.commands import tcp_advice
 from gradsum.deploy.commands.status import ask, columns, format_bytes, summarize_pool
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import paint, printable, use_color
+from gradsum.deploy.terminal_text import format_count, paint, printable, use_color
 from gradsum.errors import ConfigError, GradsumError, Unreachable, UsageError
 from gradsum.proto import kernels
 from gradsum.proto.address import (
@@ -350,7 +350,7 @@ def _members(status: dict[str, Any]) -> Finding:
     """Report the members that a job lacks. An idle service is expected to have no workers."""
     servers, needed = len(status["servers"]), status["servers_expected"]
     if not status["job"] and servers >= needed:
-        return Finding("members", OK, f"{servers} of {needed} servers wait for a job")
+        return Finding("members", OK, f"{format_count(servers, needed)} servers wait for a job")
     return Finding("members", WARN, f"waiting for {status['missing']}", "start them")
 
 
@@ -391,7 +391,7 @@ def _job(job: dict[str, Any]) -> Finding:
         return Finding(name, WARN, f"failed: {job['about']}", "see the output of its workers")
     if job["about"]:
         return Finding(name, WARN, f"waiting for {job['about']}", "start what is missing")
-    servers = f"{job['servers']} of {job['servers_expected']} servers"
+    servers = f"{format_count(job['servers'], job['servers_expected'])} servers"
     text = f"{job['state']}, step {job['step']}, {job['workers']} workers, {servers}"
     if job["bottleneck"]:
         text += f"; limit: {job['bottleneck']['kind']}"

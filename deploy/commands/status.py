@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from gradsum.deploy.progress import Progress
-from gradsum.deploy.terminal_text import join_printable
+from gradsum.deploy.terminal_text import format_count, join_printable
 from gradsum.errors import GradsumError, ProtocolError, UsageError
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.control import Failed, StatusQuery, StatusReply
@@ -152,7 +152,7 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
     yield f"job      {status['job'] or 'none'}"
     here = f"{len(members)} of {status['workers']} workers"
     if status["job"] or "jobs" not in status:  # an idle multi-job service has a pool instead
-        yield f"members  {here}, {len(servers)} of {status['servers_expected']} servers"
+        yield f"members  {here}, {format_count(len(servers), status['servers_expected'])} servers"
     if status.get("servers_waiting") and "service" not in status:
         yield f"idle     {status['servers_waiting']} servers wait for a job"
     if status["missing"]:
@@ -247,7 +247,7 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
                 job["job"],
                 job["state"],
                 f"{job['workers']} of {job['workers_expected']}",
-                f"{job['servers']} of {job['servers_expected']}",
+                format_count(job["servers"], job["servers_expected"]),
                 job["step"],
                 job["tensors"],
                 format_bytes(job["bytes"]),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.commands.status import summarize_pool
-from gradsum.deploy.terminal_text import Line, Span, columns, pad, printable
+from gradsum.deploy.terminal_text import Line, Span, columns, format_count, pad, printable
 from gradsum.deploy.top.member_status import daemons, jobs, notes, pool, table_servers
 from gradsum.deploy.top.view import (
     ServerView,
@@ -111,7 +111,7 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
     here = sum(worker.state not in ("left", "lost") for worker in view.workers)
     members = (
         f"{here} of {view.workers_expected} workers, "
-        f"{len(view.servers)} of {view.servers_expected} servers"
+        f"{format_count(len(view.servers), view.servers_expected)} servers"
     )
     first = f"{job}, {view.state}" if view.job else job
     if not view.job and view.service is not None and view.service.multi_job:

@@ -144,6 +144,12 @@ def test_servers_in_trouble_come_first() -> None:
     assert lines[0].endswith(" " * 10 + "q")
 
 
+def test_servers_beyond_the_expected_ones_are_counted_apart() -> None:
+    reply = status()
+    reply["servers"] = [reply["servers"][0] | {"index": index} for index in range(3)]
+    assert "1 + 2 servers" in text(JobTracker(), reply, 1.0)[0]
+
+
 def test_without_a_job_it_says_who_is_missing() -> None:
     reply = status(job=None, state="idle", missing="worker ranks 0-1", servers=[])
     lines = text(JobTracker(), reply, 1.0, lost="no answer from h:1")

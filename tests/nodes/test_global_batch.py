@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from gradsum.ranges import format_ranges
 from tests.e2e.nodes import LIMIT, run_nodes
 from tests.nodes import batches_model as shared
 
@@ -71,6 +72,8 @@ def test_three_two_one_and_three_nodes_train_like_one_process(tmp_path, mode, si
     for event in "start", "end":
         assert [record["rank"] for record in job.read(event=event, leads=True)] == [0]
     assert [launcher.err.count(WARNING) for launcher in job.launchers[:4]] == [0, 1, 1, 0]
+    after, before = format_ranges(range(size, 3 * size)), format_ranges(range(3 * size))
+    assert f"training continues on rank {after} (was {before})" in job.launchers[1].err
     assert not any("len(loader) and" in launcher.err for launcher in job.launchers)
 
 

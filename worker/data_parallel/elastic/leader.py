@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 import threading
 import time
@@ -15,10 +16,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from gradsum.errors import Evicted, GradsumError, StallTimeout
+from gradsum.ranges import format_ranges
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.calls.client import Client
 from gradsum.worker.features.components import Component
+
+_LOG = logging.getLogger("gradsum.worker")
 
 _FINISHED: Final = re.compile(r"leader (\d+) finished at step (\d+)")
 _RECORD_TIMEOUT: Final = 2.0
@@ -40,13 +44,19 @@ class Leader(Component):
         self._session: Any = client.session  # an elastic one is networked
         self._loop: Loop | None = None
         self._answer = (-1, False)  # with its step
+        self._ranks: tuple[int, ...] = ()  # at the loop's last fence
         self._scanned = self._calls = 0
         self._records: set[str] = set()
         self._finished: dict[int, int] = {}  # the last step by rank
 
     def follow_loop(self, loop: Loop, ranks: tuple[int, ...]) -> None:
-        """Note the loop that has just passed a fence, and warn if rank 0 has not."""
+        """Note the loop that has just passed a fence, and log which ranks have."""
         self._loop, self._answer = loop, (-1, False)
+        before, self._ranks = self._ranks, ranks
+        if before != ranks and self._session.rank == min({*before} & {*ranks}, default=None):
+            _LOG.info(
+                "training continues on rank %s (was %s)", *map(format_ranges, (ranks, before))
+            )
         if self._session.rank == min(ranks):
             self._warn_unless_first()
 
@@ -125,7 +135,7 @@ class Leader(Component):
             thread.join(min(timeout, _RECORD_TIMEOUT))
 
     def _warn_unless_first(self) -> None:
-        if self._session.rank:
+        if self._session.rank and not self._session.job.is_closing:
             self._client.warn_once(
                 "the job has no rank 0 now, so code under 'if gradsum.rank() == 0' runs nowhere. "
                 "Save and log under 'if gradsum.is_leader()', which is true on rank %d; only "
