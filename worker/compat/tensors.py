@@ -53,6 +53,7 @@ DisableTorchFunction = resolve_private(lambda: torch._C.DisableTorchFunctionSubc
 NO_TORCH_FUNCTION: Any = resolve_private(lambda: torch._C._disabled_torch_function_impl)  # noqa: TID251
 make_wrapper_subclass: Callable[..., Any] = resolve_private(lambda: Tensor._make_wrapper_subclass)
 get_schema: Callable[[Any], Any] = make_getter("_schema")
+get_view_base: Callable[[Tensor], Tensor | None] = make_getter("_base")
 PARAMETER_FLAG: Final = "_is_param"  # makes a subclass count as a Parameter
 LINKED_TENSORS: Final = ("grad", "_grad", "_base")
 FOREACH_PREFIX: Final = "_foreach_"

@@ -9,7 +9,12 @@ from typing import Final
 
 from torch import Tensor
 
-from gradsum.worker.compat.tensors import count_storage_users, get_storage_id, has_storage
+from gradsum.worker.compat.tensors import (
+    count_storage_users,
+    get_storage_id,
+    get_view_base,
+    has_storage,
+)
 
 _by_storage: Final[dict[int, list[weakref.ref[Tensor]]]] = defaultdict(list)
 
@@ -36,6 +41,10 @@ def find_aliases(tensor: Tensor, kinds: tuple[type, ...]) -> list[Tensor]:
             if type(each) in kinds and has_storage(each):
                 _by_storage[get_storage_id(each.untyped_storage())].append(weakref.ref(each))
         found = look_up()
+    base = get_view_base(tensor)  # torch 2.4 hides it from the garbage collector
+    if base is not None and type(base) in kinds and all(base is not each for each in found):
+        if get_storage_id(base.untyped_storage()) == key:
+            found.append(base)
     start, stop = _locate(tensor)
     return [tensor, *(t for t in found if _locate(t)[0] < stop and start < _locate(t)[1])]
 
