@@ -51,7 +51,7 @@ def select_section(tensor: torch.Tensor, index: int, count: int) -> torch.Tensor
 
 def compute_checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Return the terms of one tensor's checksum, on its device. An empty tensor has none."""
-    return torch.stack(_sum_bits(tensor.detach())) if tensor.numel() else torch.empty(0)
+    return torch.stack(_sum_bits(tensor.detach())) if tensor.numel() else tensor.new_empty(0)
 
 
 class Checksums(Download):
