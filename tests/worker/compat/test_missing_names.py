@@ -139,6 +139,7 @@ with refused("GradScaler with DistributedOptimizer"):
 with refused("_swap_tensor_impl"):
     tensors.swap_contents()
 
+optimizer.zero_grad()  # or torch 2.4 does not create the state
 plain = torch.optim.SGD(model.parameters(), lr=0.25, momentum=0.5)
 dcp.set_optimizer_state_dict(model, plain, state := dcp.get_optimizer_state_dict(model, plain))
 with refused("_load_optim_state_dict"):

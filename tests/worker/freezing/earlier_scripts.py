@@ -8,9 +8,18 @@ from torch import nn
 import gradsum
 
 
+class Dropout(nn.Dropout):
+    """Draws the recorded masks also where torch would draw them with MKL."""
+
+    def forward(self, x):
+        if not (self.training and self.p):
+            return x
+        return x * (torch.rand(x.shape, dtype=torch.float64) < 1 - self.p) / (1 - self.p)
+
+
 def make_stack(dropout=0.0):
     return nn.Sequential(
-        *(nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Dropout(dropout)) for _ in range(6))
+        *(nn.Sequential(nn.Linear(8, 8), nn.Tanh(), Dropout(dropout)) for _ in range(6))
     )
 
 
