@@ -72,7 +72,7 @@ def build(folder: Path) -> Path:
     env = {k: v for k, v in os.environ.items() if not k.startswith("PYTHON")}
     env["PATH"] = f"{folder / 'image' / 'bin'}:{env['PATH']}"
     steps = re.findall(r"^RUN (.*)$", text, re.MULTILINE)
-    assert len(steps) == 2
+    assert len(steps) == 3
     for step in steps:
         words = step.replace("/wheels", str(folder / "wheels"))
         run("bash", "-euc", words, cwd=folder / "source", env=env)
