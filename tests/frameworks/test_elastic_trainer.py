@@ -5,6 +5,7 @@ import sys
 
 import datasets
 import lightning
+import peft
 import pytest
 import torch
 import transformers
@@ -192,3 +193,20 @@ def test_a_missing_node_group_and_an_old_release_are_named(monkeypatch):
     monkeypatch.setattr(sys.modules["transformers"], "__version__", "4.57.1")
     with pytest.raises(UsageError, match=r"needs transformers 5\.\d+\.0 or newer.*4\.57\.1"):
         elastic(Trainer)
+
+
+@pytest.mark.parametrize(
+    ("owner", "attribute", "value", "name"),
+    [
+        ("", "hp_search_backend", "optuna", "hyperparameter_search"),
+        ("", "is_fsdp_enabled", True, "FSDP1"),
+        ("model", "_tp_size", 2, "tensor parallelism"),
+        ("args", "_n_gpu", 2, "the node's process group"),
+        ("model", "peft_config", {"default": peft.AdaLoraConfig(total_step=9)}, "AdaLoRA"),
+    ],
+)
+def test_what_only_a_built_trainer_shows_is_refused_too(node, owner, attribute, value, name):
+    trainer = build(elastic(Trainer))
+    setattr(getattr(trainer, owner, trainer), attribute, value)
+    with pytest.raises(UsageError, match=name):
+        trainer.train()

@@ -3,7 +3,7 @@
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.proto.control import Failed, Heartbeat, Leave, Waiting
+from gradsum.proto.control import Failed, Gather, Heartbeat, Leave, Waiting
 from gradsum.proto.plans import Fence
 from gradsum.scheduler.members.job_settings import config_of
 from gradsum.settings.table import Settings
@@ -65,3 +65,41 @@ def test_a_restarted_worker_is_not_told_that_a_healthy_job_is_ending():
     driver.close(b"w3")
     driver.send(b"again", hello("worker", 3, pid=999))
     assert "the previous process of rank 3" in driver.last(b"again", Waiting).text
+
+
+@pytest.mark.parametrize(
+    ("workers", "servers", "bounds", "text"),
+    [
+        (2, 1, (3, 0), "--min-workers 3"),
+        (2, 1, (0, 4), "--max-workers 4"),
+        (2, 1, (1, 1), "--max-workers 1"),
+        (2, 0, (0, 0), "--servers 0"),
+        (10**9, 1, (0, 0), "--workers 1000000000"),
+    ],
+)
+def test_impossible_counts_name_their_flag(workers, servers, bounds, text):
+    with pytest.raises(ConfigError, match=text):
+        config_of(Settings(), workers, servers, bounds)
+
+
+@pytest.mark.parametrize(
+    ("signaled", "step", "info", "is_stranded"),
+    [
+        (True, 4, {}, True),
+        (True, 3, {"stalled": 9.0, "waits": (9.0, "w", (0, 1))}, True),
+        (True, 3, {}, False),  # the others may be on their way to the save
+        (False, 4, {}, False),
+    ],
+)
+def test_e6_a_save_is_released_if_the_others_train_on(signaled, step, info, is_stranded):
+    driver = start()
+    for peer in FIRST:
+        driver.send(peer, Gather(7, "save_checkpoint", 1, b"\xc0"))
+    for _ in range(6):
+        beat(driver, *FIRST, signaled=signaled)
+        for peer in SECOND:
+            driver.send(peer, Heartbeat(driver.tokens[peer], step, 1, 0, b"", 0.0, info))
+        driver.wait(driver.config.heartbeat, beat=(b"s0",))
+    for peer in FIRST:
+        assert ("rank 2-3 does not take part" in str(driver.inbox.get(peer))) == is_stranded
+    assert not driver.over()

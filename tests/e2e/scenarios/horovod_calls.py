@@ -385,3 +385,29 @@ def compressed_and_delayed_steps_continue_after_join(stage):
         stage.same(*model.parameters())
         equal(int(optimizer.state[model[0].weight]["step"]), 9)
         stage.again()
+
+
+@scenario()
+def gradients_of_scaled_extremes_and_products(stage):
+    rows = torch.stack([own(rank, 5) for rank in range(2)])
+    for op, reduce in ((hvd.Min, torch.amin), (hvd.Max, torch.amax), (hvd.Product, torch.prod)):
+        x, alone = rows[stage.rank].clone().requires_grad_(), rows.clone().requires_grad_()
+        result = hvd.allreduce(x, op=op, prescale_factor=-2.0, postscale_factor=0.25)
+        (result * (stage.rank + 1)).sum().backward()
+        (reduce(-2 * alone, 0) * 0.25 * 3).sum().backward()
+        close(x.grad, alone.grad[stage.rank], 1e-5)
+
+
+@scenario()
+def horovods_sampler_divides_the_rest_of_an_epoch(stage):
+    sampler = hvd.elastic.ElasticSampler(range(11), seed=3)
+    for epoch in range(2):
+        sampler.set_epoch(epoch)
+        order = torch.randperm(11, generator=torch.Generator().manual_seed(3 + epoch)).tolist()
+        equal(list(sampler), [*order, order[0]][stage.rank :: 2])
+        sampler.record_batch(0, 2)
+        sampler.reset()
+        equal(list(sampler), [*order[4:], order[4]][stage.rank :: 2])
+    sampler.record_batch(1, 4)
+    sampler.reset()
+    equal(list(sampler), [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 import threading
 import time
@@ -54,11 +55,13 @@ def no_array_calls(stage: Stage) -> Iterator[None]:
         stage.session.io_thread.post(lambda now: (sys.setprofile(profile), installed.set()))
         assert installed.wait(PATIENCE)
 
+    gc.disable()  # a collection on that thread would run torch's weakref callbacks
     install(record)
     try:
         yield
     finally:
         install(None)
+        gc.enable()
     assert "receive_sum" in names
     equal(sorted(found), [], "calls of the I/O thread")
 

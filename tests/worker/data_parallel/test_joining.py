@@ -191,3 +191,17 @@ def test_the_top_of_an_epoch_takes_effect_once_or_is_named(caplog):
         assert (optimizer.param_groups[0]["lr"], decay.last_epoch) == (1.0, 0)
     assert session.solo is None
     assert "changed state.model, state.b in" in caplog.text
+
+
+def test_a_state_that_cannot_be_sent_fails_only_the_joiner(run, left):
+    def work(client, rank):
+        parts = Parts({"best": object() if rank < 2 else None})
+        history = History(frozen.FrozenTensors(client))
+        if rank < 2:
+            return hand_over(client, parts, False, history)
+        with pytest.raises((TypeError, UsageError), match=r"0 cannot send its state: .*best"):
+            hand_over(client, parts, True, history)
+        return None
+
+    assert run(3, work) == [(0, 1), (0, 1), None]
+    assert left == [2]

@@ -82,3 +82,24 @@ def test_a_failed_job_ends_the_wait_for_a_rank_that_never_connects():
     ranks, store = MachineRanks(((0, 1),), 0, ""), torch.distributed.HashStore()
     with pytest.raises(PeerLost, match="worker rank 1 has failed"):
         two_level_sums.sums_of(client, ranks, torch.device("cpu"), store)
+
+
+@pytest.mark.parametrize(
+    ("text", "known", "kind", "message"),
+    [
+        ("Timed out", None, StallTimeout, "'x' was not summed .* of rank 0-1: Timed out"),
+        ("Connection closed", None, PeerLost, "'x' was not summed .*: Connection closed"),
+        ("Connection closed", PeerLost("rank 1 was killed"), PeerLost, "^rank 1 was killed"),
+    ],
+)
+def test_an_error_of_the_collective_fails_its_sum(machine, text, known, kind, message):
+    future = torch.futures.Future()
+    machine._sums._reduce_scatter_base.return_value = Mock(get_future=lambda: future)
+    client = Client(LocalSession(load({}, {})))
+    sums = TwoLevelSums(client, machine)
+    started = sums.begin(torch.ones(2), 2, "x", average=True, priority=0, wire="float32")
+    client.session.check = Mock(side_effect=known)
+    future.set_exception(RuntimeError(text))
+    client.session.check = Mock()
+    with pytest.raises(kind, match=message):
+        started.wait(30.0)

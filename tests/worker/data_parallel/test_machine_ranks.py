@@ -9,12 +9,14 @@ import pytest
 import torch
 
 from gradsum.errors import UsageError
+from gradsum.worker.data_parallel.hierarchical import ranks
 from gradsum.worker.data_parallel.hierarchical.ranks import (
     MachineRanks,
     RankLocation,
     arrange,
     find,
 )
+from gradsum.worker.features.nodes import Node
 from tests.worker.naive import NaiveCluster, NaiveSession
 
 CPU = torch.device("cpu")
@@ -119,3 +121,22 @@ def test_an_optimizer_needs_no_torch_distributed() -> None:
         [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=120
     )
     assert done.stdout.split("\n")[0] == "[0.5, 0.5]", done.stderr
+
+
+@pytest.mark.parametrize("gpus", ["abab", "abcc"])
+def test_each_node_checks_its_own_gpus(monkeypatch, gpus):
+    store = torch.distributed.HashStore()
+    monkeypatch.setattr("gradsum.worker.compat.c10d.get_default_store", lambda: store)
+    monkeypatch.setattr(ranks, "identify_gpu", lambda device: gpus[device.index])
+
+    def work(client):
+        rank = client.session.rank
+        client.features.keep(Node(rank, 2, 6))
+        try:
+            return ranks.group_by_machine(client, torch.device("cuda", rank)).column
+        except UsageError as error:
+            return "ranks 2 and 3 share a GPU" in error.message
+
+    columns = [(0, 2, 4), (1, 3, 5)]
+    expected = columns * 2 if gpus == "abab" else [*columns, True, True]
+    assert NaiveCluster(4, local="group").run(work) == expected
