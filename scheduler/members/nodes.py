@@ -6,6 +6,7 @@ again. In a job without nodes, every worker is on its own.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -107,8 +108,8 @@ def find_place_in_node(members: Membership, hello: Hello) -> int | None:
             place = rank - rank % size + hello.node_rank
             return None if place in present or place >= members.places else place
     blocks = list(range(0, members.places - size + 1, size))
-    if declared:  # a launcher may be restarting a node that began the job, with the same ranks
-        blocks.sort(key=lambda first: first < members.size)
+    if declared:
+        blocks.sort(key=lambda first: _rate_claim(members, first))
     for first in blocks:
         taken = [present[rank] for rank in range(first, first + size) if rank in present]
         if not taken:
@@ -117,6 +118,17 @@ def find_place_in_node(members: Membership, hello: Hello) -> int | None:
         if len(taken) < size and not (declared or is_filling):
             break
     return None
+
+
+def _rate_claim(members: Membership, rank: int) -> tuple[bool, float]:
+    """Return a key that grows with the chance that a launcher will ask for a free rank again.
+
+    A node that began the job is restarted with its ranks, soon after a crash but not after a drain.
+    """
+    last = members.workers.get(rank)
+    if last is None or last.hello.rank is None or last.state is MemberState.LEFT:
+        return rank < members.size, -math.inf
+    return True, last.heard
 
 
 def find_hung_workers(

@@ -74,6 +74,23 @@ def test_e11_nodes_that_join_together_get_a_block_each(node):
     assert driver.last(b"a0", Welcome)[-2:] == (8, node)
 
 
+@pytest.mark.parametrize("is_drained", [True, False])
+def test_e11_a_new_node_spares_the_ranks_of_one_that_may_be_restarting(is_drained):
+    driver = CoreDriver(workers=6, min_workers=2)
+    driver.send(b"s0", hello("server", 0))
+    for rank, peer in enumerate(driver.worker_peers):
+        driver.send(peer, hello("worker", rank, node_rank=rank % 2, node_size=2))
+    driver.acknowledge()
+    beat(driver, *driver.worker_peers)
+    for peer in SECOND:
+        driver.send(peer, Leave("shutdown")) if is_drained else driver.close(peer)
+    advance(driver, 0.8)
+    beat(driver, *FIRST)
+    driver.close(b"w0")
+    advance(driver, 0.8)
+    assert [come(driver, b"a%d" % index, "A", index) for index in range(2)] == [2, 3]
+
+
 def test_e11_a_node_is_admitted_only_when_all_its_ranks_are_ready():
     driver = start()
     for peer, launcher, index in [(b"a0", "A", 0), (b"a1", "A", 1), (b"b0", "B", 0)]:
