@@ -12,6 +12,7 @@ from typing import Any
 
 from gradsum.proto import data
 from gradsum.proto.data import Frame, Header
+from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.plan.slicing import Slice
 from gradsum.server.relay.events import (
     PlanSynced,
@@ -81,7 +82,7 @@ class RelayCore(Core, Delivery):
             PushPartialSum: self._push,
             SumConsumed: self._use,
             QueryRound: self._ask,
-            RanksExhausted: lambda event, now: self._declare_absent(event.ranks),
+            RanksExhausted: self._record_exhausted,
             Reopened: self._reopen,
             PlanSynced: self._ready,
         }
@@ -94,6 +95,25 @@ class RelayCore(Core, Delivery):
             if not self.operations.concerns(stream.unit.policy):  # all of its ranks are lost
                 stream.round = stream.last = None
         super()._adopt(event, now)
+        self._forget_unread(self.operations.streams.values())
+
+    def _record_exhausted(self, event: RanksExhausted, now: float) -> None:
+        self._declare_absent(event.ranks)
+        self._forget_unread(self.operations.streams.values())
+
+    def _forget_unread(self, streams: Iterable[Stream]) -> None:
+        """Free the window of a lost rank's pushes if only exhausted ranks could read their sums.
+
+        Servers do not send such sums (E7, F7).
+        """
+        if self._standing is None or not self.operations.lost:
+            return
+        absent = {rank % MAX_RANKS for rank in self._standing.ranks}
+        readers = set(self.operations.ranks).difference(self.operations.lost, absent)
+        for stream in streams:
+            if stream.round is not None and not any(map(stream.unit.policy.concerns, readers)):
+                stream.round.awaits_sums = False
+                self._sender.forget_pushes(stream.round)
 
     def _ready(self, event: PlanSynced, now: float) -> None:
         """Send failover reports and start transfers, once both sides of the relay have the plan."""
@@ -122,6 +142,7 @@ class RelayCore(Core, Delivery):
             stream.base, stream.last = version - 1, stream.round or stream.last
             stream.round = MachineRound(stream, version)
             stream.round.pull_due = math.inf  # until a rank here asks
+            self._forget_unread((stream,))
         return stream.round
 
     def _use(self, event: SumConsumed, now: float) -> None:

@@ -50,6 +50,10 @@ def test_a_parked_sum_answers_a_push_that_was_retransmitted_after_it(monkeypatch
     run_with_window(monkeypatch, KINDS["relays"](492))
 
 
+def test_a_relay_with_only_lost_and_exhausted_ranks_awaits_no_sum(monkeypatch):
+    run_with_window(monkeypatch, KINDS["relays"](446))
+
+
 def test_progress_needs_no_reminder(monkeypatch):
     skip(monkeypatch, TransferQueue, "expedite")
     for seed in range(10):

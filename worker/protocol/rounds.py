@@ -193,6 +193,7 @@ class UnitRound:
     __slots__ = (
         "abandoned",
         "average",
+        "awaits_sums",
         "copied",
         "dense",
         "error",
@@ -212,6 +213,7 @@ class UnitRound:
 
     def __init__(self, stream: Stream, version: int, ops: tuple[Op, ...]) -> None:
         self.stream = stream
+        self.awaits_sums = not stream.broadcast  # so its pushes count in the window (F7)
         self.version = version
         self.ops = ops
         self.priority, self.average = ops[0].priority if ops else 0, True

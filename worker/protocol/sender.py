@@ -102,8 +102,9 @@ class Sender:
     def forget_pushes(self, round_: UnitRound) -> None:
         """Remove the pushes of a round from the window, since their sums will never arrive (F7)."""
         for flight in round_.flights:
-            unanswered = self.links.queue.lanes[flight.slice.server].unanswered
-            unanswered.remove((round_.stream.unit.key, flight.slice.number), unanswered.since)
+            if lane := self.links.queue.lanes.get(flight.slice.server):  # unless it was lost
+                name = round_.stream.unit.key, flight.slice.number
+                lane.unanswered.remove(name, lane.unanswered.since)
 
     def return_sum(self, flight: Flight) -> None:
         """Queue a received sum for the replacement of a lost server (E4)."""
@@ -162,5 +163,5 @@ class Sender:
         self._counters["resends"] += item.pushed
         item.pushed = True
         frame = round_.build_push(item.slice, epoch)
-        frame.origin, frame.awaits_sum = item, not round_.stream.broadcast
+        frame.origin, frame.awaits_sum = item, round_.awaits_sums
         return frame
