@@ -56,7 +56,7 @@ class StepCounter(Resource):
         self._missed = 0  # steps that the job has taken before this rank's first
         self._first = self._last = 0.0
         self._forwarded = traffic.forwarded  # in earlier jobs
-        self._start = self._report()  # the totals after the first step
+        self._start = self._report()  # the totals after the first step, or with compare the last
         self.has_compiled_step = False
         self._session.job.step_gate.on_call = traffic.on_call = self.count_compiled_step
 
