@@ -69,7 +69,7 @@ def draw_claim(rows: Sequence[Result], path: Path) -> None:
     for axes, row in zip(panels, rows, strict=True):
         seconds = dict(row["seconds"])
         limit, names, longest = seconds.pop("limit"), list(seconds), max(seconds.values())
-        unit, factor = ("s", 1) if longest > 10 else ("ms", 1000)
+        unit, factor = ("s", 1) if min(seconds.values()) > 10 else ("ms", 1000)
         times = [factor * time for time in seconds.values()]
         bars = axes.barh(
             [name.replace("keys", "encrypted") for name in names], times, color=_color(names)
