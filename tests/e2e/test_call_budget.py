@@ -3,10 +3,14 @@
 import json
 import sys
 
+import pytest
+
 from tests.e2e import counted
 from tests.support.daemons import START, running
 
 
+# The slices that arrive within BATCH_SECONDS share the calls of one turn of the event loop.
+@pytest.mark.alone
 def test_a_slice_costs_at_most_50_calls_in_a_worker_and_80_in_a_server(tmp_path):
     env = {"GRADSUM_TRANSPORT": "tcp", "GRADSUM_SLICE_BYTES": str(counted.SLICE)}
     with running(tmp_path, 2, 0, 1, env) as daemons:
