@@ -150,7 +150,7 @@ def _describe_jobs(status: Mapping[str, Any]) -> Iterator[str]:
         yield "--job NAME shows the members of a job"
         return
     yield f"job      {status['job'] or 'none'}"
-    here = f"{len(members)} of {status['workers']} workers"
+    here = f"{format_count(len(members), status['workers'])} workers"
     if status["job"] or "jobs" not in status:  # an idle multi-job service has a pool instead
         yield f"members  {here}, {format_count(len(servers), status['servers_expected'])} servers"
     if status.get("servers_waiting") and "service" not in status:
@@ -246,7 +246,7 @@ def format_jobs(jobs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             (
                 job["job"],
                 job["state"],
-                f"{job['workers']} of {job['workers_expected']}",
+                format_count(job["workers"], job["workers_expected"]),
                 format_count(job["servers"], job["servers_expected"]),
                 job["step"],
                 job["tensors"],

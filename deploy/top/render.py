@@ -110,7 +110,7 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
     job = f"job {printable(view.job)}" if view.job else "no job"
     here = sum(worker.state not in ("left", "lost") for worker in view.workers)
     members = (
-        f"{here} of {view.workers_expected} workers, "
+        f"{format_count(here, view.workers_expected)} workers, "
         f"{format_count(len(view.servers), view.servers_expected)} servers"
     )
     first = f"{job}, {view.state}" if view.job else job

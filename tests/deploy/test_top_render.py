@@ -150,6 +150,11 @@ def test_servers_beyond_the_expected_ones_are_counted_apart() -> None:
     assert "1 + 2 servers" in text(JobTracker(), reply, 1.0)[0]
 
 
+def test_workers_that_an_elastic_job_has_gained_are_counted_apart() -> None:
+    reply = status(*(member(rank, 10, 5.0) for rank in range(3)), workers=2)
+    assert "2 + 1 workers" in text(JobTracker(), reply, 1.0)[0]
+
+
 def test_without_a_job_it_says_who_is_missing() -> None:
     reply = status(job=None, state="idle", missing="worker ranks 0-1", servers=[])
     lines = text(JobTracker(), reply, 1.0, lost="no answer from h:1")
