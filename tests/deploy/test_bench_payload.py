@@ -1,13 +1,15 @@
-"""The benchmark's numbers: sums are exact on every wire, and one wrong element is seen."""
+"""The benchmark's numbers: they are like gradients, and one wrong element is seen."""
 
 from __future__ import annotations
+
+import functools
 
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsum.deploy.bench.pattern import MAX_RANKS, STEP, SumPattern
+from gradsum.deploy.bench.pattern import MAX_RANKS
 from gradsum.deploy.bench.payload import Payload, shapes
 
 WIRES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
@@ -15,20 +17,27 @@ COUNTS = [5500, 5462, 5422]
 every_wire = pytest.mark.parametrize("wire", WIRES)
 
 
-def filled(rank: int, size: int, round_number: int, wire: str = "fp32") -> list[torch.Tensor]:
+payload_of = functools.cache(functools.partial(Payload, COUNTS))
+
+
+def filled(
+    rank: int, round_number: int, wire: str = "fp32", precision: str = "fp32"
+) -> list[torch.Tensor]:
     tensors = [torch.empty(count) for count in COUNTS]
-    Payload(COUNTS, rank, size, wire).fill(tensors, round_number)
+    payload_of(rank, 1, wire, precision).fill(tensors, round_number)
     return tensors
 
 
-def summed(size: int, round_number: int, wire: str = "fp32") -> list[torch.Tensor]:
-    """The right sums, added in rank order by the wire's own type: each step must be exact."""
-    dtype = WIRES[wire]
-    total = [tensor.to(dtype) for tensor in filled(0, size, round_number, wire)]
-    for rank in range(1, size):
-        for sum_, tensor in zip(total, filled(rank, size, round_number, wire), strict=True):
+def summed(
+    size: int, round_number: int, wire: str = "fp32", precision: str = "fp32"
+) -> list[torch.Tensor]:
+    """The right sums, added in rank order by the wire's own type."""
+    dtype = torch.bfloat16 if precision == "bf16" else WIRES[wire]
+    total = [torch.zeros(count, dtype=dtype) for count in COUNTS]
+    for rank in range(size):
+        for sum_, tensor in zip(total, filled(rank, round_number, wire, precision), strict=True):
             sum_ += tensor.to(dtype)
-    return [tensor.float() for tensor in total]
+    return total if precision == "bf16" else [tensor.float() for tensor in total]
 
 
 @given(st.integers(0, 10**7), st.integers(1, 200))
@@ -49,37 +58,53 @@ def test_a_right_sum_has_no_wrong_element(wire: str, size: int, round_number: in
     assert payload.check(summed(size, round_number, wire), round_number).elements == 0
 
 
-@every_wire
+@pytest.mark.parametrize("precision", ["fp32", "amp", "amp-fp16", "bf16"])
 @pytest.mark.parametrize("size", [2, 3, 7])
-def test_a_right_mean_is_the_exact_sum_divided_once(wire: str, size: int) -> None:
-    payload = Payload(COUNTS, 0, size, wire)
-    sums = summed(size, 6, wire)
-    means = [torch.from_numpy(tensor.numpy() / size) for tensor in sums]  # as a sink divides
-    assert payload.check(means, 6, divisor=size).elements == 0
+def test_sums_and_means_of_every_precision_are_right(precision: str, size: int) -> None:
+    payload = Payload(COUNTS, 0, size, precision=precision)
+    sums = summed(size, 6, precision=precision)
+    assert payload.check(sums, 6).elements == 0
+    assert payload.check([tensor / size for tensor in sums], 6, divisor=size).elements == 0
     assert payload.check(sums, 6, divisor=size).elements > 0.9 * sum(COUNTS)
-    means[2][3000] = torch.nextafter(means[2][3000], torch.tensor(torch.inf))
-    assert payload.check(means, 6, divisor=size)[:3] == (1, 2, 3000)
 
 
-@pytest.mark.parametrize(("wire", "limit"), [("fp32", 2**24), ("fp16", 2048), ("bf16", 256)])
-def test_every_size_of_job_is_exact_and_the_next_is_refused(wire: str, limit: int) -> None:
-    for size in range(1, MAX_RANKS[wire] + 1):
-        numbers = SumPattern.of(wire, size)
-        assert size * (numbers.bases - 1 + numbers.stamps - 1) <= limit
-        assert numbers.stamps > size
-        assert STEP % numbers.bases
-    with pytest.raises(ValueError, match=f"{MAX_RANKS[wire] + 1} ranks"):
-        SumPattern.of(wire, MAX_RANKS[wire] + 1)
+@pytest.mark.parametrize(
+    ("precision", "zero_bits"), [("fp32", 0), ("amp", 16), ("amp-fp16", 13), ("bf16", 16)]
+)
+def test_numbers_are_gaussian_use_their_precision_and_differ_by_rank(
+    precision: str, zero_bits: int
+) -> None:
+    first, second = (torch.cat(filled(rank, 0, precision=precision)) for rank in (0, 1))
+    assert (first.mean(), first.std()) == pytest.approx((0, 1), abs=0.05)
+    assert abs((first * second).mean()) < 0.05
+    bits = first.view(torch.int32)
+    assert not (bits & ((1 << zero_bits) - 1)).any()
+    assert (bits >> zero_bits & 1).float().mean() == pytest.approx(0.5, abs=0.05)
+
+
+def test_the_last_bit_of_an_exact_sum_is_checked() -> None:
+    sums = summed(4, 6, precision="amp")
+    off = [torch.nextafter(tensor, torch.tensor(torch.inf)) for tensor in sums]
+    assert Payload(COUNTS, 0, 4, precision="amp").check(off, 6).elements > 0.99 * sum(COUNTS)
+
+
+def test_a_long_tensor_is_checked_to_its_end() -> None:
+    tensor = torch.empty(400_000)
+    payload = Payload([len(tensor)], 0, 1)
+    payload.fill([tensor], 2)
+    assert payload.check([tensor], 2).elements == 0
+    tensor[-1] = torch.nextafter(tensor[-1], torch.tensor(torch.inf))
+    assert payload.check([tensor], 2)[:3] == (1, 0, 399_999)
 
 
 @every_wire
-def test_the_largest_job_is_exact_in_its_type(wire: str) -> None:
+def test_the_largest_job_is_checked_and_the_next_is_refused(wire: str) -> None:
     size = MAX_RANKS[wire]
-    total = torch.zeros(COUNTS[0], dtype=torch.float64)
-    for rank in range(size):
-        total += filled(rank, size, 5, wire)[0]
-    assert torch.equal(total, total.to(WIRES[wire]).double())
-    assert Payload(COUNTS[:1], 0, size, wire).check([total.float()], 5).elements == 0
+    payload = Payload(COUNTS, 0, size, wire)
+    assert payload.check(summed(size, 5, wire), 5).elements == 0
+    assert payload.check(summed(size - 1, 5, wire), 5).elements > 0.6 * sum(COUNTS)
+    with pytest.raises(ValueError, match=f"{size + 1} ranks"):
+        Payload(COUNTS, 0, size + 1, wire)
 
 
 @given(st.sampled_from(sorted(WIRES)), st.data())
@@ -88,13 +113,11 @@ def test_one_wrong_element_is_found_and_named(wire: str, data: st.DataObject) ->
     tensor = data.draw(st.integers(0, 2))
     offset = data.draw(st.integers(0, len(tensors[tensor]) - 1))
     right = tensors[tensor][offset].item()
-    got = data.draw(st.sampled_from([right + 1, right - 1, 0.0, float("inf"), float("nan")]))
-    if got == right:
-        return
+    got = data.draw(st.sampled_from([right + 1, right - 1, float("inf"), float("nan")]))
     tensors[tensor][offset] = got
-    wrong = Payload(COUNTS, 0, 2, wire).check(tensors, 4)
+    wrong = payload_of(0, 2, wire).check(tensors, 4)
     assert wrong[:3] == (1, tensor, offset)
-    assert wrong.expected == right
+    assert wrong.expected == pytest.approx(right, rel=2**-8)
 
 
 @every_wire
@@ -102,7 +125,7 @@ def test_what_a_broken_service_would_return_is_wrong_nearly_everywhere(wire: str
     """Each of these is a bug that the benchmark is there to see."""
 
     def pushed(rank: int, round_number: int, tensor: int) -> torch.Tensor:
-        return filled(rank, 3, round_number, wire)[tensor][:5400]
+        return filled(rank, round_number, wire)[tensor][:5400]
 
     def summed_up(round_number: int, tensor: int) -> torch.Tensor:
         return torch.stack([pushed(rank, round_number, tensor) for rank in range(3)]).sum(0)
@@ -125,21 +148,3 @@ def test_what_a_broken_service_would_return_is_wrong_nearly_everywhere(wire: str
     assert payload.check([right, others], 9).elements == 0
     for bug, result in bugs.items():
         assert payload.check([result, others], 9).elements > 4800, bug
-
-
-@given(st.integers(0, 10**6), st.integers(0, 10**4))
-def test_ranks_have_different_stamps_in_a_round(round_number: int, tensor: int) -> None:
-    for wire, size in MAX_RANKS.items():
-        numbers = SumPattern.of(wire, size)
-        assert len({numbers.stamp(rank, round_number, tensor) for rank in range(size)}) == size
-
-
-@given(st.sampled_from(sorted(WIRES)), st.integers(0, 10**6), st.data())
-def test_a_rank_has_different_stamps_in_rounds_that_are_near(
-    wire: str, first: int, data: st.DataObject
-) -> None:
-    size = data.draw(st.integers(1, MAX_RANKS[wire]))
-    numbers = SumPattern.of(wire, size)
-    rank = data.draw(st.integers(0, size - 1))
-    later = first + data.draw(st.integers(1, numbers.stamps - 2))
-    assert numbers.stamp(rank, first, 0) != numbers.stamp(rank, later, 0)
