@@ -20,7 +20,7 @@ It may push only some of the tensors, or new ones with each call."""
 
 
 class _Mark(NamedTuple):
-    """When a worker was first seen at a step, and the bytes that it had pushed by then."""
+    """When a worker was first seen at a step, and the plain bytes that it had pushed by then."""
 
     step: int
     time: float
@@ -42,9 +42,9 @@ class StoppedSteps:
         for worker in workers:
             mark = before.get(worker.incarnation)
             if mark is None or mark.step != worker.step:
-                mark = _Mark(worker.step, now, worker.pushed)
+                mark = _Mark(worker.step, now, worker.pushed_plain)
             self._marks[worker.incarnation] = mark
-            seconds, pushed = now - mark.time, worker.pushed - mark.pushed
+            seconds, pushed = now - mark.time, worker.pushed_plain - mark.pushed
             found |= seconds >= MIN_SECONDS and pushed > MIN_PASSES * nbytes
             found |= seconds >= FIRST_STEP_SECONDS and pushed > 0 and not worker.step
         return found

@@ -115,6 +115,12 @@ class Member:
         return nbytes if isinstance(nbytes, int) else 0
 
     @property
+    def pushed_plain(self) -> int:
+        """Total bytes that a worker or relay has pushed, before condensing."""
+        nbytes = self.info.get("pushed_plain")
+        return nbytes if isinstance(nbytes, int) else self.pushed
+
+    @property
     def waited(self) -> float:
         """Total seconds that the member's training threads have waited for sums."""
         return self._rate("waited")

@@ -111,6 +111,16 @@ def test_idle_jobs_long_steps_and_advancing_steps_keep_their_fence(pushed: int, 
     assert job.fence_steps == [4]
 
 
+def test_passes_over_the_tensors_are_counted_before_condensing() -> None:
+    job = Job(step=3)
+    job.run(0.5, pushed=0)
+    job.send(b"operator", Replan(1, 4096, 0))
+    for passes in range(1, 5):
+        job.info = {"pushed_plain": passes * NBYTES}
+        job.run(0.5, pushed=NBYTES // 4)
+    assert job.fence_steps == [4, IMMEDIATE]
+
+
 def test_few_bytes_are_enough_in_a_job_that_has_never_taken_a_step() -> None:
     job = Job()
     job.send(b"operator", Replan(1, 4096, 0))
