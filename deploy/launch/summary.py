@@ -1,4 +1,4 @@
-"""The lines with which ``gradsum run`` ends: steps, traffic and bottleneck."""
+"""The lines with which ``gradsum run`` ends: steps, traffic, bytes and bottleneck."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from gradsum.deploy.commands.status import format_bytes
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.system.progress_file import Totals, read_totals
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
-    """Return at most three lines about this machine's workers, or none if no worker has joined.
+    """Return at most four lines about the job, or none if no worker of this machine has joined.
 
     Args:
         folder: The workers' ``GRADSUM_NODE``.
@@ -21,7 +22,17 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
     if not (workers := read_totals(folder)):
         return []
     latest = max(workers, key=lambda worker: worker.last)  # others may predate a restart
-    return [_describe_steps(latest), _describe_traffic(workers), _describe_bottleneck(status)]
+    job = None if status is None else _find_job(status)
+    lines = [_describe_steps(latest), _describe_traffic(workers)]
+    # A relay sends for this machine's workers, so only the coordinator knows these bytes.
+    if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
+        lines.append(_describe_network(network))
+    return [*lines, _describe_bottleneck(job)]
+
+
+def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    finished: Sequence[Mapping[str, Any]] = (status.get("service") or {}).get("finished") or ()
+    return finished[0] if finished and not status.get("job") else status
 
 
 def _describe_steps(worker: Totals) -> str:
@@ -46,11 +57,19 @@ def _describe_traffic(workers: Sequence[Totals]) -> str:
     )
 
 
-def _describe_bottleneck(status: Mapping[str, Any] | None) -> str:
-    if status is None:
+def _describe_network(network: Mapping[str, float]) -> str:
+    gradients, pushed = network["gradients"], network["gradients_condensed"]
+    sums, pulled = network["sums"], network["sums_condensed"]
+    return (
+        f"bytes: the job's {format_bytes(gradients)} of gradients took {format_bytes(pushed)} on "
+        f"the network ({pushed / gradients:.0%}), and {format_bytes(sums)} of sums took "
+        f"{format_bytes(pulled)} ({pulled / sums:.0%})"
+    )
+
+
+def _describe_bottleneck(job: Mapping[str, Any] | None) -> str:
+    if job is None:
         return "bottleneck: unknown here; see the output on the coordinator's machine"
-    finished = (status.get("service") or {}).get("finished")
-    job = finished[0] if finished and not status.get("job") else status
     if not (found := job.get("bottleneck")):
         return "bottleneck: unknown; measuring it takes some seconds of steps through the service"
     return printable(f"bottleneck: {found['kind']} ({found['text']})")

@@ -134,6 +134,10 @@ def _head(view: View, steps: Sequence[float], frame: Viewport) -> Iterator[Line]
         yield Span(text), Span(sparkline(steps, frame.width - len(text), frame.bars), "green")
         if view.stuck > max(STUCK, 3 * (view.step_seconds or 0.0)) and view.step:
             yield (Span(f"no step for {duration(view.stuck)}", "yellow"),)
+    if (network := view.network) is not None and (network.gradients or network.sums):
+        pushes = f"{rate(network.gradients)}/s of gradients in {rate(network.gradients_condensed)}"
+        sums = f"{rate(network.sums)}/s of sums in {rate(network.sums_condensed)}"
+        yield (Span(f"network: {pushes}/s, {sums}/s"),)
     if view.bottleneck is not None:
         yield (Span(printable(f"limit: {view.bottleneck.kind}; {view.bottleneck.text}")),)
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 from gradsum.deploy.top.view import (
     BottleneckView,
     JobView,
+    NetworkView,
     PoolServerView,
     ServerView,
     ServiceView,
@@ -21,6 +22,7 @@ from gradsum.deploy.top.view import (
     WorkerView,
 )
 from gradsum.proto.plans import IMMEDIATE
+from gradsum.scheduler.monitoring.network_traffic import NetworkTraffic, add_traffic, read_traffic
 from gradsum.scheduler.monitoring.progress import is_waiting_known, read_pace
 
 ACTIVE_STATES: Final = ("here", "busy")
@@ -82,6 +84,18 @@ class RateWindow:
             return None
         return (last - first) / (end - start)
 
+    @property
+    def traffic(self) -> NetworkTraffic | None:
+        """A worker's or relay's bytes per second over TCP, or None if they are unknown."""
+        if len(self._counts) < 2:
+            return None
+        (start, before), (end, after) = self._counts[0], self._counts[-1]
+        first, last = read_traffic(before), read_traffic(after)
+        if first is None or last is None:
+            return None
+        rates = [(new - old) / (end - start) for old, new in zip(first, last, strict=True)]
+        return NetworkTraffic(*rates) if min(rates) >= 0 else None
+
 
 def _mean(first: tuple[int, float], last: tuple[int, float]) -> float | None:
     """Return the mean step time in seconds between two (step, timestamp) reports."""
@@ -135,7 +149,17 @@ class JobTracker:
             table_servers=tuple(self._table_servers(status, now)),
             bottleneck=_bottleneck(status),
             service=_service(status["service"]) if "service" in status else None,
+            network=self._network(everyone),
         )
+
+    def _network(self, everyone: Mapping[str, list[Status]]) -> NetworkView | None:
+        total = add_traffic(
+            self._rates[_key(kind, entry)].traffic
+            for kind in ("members", "relays")
+            for entry in everyone[kind]
+            if _state(entry) in (*ACTIVE_STATES, "joined")
+        )
+        return None if total is None else NetworkView(*total)
 
     def _table_servers(self, status: Status, now: float) -> Iterator[TableServerView]:
         known, self._table_rates = self._table_rates, {}

@@ -98,6 +98,16 @@ class BottleneckView:
 
 
 @dataclass(frozen=True, slots=True)
+class NetworkView:
+    """A job's bytes per second over TCP, before and after condensing."""
+
+    gradients: float
+    gradients_condensed: float
+    sums: float
+    sums_condensed: float
+
+
+@dataclass(frozen=True, slots=True)
 class PoolServerView:
     """A server of a multi-job service. ``jobs`` is the number of jobs that it serves."""
 
@@ -165,3 +175,4 @@ class View:
     table_servers: tuple[TableServerView, ...] = ()
     bottleneck: BottleneckView | None = None
     service: ServiceView | None = None
+    network: NetworkView | None = None

@@ -271,4 +271,5 @@ class JobPhases:
         elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
             state, failure = "stopped", EXPIRED
         steps = [worker.trained for worker in self._members.workers.values()]
-        return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0))
+        network = self._members.describe_network()
+        return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0), network)

@@ -13,14 +13,18 @@ from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.waits import waits
+from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, RECEIVED, SENT
 from gradsum.scheduler.monitoring.progress import BYPASSED, TRAINED
 from gradsum.scheduler.plan.policy import SUM
 
 SHOWN_NAMES: Final = 20  # tensors listed as not registered by all ranks
 DETAILED: Final = 256  # maximum members for which all counters are included
 _PROGRESS: Final = ("passed", TRAINED, "waited", "deferred", BYPASSED)
-BRIEF: Final = (*_PROGRESS, "pushed", "pulled", "bytes_in", "bytes_out", NODE)
+BRIEF: Final = (*_PROGRESS, *SENT, *RECEIVED, NODE)
 """Counters included for jobs of any size: those for the rates of ``gradsum top``, and for nodes."""
+
+MAX_WITH_PLAIN: Final = 2000
+"""Maximum members for which ``BYTE_COUNTERS`` are included too. A status must fit one message."""
 
 SHOWN_TENSORS: Final = 100
 SHOWN_GONE: Final = 64  # servers that are listed after they have left
@@ -57,11 +61,13 @@ def describe(
         "missing": "" if members.sealed else members.missing(),
         "epoch": 0,
         "evicted": dict(members.evicted),
+        "network": members.describe_network(),
     }
     everyone = snapshot["members"] + snapshot["servers"] + snapshot["relays"]
     if len(everyone) > detailed:
+        names = BRIEF if len(everyone) > MAX_WITH_PLAIN else (*BRIEF, *BYTE_COUNTERS)
         for entry in everyone:
-            entry["info"] = _brief(entry["info"])
+            entry["info"] = _brief(entry["info"], names)
     snapshot["tunes"] = config.tune
     if job is None:
         return snapshot
@@ -93,9 +99,9 @@ def _servers_gone(members: Membership) -> list[int]:
     return [index for index in used if index not in members.servers][-SHOWN_GONE:]
 
 
-def _brief(info: dict[str, Any]) -> dict[str, Any]:
-    """Reduce a member's counters to the main ones (``BRIEF``) that hold one or two numbers."""
-    return {name: info[name] for name in BRIEF if _numbers(info.get(name))}
+def _brief(info: dict[str, Any], names: tuple[str, ...]) -> dict[str, Any]:
+    """Reduce a member's counters to those of ``names`` that hold one or two numbers."""
+    return {name: info[name] for name in names if _numbers(info.get(name))}
 
 
 def _numbers(value: Any) -> bool:

@@ -89,6 +89,7 @@ class JobOutcome(NamedTuple):
     failure: str
     workers: int
     step: int
+    network: dict[str, float] | None = None  # as in the status
 
 
 class JobOver(NamedTuple):

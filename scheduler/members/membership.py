@@ -19,6 +19,7 @@ from gradsum.proto.limits import PROTOCOL
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.member import ROLES, WORKER, Member, MemberState
 from gradsum.scheduler.members.relays import Relays
+from gradsum.scheduler.monitoring.network_traffic import add_traffic, read_traffic
 
 if TYPE_CHECKING:
     from gradsum.scheduler.members.durable_state import Seat
@@ -75,6 +76,12 @@ class Membership:
         """Yield all current members, workers first."""
         for group in (self.workers, self.servers, self.relays.members):
             yield from [member for member in group.values() if member.present]
+
+    def describe_network(self) -> dict[str, float] | None:
+        """Return the job's bytes over TCP as of the last heartbeats, or None if unknown."""
+        senders = (*self.workers.values(), *self.relays.members.values())
+        total = add_traffic(read_traffic(sender.info) for sender in senders)
+        return None if total is None else total._asdict()
 
     def _closed(self) -> list[Member]:
         """Return the current members whose connection has closed."""

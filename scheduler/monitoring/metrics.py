@@ -19,6 +19,7 @@ from gradsum.proto.expert_counts import EXPERTS
 from gradsum.proto.limits import MAX_RANKS
 from gradsum.scheduler.monitoring.bottleneck import KINDS
 from gradsum.scheduler.monitoring.exposition import Family, Sample
+from gradsum.scheduler.monitoring.network_traffic import RECEIVED, SENT, read_tcp_bytes
 from gradsum.scheduler.monitoring.progress import is_waiting_known
 
 Snapshot = Mapping[str, Any]
@@ -49,6 +50,16 @@ def _info(*names: str) -> Callable[[Snapshot], Any]:
         info = member.get("info") or {}
         found = [n for name in names if (n := _number(info.get(name))) is not None]
         return sum(found) if found else None
+
+    return read
+
+
+def _over_tcp(names: Iterable[str], *, plain: bool) -> Callable[[Snapshot], Any]:
+    """Return a function that adds up the part of these counters that went over TCP."""
+
+    def read(member: Snapshot) -> Any:
+        found = read_tcp_bytes(member.get("info") or {}, *names)
+        return found and (found.plain if plain else found.condensed)
 
     return read
 
@@ -137,15 +148,43 @@ METRICS: Final = (
     Metric(
         "gradsum_sent_bytes_total",
         "counter",
-        "Bytes of gradients or sums sent.",
-        _info("pushed", "bytes_out"),
+        "Bytes of gradients or sums sent: condensed over TCP, whole through shared memory.",
+        _info(*SENT),
         EVERYONE,
     ),
     Metric(
         "gradsum_received_bytes_total",
         "counter",
-        "Bytes of gradients or sums received.",
-        _info("pulled", "bytes_in"),
+        "Bytes of gradients or sums received: condensed over TCP, whole through shared memory.",
+        _info(*RECEIVED),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_network_sent_bytes_total",
+        "counter",
+        "Bytes of gradients or sums sent over TCP, after condensing.",
+        _over_tcp(SENT, plain=False),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_network_sent_plain_bytes_total",
+        "counter",
+        "Bytes of gradients or sums sent over TCP, before condensing.",
+        _over_tcp(SENT, plain=True),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_network_received_bytes_total",
+        "counter",
+        "Bytes of gradients or sums received over TCP, after condensing.",
+        _over_tcp(RECEIVED, plain=False),
+        EVERYONE,
+    ),
+    Metric(
+        "gradsum_network_received_plain_bytes_total",
+        "counter",
+        "Bytes of gradients or sums received over TCP, before condensing.",
+        _over_tcp(RECEIVED, plain=True),
         EVERYONE,
     ),
     Metric(

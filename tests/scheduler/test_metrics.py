@@ -232,7 +232,7 @@ def test_heartbeats_have_room_for_their_figures() -> None:
 def test_the_dashboard_asks_for_metrics_and_labels_that_exist(driver: CoreDriver) -> None:
     labels: dict[str, set[str]] = {}
     beat(driver, b"w0", WORKER | {"experts": (1, {"mlp": (0, 1, 2)})})
-    beat(driver, b"s0", SERVER | {"busy_seconds": 1.0})
+    beat(driver, b"s0", SERVER | {"busy_seconds": 1.0, "bytes_out_plain": 9, "bytes_out_shared": 0})
     (snapshot,) = JobView(driver.core).snapshots(1000)
     snapshot = CoordinatorMonitoring(None, JobView(driver.core), TableDirectory(1.0)).extend(
         snapshot

@@ -225,6 +225,7 @@ class Session:
     def _leave(self) -> None:
         if self.protocol.gone:  # already left at a fence, with all sums received
             return
+        self.io_thread.post(self.protocol.send_heartbeat_soon)  # for the job's totals
         try:
             self.wait_until(lambda core: core.is_drained(), DRAIN_TIMEOUT, "the last sums")
             self.io_thread.completions.drain(self.settings.shutdown_timeout)
