@@ -63,6 +63,16 @@ def _no_inherited_settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _no_output_in_the_tree() -> Iterator[None]:
+    """Fail a test that writes to a relative path without changing to a temporary directory."""
+    before = os.listdir(ROOT)
+    yield
+    new = set(os.listdir(ROOT)).difference(before, ("build", "dist", "__pycache__"))
+    left = sorted(name for name in new if not name.startswith("."))
+    assert not left, f"this test, or one that ran beside it, wrote {left} into {ROOT}"
+
+
+@pytest.fixture(autouse=True)
 def _same_random_numbers() -> None:
     """What torch draws must not depend on the run, or on the earlier tests of this process."""
     if (torch := sys.modules.get("torch")) is not None:

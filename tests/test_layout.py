@@ -4,12 +4,28 @@ from __future__ import annotations
 
 import ast
 import re
+import shutil
+import subprocess
 import tomllib
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
 SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
+TOP_LEVEL = """
+.ci .gitignore .importlinter CHANGELOG.md CONTRIBUTING.md LICENSE MANIFEST.in Makefile README.md
+benchmarks constraints.txt deploy docs examples proto pyproject.toml scheduler scripts server
+setup.py src tests worker
+"""
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists() or not shutil.which("git"), reason="needs a clone")
+def test_git_tracks_only_the_listed_top_level() -> None:
+    command = ["git", "-c", f"safe.directory={ROOT}", "ls-files", "-z"]
+    paths = subprocess.check_output(command, cwd=ROOT, text=True, timeout=60).split("\0")
+    assert {path.split("/")[0] for path in paths if path} == set(TOP_LEVEL.split())
 
 
 def packages_on_disk() -> set[str]:

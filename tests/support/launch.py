@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,11 @@ LIMIT = 400  # seconds
 def run(
     words: list[str], limit: float = LIMIT, /, **variables: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end."""
+    """Run a command to its end, in a temporary directory."""
     env = os.environ | {"OMP_NUM_THREADS": "1"} | warm.variables(words) | variables
-    process = Process(" ".join(words), words, Path.cwd(), env)
-    return subprocess.CompletedProcess(words, *process.finish(limit))
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        process = Process(" ".join(words), words, Path(folder), env)
+        return subprocess.CompletedProcess(words, *process.finish(limit))
 
 
 def launch(
