@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from gradsum.errors import ProtocolError
-from gradsum.proto.codings.blocks import unpack
+from gradsum.proto.condensing import NOTHING, open_body
 from gradsum.proto.data import (
     ABSENT,
+    CONDENSED,
     KINDS,
-    PACKED,
     PLACED,
     PLAIN,
     RELEASE,
@@ -47,13 +47,19 @@ class Channel:
     """Encodes and decodes messages at one end of a worker-server connection.
 
     ``peer`` labels received frames. ``read`` is None unless the ends share memory.
+    ``condensing`` is the level that they have agreed on.
     """
 
     def __init__(
-        self, peer: int, endpoints: Sequence[Endpoint], read: ReadReference | None
+        self,
+        peer: int,
+        endpoints: Sequence[Endpoint],
+        read: ReadReference | None,
+        condensing: int = NOTHING,
     ) -> None:
         self.peer = peer
         self.local = read is not None
+        self.condensing = NOTHING if self.local else condensing
         self._read = read
         self._outgoing = [each.outgoing for each in endpoints]
         self._incoming = [each.incoming for each in endpoints]
@@ -92,15 +98,15 @@ class Channel:
         header, form, body = frame.header, PLAIN, frame.payload or None
         if place is not None:
             form, body = PLACED, memoryview(place)
-        elif frame.packed is not None:
-            form, body = PACKED, frame.packed
+        elif frame.condensed is not None:
+            form, body = CONDENSED, frame.condensed
         self._frames_out += 1
         head = HEAD.pack(*header[:-1], *frame.grant, self._frames_out, form, len(header.mask))
         head += header.mask + frame.releases
         index, loads = 0, self._loads
         if len(loads) > 1:
             index = loads.index(min(loads))
-            loads[index] += len(head) + len(body or b"")
+            loads[index] += len(head) + header.length
         protection = self._outgoing[index]
         if protection is not None:
             head, body = protection.seal(head, body)
@@ -141,11 +147,12 @@ class Channel:
         return [frame]
 
     def _expand(self, frame: Frame, form: int) -> None:
-        """Restore a frame's payload from its zero-suppressed form or its shared-memory
-        reference."""
+        """Replace a frame's body by the payload that it condenses or refers to."""
         header, body = frame.header, frame.payload
-        if body is not None and form == PACKED:
-            frame.packed, frame.payload = body, unpack(body, header.length)
+        if body and form == CONDENSED and self.condensing and len(body) <= header.length:
+            frame.saved = header.length - len(body)
+            if frame.saved:
+                frame.payload = open_body(body, header.length)
         elif body is not None and form == PLACED and self._read is not None:
             try:
                 frame.payload = self._read(body, header.length)

@@ -20,7 +20,7 @@ KINDS: Final = {PUSH: "PUSH", ABSENT: "ABSENT", SUM: "SUM", GIVEN: "GIVEN"}
 
 PLAIN: Final = 0  # the body of the message is the payload
 PLACED: Final = 1  # it is a reference to the sender's shared memory
-PACKED: Final = 2  # it is the payload without its zeros (codings/blocks.py)
+CONDENSED: Final = 2  # it is the condensed payload (condensing.py), unless that was no shorter
 
 RELEASE: Final = struct.Struct("<IIQ")
 """Key, slice and version of a sum that a worker has used, or that a server declares stable (S4)."""
@@ -73,9 +73,12 @@ class Frame:
     """A data frame, as a protocol core receives or sends it.
 
     - peer: the other end: a server's index in the plan, or a rank.
-    - payload: None if the header's length is 0.
+    - payload: None if the header's length is 0. A received one may stand for a memoryview until it
+      is read; see ``condensing.open_body``.
     - grant: credit for the opposite direction. releases: concatenated RELEASE entries.
-    - packed: the payload without its zeros, if it is sent in that form.
+    - condensed: the ``condensing.Body`` to send in place of the payload.
+    - saved: bytes that condensing has left out of the payload, once that is known.
+    - ranks: the number by which DDP may have divided the payload; not transmitted.
     - origin: the sender's record of the slice; not transmitted.
     - awaits_sum: whether its receiver will answer it with a sum; not transmitted.
     """
@@ -85,6 +88,8 @@ class Frame:
     payload: memoryview | None
     grant: Grant = (0, 0, 0)
     releases: bytes = b""
-    packed: memoryview | None = None
+    condensed: Any = None
     origin: Any = None
     awaits_sum: bool = False
+    saved: int = 0
+    ranks: int = 1

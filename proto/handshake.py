@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.proto.ciphers import SealerFactory, create_sealer, list_ciphers
+from gradsum.proto.condensing import NOTHING, find_level
 from gradsum.proto.sealing import Checksum, Cipher, Protection
 from gradsum.settings.table import Settings
 
@@ -25,12 +26,13 @@ SECRET_BYTES: Final = 32
 class Terms(NamedTuple):
     """The protection that one end requires, and the ciphers that it allows, the best first.
 
-    Without keys there are no ciphers.
+    Without keys there are no ciphers. ``condensing`` is the highest level that it allows.
     """
 
     encrypt: bool = False
     checksum: bool = False
     ciphers: tuple[str, ...] = ()
+    condensing: int = NOTHING
 
 
 class Ticket(NamedTuple):
@@ -51,20 +53,23 @@ class Permit(NamedTuple):
     tickets: tuple[Ticket, ...]
     cipher: str
     checksum: bool
+    condensing: int = NOTHING
 
 
 def read_terms(settings: Settings) -> Terms:
     """Return the terms of a process with these settings."""
+    level = find_level(settings.condense)
     if settings.keys is None:
-        return Terms(checksum=settings.checksum)
-    return Terms(settings.encrypt, settings.checksum, list_ciphers(settings.cipher))
+        return Terms(checksum=settings.checksum, condensing=level)
+    return Terms(settings.encrypt, settings.checksum, list_ciphers(settings.cipher), level)
 
 
 def merge_terms(own: Terms, other: Terms) -> Terms:
     """Return terms that satisfy both. If no cipher does, they keep the ciphers of ``own``."""
     common = tuple(each for each in own.ciphers if each in other.ciphers)
     encrypt = bool(own.ciphers) and (own.encrypt or other.encrypt)
-    return Terms(encrypt, own.checksum or other.checksum, common or own.ciphers)
+    level = max(min(own.condensing, other.condensing), NOTHING)
+    return Terms(encrypt, own.checksum or other.checksum, common or own.ciphers, level)
 
 
 def issue_permit(
@@ -76,7 +81,8 @@ def issue_permit(
     """
     terms, sizes = merge_terms(own, asked), (TICKET_BYTES, SECRET_BYTES, SECRET_BYTES)
     tickets = tuple(Ticket(*map(draw, sizes)) for _ in range(count))
-    return Permit(tickets, terms.ciphers[0] if terms.encrypt else "", terms.checksum)
+    cipher = terms.ciphers[0] if terms.encrypt else ""
+    return Permit(tickets, cipher, terms.checksum, terms.condensing)
 
 
 def check_permit(permit: Permit, asked: Terms, most: int, peer: str) -> None:
@@ -90,12 +96,14 @@ def check_permit(permit: Permit, asked: Terms, most: int, peer: str) -> None:
     if (
         (asked.encrypt and not permit.cipher)
         or permit.checksum < asked.checksum
+        or not NOTHING <= permit.condensing <= asked.condensing
         or len(permit.tickets) > most
         or sizes != {(TICKET_BYTES, SECRET_BYTES, SECRET_BYTES)}
     ):
         raise ProtocolError(
             f"the answer of {peer} does not match the requested connections: it disables "
-            f"encryption or checksums, or does not have 1 to {most} valid tickets"
+            f"encryption or checksums, enables condensing, or does not have 1 to {most} valid "
+            "tickets"
         )
     if permit.cipher and permit.cipher not in asked.ciphers:
         raise ConfigError(

@@ -14,15 +14,15 @@ from typing import Final, Protocol
 from gradsum.errors import ProtocolError
 from gradsum.proto.ciphers import KEY_BYTES, TAG_BYTES, SealerFactory, create_sealer
 
-REKEY_BYTES: Final = 1 << 34
-"""Bytes after which both ends derive the next key. TLS 1.3 allows 2**38.5 (RFC 8446, 5.5)."""
-MESSAGE_COST: Final = 4096  # bytes charged for each message: a key seals at most 2**22 of them
+REKEY_MESSAGES: Final = 1024
+"""Messages after which both ends derive the next key. They have at most 2**36 bytes, and TLS 1.3
+allows 2**38.5 (RFC 8446, 5.5). Bytes are not counted, since a body is condensed after ``seal``."""
 
 Message = tuple[bytes, memoryview | None]
 """Head and optional body."""
 
 KeyState = tuple[str, bytes, int, int]
-"""A cipher, its key, the number of the last message, and the bytes that the key may still seal."""
+"""A cipher, its key, the number of the last message, and how many more the key may seal."""
 
 
 class Protection(Protocol):
@@ -56,23 +56,23 @@ class Cipher:
     def _derive_key(self) -> None:
         label = b"gradsum 2 key" + self._messages.to_bytes(8, "little")
         self._key = hmac.digest(self._secret, label, "sha256")[:KEY_BYTES]
-        self._budget = REKEY_BYTES
+        self._budget = REKEY_MESSAGES
 
-    def _count_message(self, nbytes: int) -> None:
+    def _count_message(self) -> None:
         if self._budget <= 0:
             self._derive_key()
-        self._budget -= nbytes + MESSAGE_COST
+        self._budget -= 1
         self._messages += 1
 
     def seal(self, head: bytes, body: memoryview | None) -> Message:
         plain = b"" if body is None else body
-        self._count_message(len(plain))
+        self._count_message()
         return head, self._sealer.seal(self._key, self._messages, head, plain)
 
     def unseal(self, head: bytes, body: memoryview | None) -> Message:
         if body is None or len(body) < TAG_BYTES:
             raise CorruptFrame("a data frame has no authentication tag")
-        self._count_message(len(body) - TAG_BYTES)
+        self._count_message()
         plain = self._sealer.unseal(self._key, self._messages, head, body)
         if plain is None:
             raise CorruptFrame("a data frame has failed authentication")

@@ -27,14 +27,30 @@ def copy(out: Any, offset: int, source: Any, /) -> None:
 def locate(buffer: Any, /) -> tuple[int, int]:
     """Return the address of a buffer and its length in bytes."""
 
-def pack_blocks(payload: Any, most: float, /) -> bytes | None:
-    """Return a payload without its all-zero blocks, in the format of codings/blocks.py.
+class Condenser:
+    """A payload that is condensed when it is first read, or by the pump that sends it.
 
-    Returns None if the other blocks and their indices take more than ``most`` bytes.
+    ``width`` is the size of its numbers, or 0 to leave out only rows of zeros. ``divisor`` may have
+    scaled them. As a buffer it is the condensed form, or the payload if that form would exceed
+    ``most`` bytes. After ``Pump.seal`` or ``Pump.send`` has taken it unread, reading raises
+    BufferError.
     """
 
-def unpack_blocks(out: Any, packed: Any, /) -> bool:
-    """Restore a payload into ``out``. Returns False if ``packed`` is invalid for its length."""
+    size: int
+    """The bytes to send, or 0 until they are known."""
+
+    def __init__(self, payload: Any, width: int, divisor: int, most: int, /) -> None: ...
+
+class Condensed:
+    """A received payload of ``nbytes``, whose condensed form ``body`` must not change.
+
+    ``add``, as ``b``, ``divide`` and ``copy`` expand it straight into their result. As a buffer it
+    is the writable payload, which is expanded on first use. An invalid body raises ValueError.
+    """
+
+    nbytes: int
+
+    def __init__(self, body: Any, nbytes: int, /) -> None: ...
 
 def bind_zmq(path: str | None, /) -> bool:
     """Look up libzmq's functions in a library or its dependencies, and return whether all exist."""
@@ -103,17 +119,18 @@ class Pump:
         """Return whether ``cipher`` may be 0, for AES-GCM. 1, for AEGIS, needs ``bind_aegis``."""
 
     def seal(self, cipher: int, key: bytes, number: int, head: bytes, body: Any, /) -> memoryview:
-        """Return the memory of a body's ciphertext and tag, which is filled before it is sent."""
+        """Return the memory of a body's ciphertext and tag, which is filled before it is sent.
+
+        An unread Condenser is returned itself, and ``send`` encrypts it.
+        """
 
     def unseal(self, cipher: int, key: bytes, number: int, head: bytes, body: Any, /) -> bool:
         """Decrypt a body in place, and return whether it is authentic."""
 
-    def expect(
-        self, index: int, cipher: int, key: bytes, number: int, budget: int, cost: int, /
-    ) -> None:
+    def expect(self, index: int, cipher: int, key: bytes, number: int, budget: int, /) -> None:
         """Make ``run`` decrypt the next batch of a source, whose last message had ``number``.
 
-        It stops when the plaintexts, and ``cost`` for each, have used up ``budget``.
+        It stops after ``budget`` messages.
         """
 
     def run(

@@ -2,7 +2,6 @@
  *
  * The functions are looked up in the library that pyzmq has loaded, so building needs no headers.
  */
-#include <dlfcn.h>
 #include <stdatomic.h>
 
 enum { ZMQ_DONTWAIT = 1, ZMQ_SNDMORE = 2, ZMQ_SRCFD = 2, ZMQ_EVENTS = 15, ZMQ_POLLIN = 1 };
@@ -25,17 +24,6 @@ static struct {
     int (*msg_get)(const zmq_msg_t *, int);
     int (*getsockopt)(void *, int, void *, size_t *);
 } zmq;
-
-/* Fill a struct of function pointers from a library or its dependencies, or leave it unchanged. */
-static PyObject *bind_functions(PyObject *args, const char *const *names, void *table, size_t size) {
-    const char *path;
-    if (!PyArg_ParseTuple(args, "z", &path)) return NULL;
-    void *library = dlopen(path, RTLD_LAZY), *found[16];
-    for (size_t i = 0; i < size / sizeof(void *); i++)
-        if (!library || !(found[i] = dlsym(library, names[i]))) return Py_NewRef(Py_False);
-    memcpy(table, found, size);
-    return Py_NewRef(Py_True);
-}
 
 static PyObject *bind_zmq(PyObject *Py_UNUSED(module), PyObject *args) {
     static const char *const names[] = {
@@ -70,12 +58,6 @@ static PyObject *view_part(zmq_msg_t *part, long long unsealed) {
 static int message_get_buffer(PyObject *self, Py_buffer *view, int flags) {
     zmq_msg_t *part = &((Message *)self)->part;
     return PyBuffer_FillInfo(view, self, zmq.msg_data(part), zmq.msg_size(part), 0, flags);
-}
-
-static void free_instance(PyObject *self) {
-    PyTypeObject *type = Py_TYPE(self);
-    PyObject_Free(self);
-    Py_DECREF(type);
 }
 
 static void message_dealloc(PyObject *self) {

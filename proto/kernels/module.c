@@ -2,6 +2,7 @@
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
+#include <dlfcn.h>
 #include <stdlib.h>
 #include <structmember.h>
 
@@ -40,87 +41,129 @@ static bool require_type(int type) {
     return require(type >= FLOAT32 && type <= FLOAT16, "unknown element type");
 }
 
-static bool require_count(const Py_buffer *buffer, int type, size_t count) {
-    if ((size_t)buffer->len == count * SIZE(type)) return true;
-    PyErr_Format(PyExc_ValueError, "a buffer of %zd bytes does not hold %zu elements of %zu bytes",
-                 buffer->len, count, SIZE(type));
+/* Fill a struct of function pointers from a library or its dependencies, or leave it unchanged. */
+static PyObject *bind_functions(PyObject *args, const char *const *names, void *table, size_t size) {
+    const char *path;
+    if (!PyArg_ParseTuple(args, "z", &path)) return NULL;
+    void *library = dlopen(path, RTLD_LAZY), *found[16];
+    for (size_t i = 0; i < size / sizeof(void *); i++)
+        if (!library || !(found[i] = dlsym(library, names[i]))) return Py_NewRef(Py_False);
+    memcpy(table, found, size);
+    return Py_NewRef(Py_True);
+}
+
+/* The other parts of the module use the helpers above them. */
+#include "cipher.h"
+#include "payloads.h"
+
+static bool require_count(size_t nbytes, int type, size_t count) {
+    if (nbytes == count * SIZE(type)) return true;
+    PyErr_Format(PyExc_ValueError, "a buffer of %zu bytes does not hold %zu elements of %zu bytes",
+                 nbytes, count, SIZE(type));
     return false;
 }
 
 /* Check that nbytes at offset lie inside out, and are either the source or disjoint from it. */
 static bool require_room(const Py_buffer *out, Py_ssize_t offset, size_t nbytes,
-                         const Py_buffer *source) {
+                         const Operand *source) {
     if (offset < 0 || offset > out->len || nbytes > (size_t)(out->len - offset)) {
         PyErr_Format(PyExc_ValueError, "%zu bytes at offset %zd do not fit a buffer of %zd", nbytes,
                      offset, out->len);
         return false;
     }
-    uintptr_t to = (uintptr_t)out->buf + offset, from = (uintptr_t)source->buf;
-    bool same = to == from && nbytes == (size_t)source->len;
-    return require(same || to + nbytes <= from || from + source->len <= to,
+    uintptr_t to = (uintptr_t)out->buf + offset, from = (uintptr_t)source->buffer.buf;
+    bool same = to == from && nbytes == source->nbytes && !source->condensed;
+    return require(same || to + nbytes <= from || from + source->buffer.len <= to,
                    "the result partly overlaps an operand");
 }
 
 static PyObject *add(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer out, a, b;
+    Py_buffer out;
+    Operand a = {0}, b = {0};
+    PyObject *second, *result = NULL;
     int out_type, a_type, b_type;
     Py_ssize_t divisor;
-    if (!PyArg_ParseTuple(args, "w*iy*iy*in:add", &out, &out_type, &a, &a_type, &b, &b_type,
-                          &divisor))
+    if (!PyArg_ParseTuple(args, "w*iy*iOin:add", &out, &out_type, &a.buffer, &a_type, &second,
+                          &b_type, &divisor))
         return NULL;
-    PyObject *result = NULL;
-    size_t count = a.len / SIZE(a_type);
-    if (require_type(b_type) &&
+    a.nbytes = a.buffer.len;
+    size_t count = a.nbytes / SIZE(a_type);
+    Condensed *condensed = b_type == FLOAT32 ? as_condensed(second) : NULL;
+    if (condensed && !can_add_condensed(&condensed->layout)) condensed = NULL;
+    if (acquire_operand(&b, second, condensed) && require_type(b_type) &&
         require(a_type == FLOAT32 || a_type == b_type, "unsupported type of the first operand") &&
         require(out_type == FLOAT32 || out_type == b_type, "unsupported type of the result") &&
         require(divisor == 1 || (divisor > 1 && out_type != FLOAT32), "unsupported divisor") &&
-        require_count(&a, a_type, count) && require_count(&b, b_type, count) &&
-        require_count(&out, out_type, count) && require_room(&out, 0, out.len, &a) &&
+        require_count(a.nbytes, a_type, count) && require_count(b.nbytes, b_type, count) &&
+        require_count(out.len, out_type, count) && require_room(&out, 0, out.len, &a) &&
         require_room(&out, 0, out.len, &b)) {
-        PyThreadState *state = release_gil(b.len);
-        bool added = add_elements(out.buf, out_type, a.buf, a_type, b.buf, b_type, count, divisor,
-                                  should_stream(&out));
+        PyThreadState *state = release_gil(b.nbytes);
+        bool added = true;
+        if (condensed)
+            expand_payload(&condensed->layout,
+                           (Target){.operation = SUM, .out = out.buf, .addend = a.buffer.buf});
+        else
+            added = add_elements(out.buf, out_type, a.buffer.buf, a_type, b.buffer.buf, b_type,
+                                 count, divisor, should_stream(&out));
         acquire_gil(state);
         result = PyBool_FromLong(added);
     }
     PyBuffer_Release(&out);
-    PyBuffer_Release(&a);
-    PyBuffer_Release(&b);
+    release_operand(&a);
+    release_operand(&b);
     return result;
 }
 
-/* A copy of one buffer into another, or its division into float32. */
+/* A copy of a payload into a buffer, or its division into float32. */
 typedef struct {
+    Py_buffer out;
+    Operand source;
     bool divides;
     int type;
     Py_ssize_t offset, divisor;
 } Write;
 
-/* Read the arguments of copy or divide. On success the caller owns both buffers: out and source. */
-static bool parse_write(PyObject *args, bool divides, Write *write, Py_buffer *buffers) {
-    Py_buffer *out = &buffers[0], *source = &buffers[1];
+static void release_write(Write *write) {
+    PyBuffer_Release(&write->out);
+    release_operand(&write->source);
+}
+
+/* Read the arguments of copy or divide. On success the caller must call release_write. */
+static bool parse_write(PyObject *args, bool divides, Write *write) {
     *write = (Write){.divides = divides};
-    if (divides ? !PyArg_ParseTuple(args, "w*ny*in:divide", out, &write->offset, source,
+    Py_buffer *out = &write->out;
+    Operand *source = &write->source;
+    PyObject *given;
+    if (divides ? !PyArg_ParseTuple(args, "w*nOin:divide", out, &write->offset, &given,
                                     &write->type, &write->divisor)
-                : !PyArg_ParseTuple(args, "w*ny*:copy", out, &write->offset, source))
+                : !PyArg_ParseTuple(args, "w*nO:copy", out, &write->offset, &given))
         return false;
-    size_t count = source->len / SIZE(write->type);
-    if (divides ? require_type(write->type) && require(write->divisor >= 1, "unsupported divisor") &&
-                      require_count(source, write->type, count) &&
-                      require_room(out, write->offset, 4 * count, source)
-                : require_room(out, write->offset, source->len, source))
-        return true;
-    PyBuffer_Release(out);
-    PyBuffer_Release(source);
+    if (acquire_operand(source, given, as_condensed(given))) {
+        size_t count = source->nbytes / SIZE(write->type);
+        if (divides ? require_type(write->type) &&
+                          require(write->divisor >= 1, "unsupported divisor") &&
+                          require_count(source->nbytes, write->type, count) &&
+                          require_room(out, write->offset, 4 * count, source)
+                    : require_room(out, write->offset, source->nbytes, source))
+            return true;
+    }
+    release_write(write);
     return false;
 }
 
-static void run_write(const Write *write, const Py_buffer *out, const Py_buffer *source) {
-    char *to = (char *)out->buf + write->offset;
-    if (write->divides)
-        divide_elements(to, source->buf, write->type, source->len / SIZE(write->type),
-                        write->divisor, should_stream(out));
-    else copy_bytes(to, source->buf, source->len, should_stream(out));
+static void run_write(const Write *write) {
+    const Operand *source = &write->source;
+    char *to = (char *)write->out.buf + write->offset;
+    bool streaming = should_stream(&write->out);
+    if (source->condensed)
+        expand_payload(&source->condensed->layout,
+                       (Target){.operation = write->divides ? QUOTIENT : COPY, .out = to,
+                                .type = write->type, .divisor = write->divisor,
+                                .streaming = streaming});
+    else if (write->divides)
+        divide_elements(to, source->buffer.buf, write->type, source->nbytes / SIZE(write->type),
+                        write->divisor, streaming);
+    else copy_bytes(to, source->buffer.buf, source->nbytes, streaming);
 }
 
 static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
@@ -131,11 +174,8 @@ static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *object) {
     return result;
 }
 
-/* The other parts of the module, which use the helpers above and those of earlier parts. */
 #include "messages.h"
-#include "cipher.h"
 #include "pump.h"
-#include "zeros.h"
 
 static PyObject *divide(PyObject *Py_UNUSED(module), PyObject *args) {
     return write_payload(args, true);
@@ -150,8 +190,6 @@ static PyMethodDef methods[] = {
     {"divide", divide, METH_VARARGS, "Divide a buffer into float32."},
     {"copy", copy, METH_VARARGS, "Copy a buffer into another."},
     {"locate", locate, METH_O, "Return the address and length of a buffer."},
-    {"pack_blocks", pack_blocks, METH_VARARGS, "Remove the all-zero blocks of a buffer."},
-    {"unpack_blocks", unpack_blocks, METH_VARARGS, "Restore the all-zero blocks of a buffer."},
     {"bind_zmq", bind_zmq, METH_VARARGS, "Look up the functions of libzmq."},
     {"bind_aes", bind_aes, METH_VARARGS, "Look up the functions of libcrypto."},
     {"bind_aegis", bind_aegis, METH_VARARGS, "Set the addresses of the functions of libaegis."},
@@ -160,6 +198,11 @@ static PyMethodDef methods[] = {
 
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_methods = methods};
 
+static bool add_type(PyObject *module, PyType_Spec *spec, PyTypeObject **type) {
+    *type = (PyTypeObject *)PyType_FromSpec(spec);
+    return *type && PyModule_AddType(module, *type) == 0;
+}
+
 PyMODINIT_FUNC PyInit__native(void) {
     if (!processor_supported()) {
         PyErr_SetString(PyExc_ImportError, "the C extension needs a processor with " INSTRUCTIONS);
@@ -167,12 +210,14 @@ PyMODINIT_FUNC PyInit__native(void) {
     }
     PyObject *module = PyModule_Create(&definition);
     if (!module) return NULL;
-    MessageType = (PyTypeObject *)PyType_FromSpec(&message_spec);
-    PyObject *pump_type = MessageType ? PyType_FromSpec(&pump_spec) : NULL;
-    if (!pump_type || PyModule_AddObjectRef(module, "Pump", pump_type) < 0 ||
-        PyModule_AddObjectRef(module, "Message", (PyObject *)MessageType) < 0 ||
+    fill_shuffle_tables();
+    PyTypeObject *pump_type = NULL;
+    if (!add_type(module, &message_spec, &MessageType) ||
+        !add_type(module, &condenser_spec, &CondenserType) ||
+        !add_type(module, &condensed_spec, &CondensedType) ||
+        !add_type(module, &pump_spec, &pump_type) ||
         PyModule_AddStringConstant(module, "INSTRUCTIONS", INSTRUCTIONS) < 0)
         Py_CLEAR(module);
-    Py_XDECREF(pump_type);
+    Py_XDECREF((PyObject *)pump_type);
     return module;
 }

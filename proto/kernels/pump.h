@@ -29,22 +29,22 @@ typedef struct {
     bool is_ready, is_paused, has_hung_up, has_failed;
     size_t count, nbytes; /* received in this turn */
     Secret secret;        /* of the last message that was decrypted */
-    long long budget;     /* bytes that its key may still decrypt */
-    long long message_cost;
+    long long budget;     /* messages that its key may still decrypt */
 } Source;
 
 typedef struct {
     enum { WRITE, SEAL, SEND } kind;
     int count; /* of buffers or parts */
     union {
-        Py_buffer buffers[3]; /* WRITE: out, source. SEAL: out, head, body */
+        Write write;
+        Py_buffer buffers[3]; /* SEAL: out, head, body */
         zmq_msg_t parts[3];
     };
     union {
-        Write write;
         Secret secret;
         int source;
     };
+    Condenser *condenser; /* SEND: it yields the body, which `count` does not include yet */
 } Job;
 
 typedef struct {
@@ -87,15 +87,44 @@ static bool send_parts(Source *source, zmq_msg_t *parts, int count) {
     return sent;
 }
 
+static void free_body(void *data, void *Py_UNUSED(hint)) { free(data); }
+
+/* Condense the body of a message, encrypt it while it is in the cache, and hand it to libzmq. */
+static bool finish_body(Pump *pump, Job *job) {
+    Condenser *condenser = job->condenser;
+    zmq_msg_t *head = &job->parts[job->count - 1];
+    const char *plain = run_condenser(condenser);
+    size_t nbytes = condenser->size;
+    if (condenser->has_secret) {
+        pump->seal_failed |= !seal_body(pump->aes, &condenser->secret, zmq.msg_data(head),
+                                        zmq.msg_size(head), plain, nbytes, condenser->out);
+        nbytes += TAG_BYTES;
+    } else if (plain != condenser->out) {
+        memcpy(condenser->out, plain, nbytes);
+    }
+    if (zmq.msg_init_data(head + 1, condenser->out, nbytes, free_body, NULL) != 0) return false;
+    condenser->out = NULL;
+    job->count++;
+    return true;
+}
+
+/* Run a job of the kind SEND, and return whether the message was sent. */
+static bool send_message(Pump *pump, Job *job) {
+    Source *source = &pump->sources[job->source];
+    if (job->condenser && !finish_body(pump, job)) return !(source->has_failed = true);
+    if (pump->seal_failed) return false; /* the body may be plaintext, or uninitialized memory */
+    return send_parts(source, job->parts, job->count);
+}
+
 static void run_job(Pump *pump, Job *job) {
     Py_buffer *buffers = job->buffers;
     if (job->kind == WRITE) {
-        run_write(&job->write, &buffers[0], &buffers[1]);
+        run_write(&job->write);
     } else if (job->kind == SEAL) {
         pump->seal_failed |= !seal_body(pump->aes, &job->secret, buffers[1].buf, buffers[1].len,
                                         buffers[2].buf, buffers[2].len, buffers[0].buf);
-    } else if (!pump->seal_failed) { /* else the body may be uninitialized memory */
-        send_parts(&pump->sources[job->source], job->parts, job->count);
+    } else {
+        send_message(pump, job);
     }
 }
 
@@ -133,7 +162,7 @@ static void unseal_arrival(Pump *pump, Source *source, Arrival *arrival) {
     zmq_msg_t *head = &arrival->parts[1], *body = head + 1;
     size_t nbytes = zmq.msg_size(body);
     source->secret.number++;
-    source->budget -= (long long)nbytes - TAG_BYTES + source->message_cost;
+    source->budget--;
     bool is_authentic = !arrival->has_excess &&
                         unseal_body(pump->aes, &source->secret, zmq.msg_data(head),
                                     zmq.msg_size(head), zmq.msg_data(body), nbytes);
@@ -232,6 +261,8 @@ static Source *find_source(Pump *pump, int index) {
 }
 
 static void release_job(Job *job) {
+    if (job->kind == WRITE) release_write(&job->write);
+    Py_XDECREF((PyObject *)job->condenser);
     for (int i = 0; i < job->count; i++)
         if (job->kind == SEND) zmq.msg_close(&job->parts[i]);
         else PyBuffer_Release(&job->buffers[i]);
@@ -259,7 +290,7 @@ static bool queue_job(Pump *pump, Job *job) {
         pump->jobs = jobs, pump->job_capacity = capacity;
     }
     pump->jobs[pump->job_count++] = *job;
-    if (job->kind == WRITE) pump->pending_bytes += job->buffers[1].len;
+    if (job->kind == WRITE) pump->pending_bytes += job->write.source.nbytes;
     return true;
 }
 
@@ -356,18 +387,22 @@ static PyObject *pump_send(Pump *pump, PyObject *args) {
     Source *source = find_source(pump, index);
     if (!source || !require(source->socket, "the source is not a socket")) return NULL;
     Job job = {.kind = SEND, .source = index};
-    for (int i = source->flags & ROUTED ? 0 : 1; i < (given[2] == Py_None ? 2 : 3); i++) {
+    Condenser *condenser = as_pending(given[2]);
+    int end = given[2] == Py_None || condenser ? 2 : 3;
+    for (int i = source->flags & ROUTED ? 0 : 1; i < end; i++) {
         if (!init_part(&job.parts[job.count], given[i])) {
             release_job(&job);
             return NULL;
         }
         job.count++;
     }
+    if (condenser) condenser->is_queued = true;
+    job.condenser = (Condenser *)Py_XNewRef((PyObject *)condenser);
     bool sent = !source->has_failed;
     if (pump->defers) return queue_job(pump, &job) ? PyBool_FromLong(sent) : NULL;
-    sent = send_parts(source, job.parts, job.count);
+    sent = send_message(pump, &job);
     release_job(&job);
-    return PyBool_FromLong(sent);
+    return pump->seal_failed && !release_jobs(pump) ? NULL : PyBool_FromLong(sent);
 }
 
 /* The pump whose defer_writes is running on this thread. */
@@ -388,14 +423,14 @@ static PyObject *pump_defer_writes(Pump *pump, PyObject *args) {
 
 /* Implement the module's copy and divide. */
 static PyObject *write_payload(PyObject *args, bool divides) {
-    Job job = {.kind = WRITE, .count = 2};
+    Job job = {.kind = WRITE};
     if ((deferring_pump && !require_usable(deferring_pump)) ||
-        !parse_write(args, divides, &job.write, job.buffers))
+        !parse_write(args, divides, &job.write))
         return NULL;
-    if (deferring_pump && job.buffers[1].len > INLINE_BYTES)
+    if (deferring_pump && job.write.source.nbytes > INLINE_BYTES)
         return queue_job(deferring_pump, &job) ? Py_NewRef(Py_None) : NULL;
-    PyThreadState *state = release_gil(job.buffers[1].len);
-    run_write(&job.write, &job.buffers[0], &job.buffers[1]);
+    PyThreadState *state = release_gil(job.write.source.nbytes);
+    run_write(&job.write);
     acquire_gil(state);
     release_job(&job);
     return Py_NewRef(Py_None);
@@ -416,13 +451,21 @@ static PyObject *pump_seal(Pump *pump, PyObject *args) {
     int cipher;
     const char *key;
     Py_ssize_t key_bytes;
-    if (!PyArg_ParseTuple(args, "iy#Ly*y*:seal", &cipher, &key, &key_bytes, &job.secret.number,
-                          &job.buffers[1], &job.buffers[2]))
+    PyObject *head, *body, *sealed = NULL;
+    if (!PyArg_ParseTuple(args, "iy#LOO:seal", &cipher, &key, &key_bytes, &job.secret.number, &head,
+                          &body) ||
+        !read_key(pump, cipher, key, key_bytes, &job.secret))
         return NULL;
-    Py_ssize_t nbytes = job.buffers[2].len;
-    PyObject *sealed = NULL;
+    Condenser *condenser = as_pending(body);
+    if (condenser && !condenser->has_secret) { /* `send` has the same head */
+        condenser->secret = job.secret, condenser->has_secret = true;
+        return Py_NewRef(body);
+    }
+    Py_ssize_t nbytes = 0;
     zmq_msg_t part;
-    if (read_key(pump, cipher, key, key_bytes, &job.secret)) {
+    if (PyObject_GetBuffer(head, &job.buffers[1], PyBUF_SIMPLE) == 0 &&
+        PyObject_GetBuffer(body, &job.buffers[2], PyBUF_SIMPLE) == 0) {
+        nbytes = job.buffers[2].len;
         if (zmq.msg_init_size(&part, nbytes + TAG_BYTES) == 0) {
             sealed = view_part(&part, 0);
             zmq.msg_close(&part);
@@ -468,13 +511,12 @@ static PyObject *pump_expect(Pump *pump, PyObject *args) {
     int index, cipher;
     const char *key;
     Py_ssize_t key_bytes;
-    long long number, budget, cost;
-    if (!PyArg_ParseTuple(args, "iiy#LLL:expect", &index, &cipher, &key, &key_bytes, &number,
-                          &budget, &cost))
+    long long number, budget;
+    if (!PyArg_ParseTuple(args, "iiy#LL:expect", &index, &cipher, &key, &key_bytes, &number, &budget))
         return NULL;
     Source *source = find_source(pump, index);
     if (!source || !read_key(pump, cipher, key, key_bytes, &source->secret)) return NULL;
-    source->secret.number = number, source->budget = budget, source->message_cost = cost;
+    source->secret.number = number, source->budget = budget;
     return Py_NewRef(Py_None);
 }
 

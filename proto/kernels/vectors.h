@@ -3,6 +3,7 @@
  * On x86-64 only functions marked KERNEL or INLINE use AVX2, so the module loads on any processor
  * and can check for it at run time. Other architectures do not compile, and use numpy.
  */
+#include <stdbool.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -13,7 +14,7 @@
 #include <immintrin.h>
 #define INSTRUCTIONS "AVX2 and F16C"
 #define VECTOR 32
-#define KERNEL static __attribute__((target("avx2,f16c")))
+#define KERNEL static __attribute__((target("avx2,f16c,popcnt")))
 #elif defined(__aarch64__) && defined(__AARCH64EL__)
 #include <arm_neon.h>
 #define INSTRUCTIONS "NEON"
@@ -27,6 +28,8 @@
 
 typedef float Floats __attribute__((vector_size(VECTOR)));
 typedef uint32_t Bits __attribute__((vector_size(VECTOR)));
+typedef uint16_t Halves __attribute__((vector_size(VECTOR)));
+typedef uint8_t Bytes __attribute__((vector_size(VECTOR)));
 
 INLINE Bits load(const char *from) {
     Bits bits;
@@ -37,12 +40,14 @@ INLINE Bits load(const char *from) {
 INLINE void store(char *to, Bits bits) { memcpy(to, &bits, VECTOR); }
 
 /* load_float16 and load_bfloat16 read VECTOR / 2 bytes. upper_halves packs the upper 16 bits of
- * each lane. stream stores past the cache, to an aligned address. */
+ * each lane. stream stores past the cache, to an aligned address. subtract8 stops at zero.
+ * nonzero_bytes has a bit for each byte. shuffle8 moves 8 bytes; an index of 0x80 gives zero. */
 #if defined(__x86_64__)
 
 static inline int processor_supported(void) {
     unsigned a, b, c, d;
-    return __builtin_cpu_supports("avx2") && __get_cpuid(1, &a, &b, &c, &d) && (c & bit_F16C);
+    return __builtin_cpu_supports("avx2") && __get_cpuid(1, &a, &b, &c, &d) && (c & bit_F16C) &&
+           (c & bit_POPCNT);
 }
 INLINE Floats load_float16(const char *from) {
     return (Floats)_mm256_cvtph_ps(_mm_loadu_si128((const void *)from));
@@ -61,6 +66,21 @@ INLINE Bits upper_halves(Bits first, Bits second) {
 INLINE Bits max16(Bits a, Bits b) { return (Bits)_mm256_max_epu16((__m256i)a, (__m256i)b); }
 INLINE void stream(char *to, Bits bits) { _mm256_stream_si256((void *)to, (__m256i)bits); }
 INLINE void end_streaming(void) { _mm_sfence(); }
+INLINE bool is_zero(Bits a) { return _mm256_testz_si256((__m256i)a, (__m256i)a); }
+INLINE Bytes max8(Bytes a, Bytes b) { return (Bytes)_mm256_max_epu8((__m256i)a, (__m256i)b); }
+INLINE Bytes min8(Bytes a, Bytes b) { return (Bytes)_mm256_min_epu8((__m256i)a, (__m256i)b); }
+INLINE Bytes subtract8(Bytes a, Bytes b) { return (Bytes)_mm256_subs_epu8((__m256i)a, (__m256i)b); }
+INLINE uint32_t nonzero_bytes(Bytes a) { return ~(uint32_t)_mm256_movemask_epi8((__m256i)(a == 0)); }
+INLINE uint8_t largest_byte(Bytes a) {
+    __m128i most = _mm_max_epu8(_mm256_castsi256_si128((__m256i)a),
+                                _mm256_extracti128_si256((__m256i)a, 1));
+    most = _mm_max_epu8(most, _mm_slli_epi16(most, 8));
+    return ~_mm_cvtsi128_si32(_mm_minpos_epu16(~most)) >> 8;
+}
+INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
+    _mm_storel_epi64((void *)to, _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from),
+                                                  _mm_loadl_epi64((const void *)indices)));
+}
 
 #else
 
@@ -80,5 +100,18 @@ INLINE Bits upper_halves(Bits first, Bits second) {
 INLINE Bits max16(Bits a, Bits b) { return (Bits)vmaxq_u16((uint16x8_t)a, (uint16x8_t)b); }
 INLINE void stream(char *to, Bits bits) { store(to, bits); }
 INLINE void end_streaming(void) {}
+INLINE bool is_zero(Bits a) { return !vmaxvq_u32((uint32x4_t)a); }
+INLINE Bytes max8(Bytes a, Bytes b) { return (Bytes)vmaxq_u8((uint8x16_t)a, (uint8x16_t)b); }
+INLINE Bytes min8(Bytes a, Bytes b) { return (Bytes)vminq_u8((uint8x16_t)a, (uint8x16_t)b); }
+INLINE Bytes subtract8(Bytes a, Bytes b) { return (Bytes)vqsubq_u8((uint8x16_t)a, (uint8x16_t)b); }
+INLINE uint32_t nonzero_bytes(Bytes a) {
+    const Bytes weights = {1, 2, 4, 8, 16, 32, 64, 128, 1, 2, 4, 8, 16, 32, 64, 128};
+    uint8x16_t bits = (uint8x16_t)((Bytes)(a != 0) & weights);
+    return vaddv_u8(vget_low_u8(bits)) | vaddv_u8(vget_high_u8(bits)) << 8;
+}
+INLINE uint8_t largest_byte(Bytes a) { return vmaxvq_u8((uint8x16_t)a); }
+INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
+    vst1_u8((uint8_t *)to, vtbl1_u8(vld1_u8((const uint8_t *)from), vld1_u8(indices)));
+}
 
 #endif

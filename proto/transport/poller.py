@@ -114,6 +114,7 @@ class Poller:
                 _send(socket, head, NOW)
             else:
                 _send(socket, head, MORE)
+                body = memoryview(body)  # a condensed one is only a buffer
                 owner: Any = body.obj  # ZeroMQ shares a frame of its own by a reference count
                 whole = type(owner) is zmq.Frame and len(owner) == body.nbytes
                 _send(socket, owner if whole else body, NOW, False)

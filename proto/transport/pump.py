@@ -17,7 +17,7 @@ import zmq.backend
 from gradsum.proto import kernels
 from gradsum.proto.ciphers import AEGIS, AES_GCM, TAG_BYTES, Sealer
 from gradsum.proto.data import PRIORITY_OFFSET
-from gradsum.proto.sealing import MESSAGE_COST, KeyState
+from gradsum.proto.sealing import KeyState
 from gradsum.proto.transport.poller import BATCH, LATEST, Mode, Poller, Received
 
 BATCH_BYTES: Final = 4 << 20  # taken from one socket in a turn
@@ -166,7 +166,7 @@ class NativePoller(Poller):
     def expect(self, socket: Any, state: KeyState) -> None:
         cipher, rest = state[0], state[1:]
         if self._has_cipher(cipher) and socket in self._indices:
-            self._pump.expect(self._indices[socket], _CODES[cipher], *rest, MESSAGE_COST)
+            self._pump.expect(self._indices[socket], _CODES[cipher], *rest)
 
     def finish_writes(self) -> bool:
         return bool(self._pump.finish_writes())

@@ -13,6 +13,7 @@ from typing import Final
 
 from gradsum.scheduler.changes.next_plan import MAX_SLICES
 from gradsum.scheduler.members.member import Member
+from gradsum.scheduler.transfer.savings import read_ratio
 from gradsum.scheduler.transfer.slice_size import BUSY, compute_slice_size, round_slice_size
 
 MEMORY: Final = 60.0  # seconds for which a measurement counts
@@ -49,7 +50,10 @@ class SliceController:
         self._pushed = min(self._pushed, pushed) if is_loaded else math.inf
         self._was_busy |= pushed - self._pushed >= BUSY_BYTES
         busy = self._was_busy or not sustained  # a short burst also understates its link
-        size = compute_slice_size(self.rate, len(senders), nbytes, servers=len(servers), busy=busy)
+        ratio = max(read_ratio(sender.info) for sender in senders)
+        size = compute_slice_size(
+            self.rate, len(senders), nbytes, servers=len(servers), busy=busy, ratio=ratio
+        )
         size = max(size, 2 * nbytes / MAX_SLICES)
         if sustained:  # the rate of short bursts counts only until then
             size = self._remember_size(size, now)

@@ -10,6 +10,7 @@ from gradsum.scheduler.members.member import SERVER, Member, MemberState
 from gradsum.scheduler.monitoring.bottleneck import Bottleneck, Usage, classify
 from gradsum.scheduler.monitoring.progress import BYPASSED
 from gradsum.scheduler.monitoring.tcp_ceilings import MIN_TRIP, Endpoint, find_ceilings, read_amount
+from gradsum.scheduler.transfer.savings import read_ratio
 
 WINDOW: Final = 10.0  # seconds that are measured; longer where MIN_STEPS take longer
 MIN_SECONDS: Final = 4.0
@@ -26,6 +27,7 @@ class _Counters(NamedTuple):
     heard: float
     waited: float
     sent: float
+    shared: float
     busy: float
     deferred: float
     load: float
@@ -87,11 +89,12 @@ class BottleneckFinder:
 
 def _read(member: Member) -> _Counters:
     info = member.info
-    sent = read_amount(info.get("pushed", info.get("bytes_out")))
+    name = "pushed" if "pushed" in info else "bytes_out"
+    sent, shared = read_amount(info.get(name)), read_amount(info.get(f"{name}_shared"))
     names = ("busy_seconds", "deferred", "in_flight", "credit")
     busy, deferred, in_flight, credit = (read_amount(info.get(name)) for name in names)
     return _Counters(
-        member.heard, member.waited, sent, busy, deferred, member.load, in_flight, credit
+        member.heard, member.waited, sent, shared, busy, deferred, member.load, in_flight, credit
     )
 
 
@@ -123,11 +126,13 @@ def _measure_member(member: Member, history: Sequence[_Counters], step_rate: flo
         span = end.heard - start.heard
         return min(max(seconds / span, 0.0), 1.0) if span > 0 else 0.0
 
+    shared = end.shared - start.shared  # ``uplink`` counts these bytes as if they were condensed
+    sent = end.sent - start.sent - shared + shared * read_ratio(member.info)
     return Usage(
         member.name,
         member.is_worker,
         waiting=fraction(end.waited - start.waited),
-        sending=fraction((end.sent - start.sent) / member.uplink) if member.uplink else 0.0,
+        sending=fraction(sent / member.uplink) if member.uplink else 0.0,
         busy=fraction(end.busy - start.busy),
         deferred=fraction(end.deferred - start.deferred),
         uplink=member.uplink,

@@ -68,15 +68,9 @@ class Uplink:
         self.cycle = 0
         self.rate = self.burst = self.latency = 0.0
 
-    def departed(self, now: float, *, sparse: bool = False) -> None:
-        """Start a throughput sample if none is running.
-
-        ``sparse`` frames were mostly zeros. They are not sampled, because scanning them, not the
-        link, limits their rate.
-        """
-        if sparse:
-            self._since = None
-        elif self._since is None:
+    def departed(self, now: float) -> None:
+        """Start a throughput sample if none is running."""
+        if self._since is None:
             self._since, self._nbytes = now, 0
             self._rates.begin(now)
             self._best.begin(now)
@@ -99,7 +93,7 @@ class Uplink:
             self._since = None
 
     def interrupt(self) -> None:
-        """Discard the current sample after a disconnect."""
+        """Discard the current sample, since something other than the link has limited it."""
         self._since = None
 
     def timeout(self, in_flight: int) -> float:

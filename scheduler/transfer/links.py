@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
-from gradsum.proto.codings.blocks import pack
+from gradsum.proto.condensing import NOTHING
 from gradsum.proto.data import GIVEN, Frame, Grant
 from gradsum.scheduler.transfer.bandwidth import Uplink
 from gradsum.scheduler.transfer.batching import (
@@ -23,8 +23,10 @@ from gradsum.scheduler.transfer.batching import (
     Batch,
     Batcher,
 )
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
 from gradsum.scheduler.transfer.queue_presets import Schedule
+from gradsum.scheduler.transfer.savings import SPARSE, Savings
 from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
 from gradsum.scheduler.transfer.window import DEPTH, OVERDUE, compute_window
 
@@ -35,16 +37,18 @@ RELEASE_DELAY: Final = 0.05  # the same for other grants, and for releases
 RELEASES_PER_FRAME: Final = 24  # these fit a data header beside the largest mask
 RECORDS_PER_ENVELOPE: Final = 4096  # and as many releases: more could exceed its size limit
 ASSUMED_RATE: Final = 32e6  # bytes/s of a link that is not measured yet
+REFIT: Final = 0.1  # change of the condensing ratio from which the windows are sized again
 PING_GAP: Final = 1.0  # seconds; a longer gap between pings means a busy peer, not a stall
 
 
 class Link(Generic[T]):
     """The flow control state of the connection to one peer. ``local`` means shared memory."""
 
-    def __init__(self, lane: Lane[T], *, connected: bool, local: bool) -> None:
+    def __init__(self, lane: Lane[T], *, connected: bool, local: bool, condensing: int) -> None:
         self.lane = lane
         self.connected = connected
         self.local = local
+        self.condensing = condensing
         self.inflow = Inflow()
         self.window = 0  # the credit window that the peer is given
         self.last_grant = (0, 0, 0)  # on a received frame; a burst of frames repeats it
@@ -67,6 +71,7 @@ class Links(Generic[T]):
         schedule: Transfer queue preset.
         is_server: Whether the peers push to this process. Otherwise it pushes to them, and keeps a
             window of the frames that are marked ``awaits_sum``.
+        sent: Counts the payloads that are sent.
     """
 
     def __init__(
@@ -76,12 +81,15 @@ class Links(Generic[T]):
         schedule: Schedule,
         *,
         is_server: bool,
+        sent: ByteCounter | None = None,
     ) -> None:
         self.by_peer: dict[int, Link[T]] = {}
         urgent = schedule.urgent_replies if is_server else schedule.urgent_pushes
         self.queue: TransferQueue[T] = TransferQueue(urgent=urgent)
         self.uplink = Uplink()
-        self.bytes_sent = 0
+        self.savings = Savings(is_server=is_server)
+        self._sent = sent or ByteCounter({}, "sent")
+        self._estimated: list[tuple[Lane[T], int, Frame]] = []  # with the index in ``lane.frames``
         self.is_remote = False
         """Whether any peer is reached over TCP. Shared memory alone needs no window."""
         self.is_clocked = False
@@ -109,9 +117,20 @@ class Links(Generic[T]):
         self._measured = 0  # acknowledged bytes that the uplink has been told of
         self.resize(0)
 
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of all payloads, as they were sent."""
+        return self._sent.transferred
+
+    @property
+    def plain_bytes_sent(self) -> int:
+        """The bytes of the same payloads before condensing."""
+        return self._sent.plain
+
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
         """Adapt to a new plan, whose credit window is ``slices`` slices, or as configured if 0."""
         self._slice_bytes, self._slices = slice_bytes, slices
+        self.savings.slice_bytes = slice_bytes
         self._fit_windows()
         self._pending |= self.by_peer
 
@@ -123,14 +142,14 @@ class Links(Generic[T]):
         self._fitted_rate = self._choose_rate()
         rate = uplink.rate or max(self._fitted_rate, ASSUMED_RATE)
         shares = [link.lane.share for link in links if link.lane.share]
-        uplink.cycle = DEPTH * self._slice_bytes * len(shares)
+        self._fitted_ratio = ratio = self.savings.ratio
+        slice_bytes = round(ratio * self._slice_bytes)
+        uplink.cycle = DEPTH * slice_bytes * len(shares)
         delay = uplink.latency + batcher.gil_wait
-        window = compute_window(self._slice_bytes, len(shares), rate, delay)
+        window = compute_window(slice_bytes, len(shares), rate, delay)
         self.queue.patience = OVERDUE + window / rate
-        self.queue.bound = self._schedule.bound(
-            window if self.is_clocked else None, self._slice_bytes
-        )
-        part = window / (sum(shares) or 1)
+        self.queue.bound = self._schedule.bound(window if self.is_clocked else None, slice_bytes)
+        part = window / ratio / (sum(shares) or 1)  # credit counts memory
         for link in links:
             self._fit_credit(link, part * link.lane.share)
         self._credit = sum(link.window for link in links if link.lane.share)
@@ -152,16 +171,21 @@ class Links(Generic[T]):
 
     def describe(self) -> dict[str, float]:
         """Return the link statistics for a heartbeat."""
-        return self.uplink.describe() | self.queue.describe()
+        return self.uplink.describe() | self.queue.describe() | {"ratio": self.savings.ratio}
 
     # -- connections ---------------------------------------------------------------------------
 
-    def restart(self, number: int, *, connected: bool, local: bool = False) -> None:
+    def restart(
+        self, number: int, *, connected: bool, local: bool = False, condensing: int = NOTHING
+    ) -> None:
         """Reset a peer's flow control state for a new connection.
 
         While the peer is not connected, data can be queued for it, but control records are dropped.
         """
-        link = Link(self.queue.open(number), connected=connected, local=local)
+        self._forget_estimates(number)
+        link = Link(
+            self.queue.open(number), connected=connected, local=local, condensing=condensing
+        )
         link.inflow.progress = min((each.progress for each in self._inflows.values()), default=0)
         self.by_peer[number] = self._pending[number] = link
         self._inflows[number] = link.inflow
@@ -176,6 +200,7 @@ class Links(Generic[T]):
             self._pending.pop(number, None)
             self._timers.pop(number, None)
             self._probes.pop(number, None)
+            self._forget_estimates(number)
             self.queue.close(number)
             self._update_latency()
             self.uplink.interrupt()
@@ -231,6 +256,8 @@ class Links(Generic[T]):
         Raises:
             ProtocolError: If the sender violated flow control.
         """
+        if self._estimated:
+            self._settle_estimates()
         link = self._pending[frame.peer] = self.by_peer[frame.peer]
         inflow = link.inflow
         if inflow.seen >= inflow.granted or frame.grant[0] > link.lane.sent:
@@ -252,6 +279,8 @@ class Links(Generic[T]):
 
     def apply_grant(self, number: int, grant: Grant) -> None:
         """Apply send credit that a peer has granted on the control connection."""
+        if self._estimated:
+            self._settle_estimates()
         lane = self.by_peer[number].lane
         if grant[0] > lane.sent:
             raise ProtocolError(
@@ -291,7 +320,11 @@ class Links(Generic[T]):
 
     def transmit(self, now: float, paused: bool = False) -> list[Frame]:
         """Return the frames that credit allows to send, in priority order; none if ``paused``."""
-        queue, uplink = self.queue, self.uplink
+        queue, uplink, savings = self.queue, self.uplink, self.savings
+        if self._estimated:
+            self._settle_estimates()
+        if abs(savings.ratio - self._fitted_ratio) > REFIT * self._fitted_ratio:
+            self._fit_windows()
         if queue.arrived != self._measured:
             uplink.arrived(
                 queue.arrived - self._measured, queue.in_flight, now, has_queue=not queue.idle
@@ -309,21 +342,24 @@ class Links(Generic[T]):
             return []
         frames: list[Frame] = []
         served: dict[int, Link[T]] = {}
-        nbytes = omitted = 0
-        scanned = packed = None  # the readers of a sum follow each other, and share one scan
+        plain = sent = 0
         for lane, priority, item in queue.departures(now):
             frame = self._build(lane.number, item)
             if frame is None:
                 continue
-            link, length, zeros = self.by_peer[lane.number], frame.header.length, 0
-            if frame.payload is not None and not link.local:
-                if frame.payload is not scanned:
-                    scanned, packed = frame.payload, pack(frame.payload, uplink.rate)
-                if packed is not None:
-                    frame.packed, zeros = memoryview(packed), length - len(packed)
-            queue.charge(lane, priority, length + FRAME_COST, zeros)
+            link, length = self.by_peer[lane.number], frame.header.length
+            if link.condensing and frame.payload is not None:
+                savings.condense_frame(frame, link.condensing)
+            if size := length if frame.condensed is None else frame.condensed.size:
+                self._count_payload(link, frame, size)
+                plain, sent = plain + length, sent + size
+            elif length:  # the pump condenses it after this turn
+                self._estimated.append((lane, len(lane.frames), frame))
+            if link.local or not size:  # a local lane must keep the pace of the others
+                size = round(savings.ratio * length)
+            queue.charge(lane, priority, length + FRAME_COST, length - size)
             if frame.awaits_sum and self.is_clocked:
-                lane.unanswered.add(frame.header[2:4], priority, length + FRAME_COST - zeros, now)
+                lane.unanswered.add(frame.header[2:4], priority, size + FRAME_COST, now)
             if lane.number not in served:
                 served[lane.number] = link
                 link.inflow.told = link.inflow.grant(link.window, self._skew)
@@ -335,13 +371,42 @@ class Links(Generic[T]):
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
                 del link.releases[:RELEASES_PER_FRAME]
             frames.append(frame)
-            nbytes += length
-            omitted += zeros
+        if queue.idle:
+            savings.forget_sums()
         if frames:
             self._pending |= served
-            self.bytes_sent += nbytes - omitted
-            uplink.departed(now, sparse=2 * omitted > nbytes)
+            uplink.departed(now)
+            self._skip_sparse_sample(plain, sent)
         return frames
+
+    def _count_payload(self, link: Link[T], frame: Frame, size: int) -> None:
+        """Count the payload of a frame, which takes ``size`` bytes on the link."""
+        length = frame.header.length
+        frame.saved = length - size
+        self._sent.add(length, frame.saved, link.local)
+        if not link.local:
+            self.savings.record_size(length, size)
+
+    def _skip_sparse_sample(self, plain: int, sent: int) -> None:
+        """Take no rate from payloads that were mostly zeros: scanning them limits it."""
+        if sent < SPARSE * plain:
+            self.uplink.interrupt()
+
+    def _settle_estimates(self) -> None:
+        """Replace the estimated sizes of the last turn's frames, before any is acknowledged."""
+        plain = sent = 0
+        for lane, index, frame in self._estimated:
+            header = frame.header
+            size = frame.condensed.size or header.length
+            self._count_payload(self.by_peer[lane.number], frame, size)
+            self.queue.correct_charge(lane, index, size + FRAME_COST)
+            lane.unanswered.resize(header[2:4], size + FRAME_COST)
+            plain, sent = plain + header.length, sent + size
+        self._estimated.clear()
+        self._skip_sparse_sample(plain, sent)
+
+    def _forget_estimates(self, number: int) -> None:
+        self._estimated = [each for each in self._estimated if each[0].number != number]
 
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Remove and return the control records to send now, by peer.
@@ -398,7 +463,7 @@ class Links(Generic[T]):
         if not self._is_server:
             ahead = self._credit if self.batcher.contended_for else 0
             if self.is_clocked:
-                ahead = min(self.queue.unanswered, self._credit)
+                ahead = min(int(self.queue.unanswered / self.savings.ratio), self._credit)
             frames = min(frames, BATCH_FRAMES, ahead // (2 * (self._slice_bytes + FRAME_COST)))
         return Batch(now + BATCH_SECONDS, self._priority, frames)
 

@@ -23,7 +23,13 @@ LOCAL: Final = 16 << 20  # bytes of a slice in shared memory, where only the wor
 
 
 def compute_slice_size(
-    rate: float, senders: int, nbytes: float, *, servers: int = 1, busy: bool = False
+    rate: float,
+    senders: int,
+    nbytes: float,
+    *,
+    servers: int = 1,
+    busy: bool = False,
+    ratio: float = 1.0,
 ) -> float:
     """Return the best slice size in bytes, before rounding.
 
@@ -33,13 +39,14 @@ def compute_slice_size(
         nbytes: The bytes that each of them pushes in a step.
         servers: The number of servers, each of which has slices in the window.
         busy: Whether the processors limit that rate, as they do in a short burst.
+        ratio: The fraction of those bytes that condensing leaves on the link, where ``rate`` holds.
     """
     factor, copies = BUSY_FACTOR if busy else 1, max(senders, servers)
     seconds = factor * max(COPIES_SECONDS / copies, SLICE_SECONDS)
     size = max(rate * seconds, COPIES_BYTES / senders)
     # At this size, the time for one slice's copies equals the CPU time for all slices of a step.
-    balanced = factor * math.sqrt(SLICE_SECONDS * nbytes * rate / copies)
-    return max(min(size, balanced, LARGEST), SMALLEST)
+    balanced = factor * math.sqrt(SLICE_SECONDS * nbytes * ratio * rate / copies)
+    return max(min(min(size, balanced) / ratio, LARGEST), SMALLEST)
 
 
 def round_slice_size(nbytes: float) -> int:

@@ -13,7 +13,8 @@ in FIFO order (ByteScheduler section 4, generalized to many destinations).
 - Frames that get no answer count until they have arrived, toward their lane's share of ``bound``.
 - Two kinds of slice pass a full window: one that is more urgent than all unanswered pushes, and
   then those that the receiver has asked for (F3).
-- Offsets include zeros that are not transmitted, since these take memory at the receiver.
+- Offsets count payloads before condensing, as the receiver's memory does. All other sizes are
+  those on the link.
 """
 
 from __future__ import annotations
@@ -172,15 +173,22 @@ class TransferQueue(Generic[T]):
             room -= unanswered.nbytes - nbytes
         self.idle = not blocked
 
-    def charge(self, lane: Lane[T], priority: int, nbytes: int, zeros: int = 0) -> None:
+    def charge(self, lane: Lane[T], priority: int, nbytes: int, saved: int = 0) -> None:
         """Deduct a sent frame of ``nbytes`` from its destination's flow control credit.
 
-        ``zeros`` of those bytes are zeros that were omitted from the transmission.
+        Condensing keeps ``saved`` of those bytes off the link.
         """
         lane.sent += nbytes
-        lane.frames.append((lane.sent, priority, nbytes - zeros))
-        lane.in_flight += nbytes - zeros
-        self.in_flight += nbytes - zeros
+        lane.frames.append((lane.sent, priority, nbytes - saved))
+        lane.in_flight += nbytes - saved
+        self.in_flight += nbytes - saved
+
+    def correct_charge(self, lane: Lane[T], index: int, nbytes: int) -> None:
+        """Replace the estimated size on the link of a lane's unacknowledged frame."""
+        end, priority, estimate = lane.frames[index]
+        lane.frames[index] = end, priority, nbytes
+        lane.in_flight += nbytes - estimate
+        self.in_flight += nbytes - estimate
 
     def describe(self) -> dict[str, int]:
         """Return the counters for heartbeats: bytes in flight, and unused credit."""

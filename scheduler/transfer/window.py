@@ -18,11 +18,11 @@ rate that was measured under the window would confirm the window, and never rise
 OVERDUE: Final = 0.25  # seconds, beyond the time that the link needs for a window
 
 
-def compute_window(slice_bytes: int, servers: int, rate: float, delay: float) -> float:
+def compute_window(slice_bytes: float, servers: int, rate: float, delay: float) -> float:
     """Return the bytes that a sender keeps unanswered, over all servers.
 
     Args:
-        slice_bytes: The slice size.
+        slice_bytes: The size of a slice on the link.
         servers: The number of servers that have slices.
         rate: The link's rate in bytes/s.
         delay: Seconds that the distance and waits for the GIL add to each sum. Waiting for other
@@ -54,6 +54,13 @@ class Unanswered:
         if name not in self._pushes:
             self._pushes[name] = priority, nbytes
             self.nbytes += nbytes
+
+    def resize(self, name: tuple[int, int], nbytes: int) -> None:
+        """Correct the size of a push that was estimated."""
+        if name in self._pushes:
+            priority, estimate = self._pushes[name]
+            self._pushes[name] = priority, nbytes
+            self.nbytes += nbytes - estimate
 
     def remove(self, name: tuple[int, int], now: float) -> None:
         """Stop counting a push, since its sum has arrived."""

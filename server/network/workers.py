@@ -142,8 +142,9 @@ class Workers:
             self.heard = now
             if not generation.attached:
                 generation.attached = True
-                latency = now - generation.proved_at
-                self._step(Attached(generation.rank, generation.channel.local, latency), now)
+                channel, latency = generation.channel, now - generation.proved_at
+                attached = Attached(generation.rank, channel.local, latency, channel.condensing)
+                self._step(attached, now)
             self._step(Records(generation.rank, envelope.epoch, envelope.records), now)
 
     # -- sending -------------------------------------------------------------------------------
@@ -192,7 +193,7 @@ class Workers:
         permit = issue_permit(own, attach.terms, min(attach.connections, most))
         endpoints = create_endpoints(permit, accepts=True, sealers=self._sealers)
         read = None if pid is None else partial(self._memory.read, rank, pid=pid)
-        channel = Channel(rank, endpoints, read)
+        channel = Channel(rank, endpoints, read, permit.condensing)
         generation = _Generation(rank, attach.generation, channel, len(endpoints), route)
         self._acceptor.admit(generation, endpoints, (self.control, route))
         self._by_rank[rank] = self._by_control[route] = generation

@@ -40,7 +40,7 @@ class Backlog:
                 f"rank {rank} sent more than {MAX_MESSAGES} messages for an unknown plan or tensor"
             )
         if isinstance(message, Frame) and not self._parking.reserve(len(message.payload or b"")):
-            message = replace(message, payload=None, packed=None)
+            message = replace(message, payload=None)
         parked.append(message)
         self._fetch()
 

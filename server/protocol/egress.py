@@ -8,6 +8,7 @@ from __future__ import annotations
 from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.scheduler.plan.policy import SUM
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
@@ -24,12 +25,20 @@ class Egress:
     """Sends a server process's completed sums to its clients and tracks their acknowledgments."""
 
     def __init__(
-        self, state: ShardState, level: Level, backlog: Backlog, bounds: Bounds, schedule: Schedule
+        self,
+        state: ShardState,
+        level: Level,
+        backlog: Backlog,
+        bounds: Bounds,
+        schedule: Schedule,
+        sent: ByteCounter,
     ) -> None:
         self._state = state
         self._level = level
         self._backlog = backlog
-        self.links: Links[Sum] = Links(self._build_frame, bounds, schedule, is_server=True)
+        self.links: Links[Sum] = Links(
+            self._build_frame, bounds, schedule, is_server=True, sent=sent
+        )
 
     # -- sending -------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
 from gradsum.server.protocol.backlog import Backlog
@@ -98,9 +99,9 @@ class Engine:
         self._actions = level.actions
         self._parking = ByteBudget(self._park_bytes)
         self._backlog = Backlog(self._parking, self._fetch)
-        self._egress = Egress(state, level, self._backlog, self._bounds, self._schedule)
+        sent = ByteCounter(self.counters, "bytes_out")
+        self._egress = Egress(state, level, self._backlog, self._bounds, self._schedule, sent)
         self.links = self._egress.links
-        self.links.bytes_sent = self.counters["bytes_out"]
         self._takeover = Takeover(state, level, self._egress)
         self._rounds = Rounds(
             state,
@@ -188,8 +189,7 @@ class Engine:
             waiting = paused and any(lane.heap for lane in links.queue.lanes.values())
             self._link_due = now + RETRY if waiting else math.inf
             for frame in frames:
-                shared.charge(frame.peer, len(frame.packed or frame.payload or b""), now)
-        self.counters["bytes_out"] = links.bytes_sent
+                shared.charge(frame.peer, frame.header.length - frame.saved, now)
         return frames
 
     def drain(self, now: float) -> dict[int, list[Any]]:
@@ -204,7 +204,9 @@ class Engine:
 
     def _attach(self, event: Attached) -> None:
         self._detach(event.rank)
-        self.links.restart(event.rank, connected=True, local=event.local)
+        self.links.restart(
+            event.rank, connected=True, local=event.local, condensing=event.condensing
+        )
         self.links.record_latency(event.rank, event.latency)
         if self._link is not None:
             self._link.open(event.rank, here=event.local)
@@ -291,7 +293,7 @@ class Engine:
         try:
             self.links.receive(frame, now)
             if self._link is not None:
-                self._link.charge(rank, len(frame.packed or frame.payload or b""), now)
+                self._link.charge(rank, frame.header.length - frame.saved, now)
             if frame.releases and epoch == self.state.epoch:
                 self._egress.acknowledge(rank, frame.releases)
             elif frame.releases:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gradsum.errors import ProtocolError
+from gradsum.proto.condensing import NOTHING
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
@@ -25,11 +26,13 @@ class Attached:
     """Event: a worker has connected or reconnected.
 
     ``local`` is True if it uses shared memory. ``latency`` is the handshake's last round trip.
+    ``condensing`` is the level of the connection.
     """
 
     rank: int
     local: bool = False
     latency: float = field(default=0.0, compare=False)
+    condensing: int = NOTHING
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from gradsum.proto.codings.names import form_of
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.dtypes import CODES, NAMES, dense, numbers_of
 from gradsum.scheduler.plan.policy import SUM
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.reminders import Reminders
 from gradsum.server.protocol.backlog import Backlog
@@ -54,6 +55,7 @@ class Rounds:
         self._backlog = backlog
         self._adder = adder
         self._counters = counters
+        self._received = ByteCounter(counters, "bytes_in")
         self.parking = parking
         self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(Reminders)  # by ranks
 
@@ -132,9 +134,10 @@ class Rounds:
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
         self._counters["pushes"] += 1
-        self._counters["bytes_in"] += header.length if frame.packed is None else len(frame.packed)
+        link = self._links.by_peer[rank]
+        self._received.add(header.length, frame.saved, link.local)
         if roster.paced:  # ABSENT counts as a push
-            self._links.by_peer[rank].inflow.progress += slot.length + FRAME_COST
+            link.inflow.progress += slot.length + FRAME_COST
         if policy.kind != SUM:
             self._links.tell(rank, peer.Stored(slot.key, slot.index, header.version))
         elif slot.done is not None and rank in slot.done.owed:  # the push implies the release

@@ -1,6 +1,7 @@
 """Accumulators that sum the payloads of a slice (S2).
 
 - The first payload becomes the accumulator if it is writable, as a received frame is.
+- A condensed payload is expanded straight into the accumulator.
 - If readers share memory with this server, or the first payload is in its sender's memory, the
   first addition writes to this server's memory. This needs no extra copy.
 - Half-precision floats, integers, and floats whose sum overflows are summed in a wider dtype. If
@@ -19,6 +20,7 @@ import numpy as np
 
 from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
+from gradsum.proto.condensing import is_condensed
 from gradsum.proto.dtypes import HALVES
 from gradsum.proto.kernels import FLOAT32
 from gradsum.server.reduce.buffers import (
@@ -29,6 +31,7 @@ from gradsum.server.reduce.buffers import (
     SumResult,
     as_array,
     ensure_owned,
+    expand_payload,
     make_result,
     no_shared_memory,
     wider,
@@ -71,6 +74,8 @@ class _SameDtypeSum:
         self._scratch = scratch
         self._added = False
         self._wide: Array | None = None  # the sum, once a _FloatMean has overflowed
+        if is_condensed(payload):
+            self._payload, self._added = expand_payload(payload, allocate), True
 
     def add(self, payload: Any, wide: bool = False) -> None:
         out = before = self._payload

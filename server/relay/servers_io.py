@@ -9,8 +9,6 @@ import math
 from collections.abc import Callable, Collection
 from typing import Any
 
-import numpy as np
-
 from gradsum.proto.control import Welcome
 from gradsum.proto.data import Frame
 from gradsum.proto.handshake import Terms
@@ -26,6 +24,7 @@ from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset
+from gradsum.server.reduce.buffers import expand_payload
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
 from gradsum.settings.table import Settings
@@ -111,15 +110,8 @@ class ServersIO:
         if self._relay is None:
             return
         if isinstance(event, Frame) and event.payload is not None:
-            event.payload = self._copy_to_shared(event.payload)
+            event.payload = expand_payload(event.payload, self._memory.take)
         self._carry_out(self._run_upstream_actions(self._relay.step_upstream(event, now), now), now)
-
-    def _copy_to_shared(self, payload: memoryview) -> memoryview:
-        block = self._memory.take(payload.nbytes) if payload.nbytes else None
-        if block is None:
-            return payload
-        np.copyto(block, np.frombuffer(payload, np.uint8))
-        return block.data
 
     def _run_upstream_actions(self, actions: list[Any], now: float) -> list[Action]:
         """Execute the actions on server connections and return the remaining ones."""

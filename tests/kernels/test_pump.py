@@ -12,11 +12,9 @@ import numpy as np
 import pytest
 import zmq
 
-from gradsum.errors import ProtocolError
 from gradsum.proto import data, kernels, sealing
 from gradsum.proto.channel import HEAD
 from gradsum.proto.ciphers import create_sealer
-from gradsum.proto.codings import blocks
 from gradsum.proto.sealing import Cipher, CorruptFrame
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.name_lookup import NameLookup
@@ -100,11 +98,11 @@ def test_sealed_bodies_equal_those_of_the_python_package(link, create_ends):
         assert link.peer.recv_multipart()[1:] == list(map(bytes, reference.seal(*message)))
 
 
-@pytest.mark.parametrize("budget", [1, 100_000, 1 << 34])
+@pytest.mark.parametrize("budget", [1, 5, 1 << 34])
 def test_bodies_are_decrypted_on_arrival_across_renewals_of_the_key(
     link, create_ends, monkeypatch, budget
 ):
-    monkeypatch.setattr(sealing, "REKEY_BYTES", budget)
+    monkeypatch.setattr(sealing, "REKEY_MESSAGES", budget)
     (receiver, sender), rng = create_ends(), random.Random(1)
     bodies, opened, ahead = [rng.randbytes(size) for size in SIZES * 3], [], 0
     for body in bodies:
@@ -294,35 +292,3 @@ def test_a_second_thread_is_refused_while_the_pump_runs(link):
     os.eventfd_write(link.wake, 1)
     thread.join()
     assert link.pipe.socket.type == zmq.DEALER and not link.pipe.broken
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_zeros_are_removed_and_restored_as_numpy_does_it(monkeypatch, seed):
-    """Also fuzzes the decoder: both versions accept the same bytes, with the same result."""
-
-    def call_both(function, *args):
-        results = []
-        for native in (kernels.native, None):
-            with monkeypatch.context() as patch:
-                patch.setattr(kernels, "native", native)
-                try:
-                    result = function(*args)
-                    results.append(None if result is None else bytes(result))
-                except ProtocolError as error:
-                    results.append(error.message)
-        assert results[0] == results[1]
-        return results[0]
-
-    rng = random.Random(seed)
-    for _ in range(100):
-        payload = bytearray(rng.randrange(4096, 20_000))
-        for _ in range(rng.choice((0, 3, 30, 300))):
-            payload[rng.randrange(len(payload))] = 1
-        if (packed := call_both(blocks.pack, payload)) is None:
-            continue
-        assert call_both(blocks.unpack, packed, len(payload)) == payload
-        for _ in range(10):
-            junk = bytearray(packed[: rng.choice((len(packed), rng.randrange(len(packed))))])
-            if junk:
-                junk[rng.randrange(min(len(junk), 24))] = rng.randrange(256)
-            call_both(blocks.unpack, junk, len(payload) + rng.choice((0, 0, -256, 256, 1)))

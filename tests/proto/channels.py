@@ -3,6 +3,7 @@
 from gradsum.errors import ProtocolError
 from gradsum.proto.channel import Channel
 from gradsum.proto.ciphers import AEGIS, AES_GCM, list_ciphers
+from gradsum.proto.condensing import find_level
 from gradsum.proto.handshake import Permit, Ticket, create_endpoints
 
 CIPHERS = list_ciphers("auto")
@@ -22,7 +23,7 @@ def make_permit(connections=1, *, encrypt=False, aegis=False, checksum=False):
 
 
 def make_channel(permit, *, server, read=None):
-    return Channel(0, create_endpoints(permit, accepts=server), read)
+    return Channel(0, create_endpoints(permit, accepts=server), read, find_level(True))
 
 
 def make_channels(connections=1, *, local=False, **options):

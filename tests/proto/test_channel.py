@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
 from gradsum.proto.channel import HEAD, UnreadableMemory
-from gradsum.proto.codings.blocks import MIN_PAYLOAD_BYTES, pack
+from gradsum.proto.condensing import EVERYTHING, MIN_PAYLOAD_BYTES, ZERO_ROWS, condense
 from gradsum.proto.data import GIVEN, KINDS, PUSH, RELEASE, SUM, Frame, Header
 from gradsum.proto.limits import MAX_HEADER, MAX_IN_FLIGHT, MAX_INT, MAX_PACKED, MAX_SLICE
 from gradsum.scheduler.transfer.links import RELEASES_PER_FRAME
@@ -70,8 +70,20 @@ def test_the_largest_mask_fits_beside_the_most_releases(options):
 @PROTECTIONS
 def test_omitted_zeros_are_restored(options):
     frame = make_frame(bytes(MIN_PAYLOAD_BYTES) + b"tail")
-    frame.packed = memoryview(pack(frame.payload))
-    assert transfer(frame, **options) == frame
+    frame.condensed = condense(frame.payload, 2, 1, EVERYTHING)
+    received = transfer(frame, **options)
+    assert (received.header, bytes(received.payload)) == (frame.header, frame.payload)
+    assert received.saved == MIN_PAYLOAD_BYTES - 4
+
+
+@pytest.mark.parametrize("fault", ["not agreed", "overlong", "empty"])
+def test_a_condensed_body_needs_the_agreement_and_is_never_longer(fault):
+    worker, server = make_channels(local=fault == "not agreed")
+    frame = make_frame(bytes(MIN_PAYLOAD_BYTES))
+    sizes = {"not agreed": 4, "overlong": MIN_PAYLOAD_BYTES + 4, "empty": 0}
+    frame.condensed = memoryview(bytes(sizes[fault]))
+    with pytest.raises(ProtocolError, match="does not match its header or transport"):
+        server.decode(*worker.encode(frame))
 
 
 @PROTECTIONS
@@ -148,10 +160,10 @@ def mutate(rng, raw):
 def test_a_mutated_message_is_well_formed_or_a_protocol_error(options):
     rng, accepted = random.Random(2), 0
     for _ in range(1500):
-        worker, server = make_channels(local=True, **options)
         sparse = make_frame(b"1" + bytes(MIN_PAYLOAD_BYTES), mask=b"\5")
-        sparse.packed = memoryview(pack(sparse.payload))
+        sparse.condensed = condense(sparse.payload, 2, 1, ZERO_ROWS)
         sent = rng.choice([(sparse,), (make_frame(b"1234"),), (make_frame(SHARED), PLACE)])
+        worker, server = make_channels(local=sent[0] is not sparse, **options)
         parts = list(map(bytes, worker.encode(*sent)[1:]))
         part = rng.randrange(2)
         parts[part] = mutate(rng, parts[part])

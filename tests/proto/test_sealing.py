@@ -30,10 +30,10 @@ def test_every_change_of_a_message_is_detected(kind, body):
             make().unseal(*message)
 
 
-@pytest.mark.parametrize(("size", "per_key"), [(0, 4), (sealing.MESSAGE_COST, 2), (1 << 18, 1)])
+@pytest.mark.parametrize(("size", "per_key"), [(0, 4), (4096, 2), (1 << 18, 1)])
 @pytest.mark.parametrize("cipher", CIPHERS)
 def test_keys_are_renewed_and_nonces_keep_counting(monkeypatch, cipher, size, per_key):
-    monkeypatch.setattr(sealing, "REKEY_BYTES", 4 * sealing.MESSAGE_COST)
+    monkeypatch.setattr(sealing, "REKEY_MESSAGES", per_key)
     sender, receiver = Cipher(SECRET, cipher), Cipher(SECRET, cipher)
     bodies = [bytes([number]) * size for number in range(9)]
     sealed = [sender.seal(b"head", memoryview(body) or None) for body in bodies]

@@ -63,10 +63,11 @@ def test_c2_the_timeout_follows_the_speed_of_the_link() -> None:
     assert uplink.timeout(50 * MB) == pytest.approx(MIN_TIMEOUT + TIMEOUT_FACTOR, rel=0.02)
 
 
-def test_sparse_frames_are_not_measured() -> None:
+def test_an_interrupted_sample_is_not_measured() -> None:
     uplink = Uplink()
     for second in range(20):
-        uplink.departed(second, sparse=True)
+        uplink.departed(second)
+        uplink.interrupt()
         uplink.arrived(MB, 0, second + 0.5)
     assert uplink.rate == 0.0
 

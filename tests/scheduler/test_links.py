@@ -4,14 +4,14 @@ import math
 import random
 from collections import deque
 
+import numpy as np
 import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
-from gradsum.proto.codings import blocks
+from gradsum.proto.condensing import MIN_PAYLOAD_BYTES, find_level
 from gradsum.proto.data import PUSH, RELEASE, Frame, Header
 from gradsum.proto.limits import MAX_CONTROL, MAX_INT, PROTOCOL
-from gradsum.scheduler.transfer import links as module
 from gradsum.scheduler.transfer.bandwidth import MAX_TIMEOUT, MIN_TIMEOUT
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds
 from gradsum.scheduler.transfer.links import (
@@ -23,6 +23,7 @@ from gradsum.scheduler.transfer.links import (
     Links,
 )
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE
+from tests.kernels.payloads import needs_kernels
 
 PAYLOAD = memoryview(b"x" * 100)
 COST = len(PAYLOAD) + FRAME_COST
@@ -39,7 +40,7 @@ def build(number, payload):
 
 def connect(links, number=0, credit=WINDOW, local=False):
     """Open a connection and exchange its first grants."""
-    links.restart(number, connected=True, local=local)
+    links.restart(number, connected=True, local=local, condensing=find_level(not local))
     links.apply_grant(number, (0, credit, credit))
     links.drain(0.0)
 
@@ -198,15 +199,64 @@ def test_nothing_is_sent_during_a_pause():
 
 
 @pytest.mark.parametrize("local", [False, True])
-def test_a_sum_is_scanned_once_for_all_readers_and_never_in_shared_memory(monkeypatch, local):
-    rates, payload = [], memoryview(bytes(blocks.MIN_PAYLOAD_BYTES))
-    monkeypatch.setattr(module, "pack", lambda each, rate: rates.append(rate) or blocks.pack(each))
-    links = make_links(3, local=local)
-    links.uplink.rate = 1e9
+def test_a_sum_is_condensed_once_for_all_readers_and_never_in_shared_memory(local):
+    payload, links = memoryview(bytes(MIN_PAYLOAD_BYTES)), make_links(3, skew=WINDOW, local=local)
     for number in range(3):
         links.queue.push(number, 0, payload)
-    assert [frame.packed for frame in links.transmit(1.0)] == [None if local else bytes(4)] * 3
-    assert (rates, links.bytes_sent) == (([], 3 * len(payload)) if local else ([1e9], 12))
+    first, *others = (frame.condensed for frame in links.transmit(1.0))
+    assert others[0] is others[1] is first
+    assert first is None if local else len(first) == 4
+    assert links.bytes_sent == (3 * len(payload) if local else 12)
+    assert links.plain_bytes_sent == 3 * len(payload)
+
+
+def draw_gradient(nbytes):
+    numbers = np.random.default_rng(0).standard_normal(nbytes // 4, "f4")
+    return memoryview((numbers.view("u4") & 0xFFFF0000).tobytes())
+
+
+def run_link(payload, rate):
+    """Send a payload again and again over a link of this rate, and return the sender."""
+    links, now = make_links(window=1 << 30), 0.0
+    links.resize(len(payload))
+    for _ in range(40):
+        sizes = [len(frame.condensed) + FRAME_COST for frame in send(links, payload, now=now)]
+        now += sum(sizes) / rate
+        sent = links.by_peer[0].lane.sent
+        links.apply_grant(0, (sent, sent + WINDOW, sent + WINDOW))
+        assert (len(sizes), links.queue.in_flight) == (1, 0)
+        links.queue.push(0, 0, None)  # a queue keeps the sample running
+    return links
+
+
+@needs_kernels
+def test_the_rate_and_the_ratio_count_the_bytes_on_the_link():
+    links = run_link(draw_gradient(1 << 20), 25e6)
+    assert links.uplink.rate == pytest.approx(25e6)
+    assert links.bytes_sent / links.plain_bytes_sent == pytest.approx(11.3 / 32, rel=0.01)
+    assert links.describe()["ratio"] == pytest.approx(11.3 / 32, rel=0.03)
+
+
+def test_zeros_change_neither_the_rate_nor_the_ratio():
+    links = run_link(memoryview(bytes(800_000) + bytes(draw_gradient(200_000))), 25e3)
+    assert (links.uplink.rate, links.savings.ratio) == (0.0, 1.0)
+
+
+@needs_kernels
+def test_the_window_has_the_size_of_a_push_once_it_is_known():
+    def build_push(number, payload):
+        frame = build(number, payload)
+        frame.awaits_sum = True
+        return frame
+
+    links = Links(build_push, Bounds(WINDOW), DEFAULT_SCHEDULE, is_server=False)
+    connect(links)
+    (frame,) = send(links, draw_gradient(8192))
+    assert (links.queue.unanswered, links.bytes_sent) == (8192 + FRAME_COST, 0)
+    size = len(frame.condensed)
+    links.transmit(1.0)
+    assert links.queue.unanswered == links.queue.in_flight == size + FRAME_COST
+    assert (links.bytes_sent, links.by_peer[0].lane.sent) == (size, 8192 + FRAME_COST)
 
 
 def time_until_fault(links):

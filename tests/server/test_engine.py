@@ -8,7 +8,7 @@ import pytest
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import data, peer
-from gradsum.proto.codings.blocks import unpack
+from gradsum.proto.condensing import open_body
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.transfer.credit import FRAME_COST
@@ -77,7 +77,7 @@ def test_counters_say_what_happened() -> None:
     assert (counters["bytes_in"], counters["bytes_out"]) == (32, 32)
     sent = 2 * (16 + FRAME_COST)
     queue = {"credit": 2 * (1 << 20) - sent, "in_flight": sent}
-    measured = {"uplink": 0.0, "capacity": 0.0} | queue
+    measured = {"uplink": 0.0, "capacity": 0.0, "ratio": 1.0} | queue
     assert server.engine.info() == counters | measured
 
 
@@ -153,11 +153,13 @@ def test_a_sum_leaves_without_its_zeros_unless_memory_is_shared() -> None:
     server.push(1, 1, payload)
     thin, whole = server.sums
     assert (thin.peer, whole.peer) == (0, 1)
-    assert thin.packed is not None and whole.packed is None
-    assert bytes(unpack(thin.packed, 8192)) == bytes(memoryview(whole.payload))
+    assert thin.condensed is not None and whole.condensed is None
+    assert bytes(open_body(memoryview(thin.condensed), 8192)) == bytes(memoryview(whole.payload))
     assert thin.header.length == whole.header.length == 8192
     assert [lane.sent for lane in server.engine.links.queue.lanes.values()] == [256 + 8192] * 2
     assert server.engine.counters["bytes_out"] == 4 + 260 + 8192
+    assert server.engine.counters["bytes_out_plain"] == 2 * 8192
+    assert server.engine.counters["bytes_out_shared"] == 8192
 
 
 def test_packed_buffers_need_their_mask() -> None:

@@ -342,7 +342,10 @@ def test_a_stranger_cannot_fill_the_memory_with_an_unfinished_message(start, cap
 
 @pytest.mark.parametrize("server", [True, False])
 @pytest.mark.parametrize("worker", [True, False])
-def test_payloads_are_readable_only_if_both_ends_turn_encryption_off(start, sent, server, worker):
+def test_payloads_are_readable_only_if_both_ends_turn_encryption_off(
+    start, sent, server, worker, monkeypatch
+):
+    monkeypatch.setattr("gradsum.proto.handshake.find_level", lambda is_enabled: 0)  # as they are
     start(server_encrypts=server, encrypt=worker).check_sum()
     wire = b"".join(head + body for head, body in sent)
     assert len(sent) == 4
@@ -369,7 +372,7 @@ def test_a_server_that_requires_aes_gcm_gets_it_and_refuses_other_ciphers(start)
 
 
 def test_sums_stay_exact_while_the_keys_of_several_connections_are_renewed(start, monkeypatch):
-    monkeypatch.setattr(sealing, "REKEY_BYTES", 1)
+    monkeypatch.setattr(sealing, "REKEY_MESSAGES", 1)
     job = start(connections=3)
     assert job.good.connection.count == 3
     for version in range(1, 8):

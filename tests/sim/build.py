@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from gradsum.proto import data, peer
+from gradsum.proto.condensing import find_level
 from gradsum.proto.data import RELEASE, Frame, Header
 from gradsum.proto.dtypes import code_of
 from gradsum.proto.handshake import Terms
@@ -143,7 +144,7 @@ class OneServer:
 
     def attach(self, rank: int, window: int = WINDOW, local: bool = False) -> None:
         """Open a new connection with credit for sums."""
-        self.step(serving.Attached(rank, local))
+        self.step(serving.Attached(rank, local, condensing=find_level(not local)))
         self.say(rank, peer.Credit(0, window, window))
 
     def admits(self, rank: int, incarnation: int, token: bytes, **changes: Any) -> bool:
@@ -214,6 +215,7 @@ class OneWorker:
 
     def send(self, frame: Frame) -> None:
         """Collect a frame."""
+        len(frame.condensed or b"")  # condenses it, as sending does
         self.sent.append(frame)
         if frame.releases:
             self.said[frame.peer].append(peer.Release(frame.releases))
@@ -246,7 +248,7 @@ class OneWorker:
 
     def connect(self, server: int = 0, credit: int = WINDOW, local: bool = False) -> None:
         """Open a new connection with credit for pushes."""
-        self.step(working.Connected(server, local))
+        self.step(working.Connected(server, local, find_level(not local)))
         self.tell(server, peer.Credit(0, credit, credit))
 
     def clear(self) -> None:

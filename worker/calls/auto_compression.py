@@ -78,18 +78,21 @@ def _choose(client: Client) -> tuple[Compressor, str]:
 
 
 def _time_sum(client: Client, nbytes: int) -> float:
-    """Sum a tensor of ``nbytes`` several times and return the shortest time in seconds."""
-    tensor = torch.empty(nbytes // 4, dtype=torch.float32, device="cpu")
+    """Sum a tensor of ``nbytes`` several times and return the shortest time in seconds.
+
+    It has integers other than zero, which condensing leaves as they are.
+    """
+    tensor = torch.empty(nbytes // 4, dtype=torch.int32, device="cpu")
     shape = tuple(tensor.shape)
     name = f'compression="auto", which all ranks need, {nbytes}'  # shown in stall warnings
-    spec = TensorSpec(name, "float32", "float32", shape, Policy())
+    spec = TensorSpec(name, "int32", "int32", shape, Policy())
     (entry,) = client.enter([spec])
     seconds = []
     for _ in range(ROUNDS):
-        tensor.fill_(1)  # zeros would not be sent
+        tensor.fill_(1)
         start = time.perf_counter()
         entry.sum(
-            client.session, tensor, tensor, average=True, priority=HIGHEST_PRIORITY
+            client.session, tensor, tensor, average=False, priority=HIGHEST_PRIORITY
         ).handle.wait()
         seconds.append(time.perf_counter() - start)
     return min(seconds)

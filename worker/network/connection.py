@@ -183,7 +183,8 @@ class Connection:
             self._accepted, self.heard = True, now
         is_open = self._data.open(address, record.permit, attach.terms, attach.connections)
         read = partial(self._memory.read, self._name) if record.local else None
-        self._channel = Channel(self.info.number, self._data.endpoints, read)
+        level = record.permit.condensing
+        self._channel = Channel(self.info.number, self._data.endpoints, read, level)
         self._extend_handshake(now)
         if not is_open:
             self.reset(now)
@@ -249,7 +250,7 @@ class Connection:
         self._memory.active |= channel.local
         if not channel.local:
             raise_dynamic_thresholds()
-        return [Connected(self.info.number, channel.local)]
+        return [Connected(self.info.number, channel.local, channel.condensing)]
 
     # -- sending -------------------------------------------------------------------------------
 

@@ -132,9 +132,7 @@ class Core:
 
     def transmit(self, now: float) -> list[Frame]:
         """Return the data frames that are ready to be sent to the servers."""
-        frames = self.links.transmit(now)
-        self.counters["pushed"] = self.links.bytes_sent
-        return frames
+        return self.links.transmit(now)
 
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Return the control records to send now, by server. Call it after ``transmit``."""
@@ -294,7 +292,9 @@ class Core:
     # -- connections --------------------------------------------------------------------------
 
     def _connected(self, event: Connected, now: float) -> None:
-        self.links.restart(event.server, connected=True, local=event.local)
+        self.links.restart(
+            event.server, connected=True, local=event.local, condensing=event.condensing
+        )
         self.links.by_peer[event.server].lane.clear()
         self._pings.pop(event.server, None)
         self._recover({event.server})

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradsum.errors import GradsumError, ProtocolError
+from gradsum.proto.condensing import NOTHING
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import TensorSpec
 from gradsum.worker.protocol.rounds import Op, Sink
@@ -36,10 +37,14 @@ class Records:
 
 @dataclass(slots=True)
 class Connected:
-    """Event: the handshake with a server has completed. ``local`` means it uses shared memory."""
+    """Event: the handshake with a server has completed.
+
+    ``local`` means it uses shared memory. ``condensing`` is the level of the connection.
+    """
 
     server: int
     local: bool = False
+    condensing: int = NOTHING
 
 
 @dataclass(slots=True)

@@ -14,6 +14,7 @@ from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.levels import speaks_for
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
 from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
@@ -47,6 +48,7 @@ class Receiver:
         self._sender = sender
         self._spares = spares
         self._counters = counters
+        self._pulled = ByteCounter(counters, "pulled")
         self._actions = actions
         self._delivery = delivery
         self._left: frozenset[int] = frozenset()  # ranks that have left the job
@@ -126,7 +128,8 @@ class Receiver:
             self._counters["ignored"] += 1
             return
         self._actions += self._delivery.sum(flight, header, payload)
-        self._counters["pulled"] += header.length if frame.packed is None else len(frame.packed)
+        link = self._sender.links.by_peer.get(frame.peer)
+        self._pulled.add(header.length, frame.saved, link is not None and link.local)
         flight.sum, flight.kept = (header, payload), None
         if stream.last is not None:  # all ranks have used the previous sum to push this one
             self.drop_sum(stream.last.flights[index])

@@ -10,6 +10,7 @@ from typing import Final
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import RELEASE, Frame
+from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
@@ -41,8 +42,9 @@ class Sender:
         self._scan = StallScan(operations)
         self.pulls_all = False  # once a rank has left, since the replies then fail operations
         self._group: tuple[object, ...] = ()  # of the tensors that use the window
+        sent = ByteCounter(counters, "pushed")
         self.links: Links[Flight | ReturnedSum] = Links(
-            self._build_frame, bounds, schedule, is_server=False
+            self._build_frame, bounds, schedule, is_server=False, sent=sent
         )
 
     def open_round(self, stream: Stream, now: float) -> bool:
@@ -155,6 +157,7 @@ class Sender:
             if item.flight.sum is None:
                 return None
             header, payload = item.flight.sum
+            payload = None if payload is None else memoryview(payload)  # it may be condensed
             return Frame(server, header._replace(kind=data.GIVEN, epoch=epoch), payload)
         round_ = item.round
         if round_.stream.round is not round_ or not item.advance(Trigger.SEND):
@@ -164,4 +167,6 @@ class Sender:
         item.pushed = True
         frame = round_.build_push(item.slice, epoch)
         frame.origin, frame.awaits_sum = item, round_.awaits_sums
+        if (plan := self._operations.plan) is not None:
+            frame.ranks = len(round_.stream.unit.policy.ranks or plan.members) or 1
         return frame

@@ -36,7 +36,7 @@ FLOW = (
     "pack_bytes",
     "park_bytes",
 )
-DATA_PLANE = ("encrypt", "cipher", "connections", "io_threads")
+DATA_PLANE = ("encrypt", "cipher", "condense", "connections", "io_threads")
 TUNING = ("tune", "tune_file")
 LIMITS = ("max_tensors", "max_job_bytes")
 ELASTIC = ("evict_after", "min_workers_wait")
@@ -375,7 +375,7 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "encrypt", *MONITORING)
-    add_settings(parser, (*network, "local", "deterministic", "trace", "log_level"))
+    add_settings(parser, (*network, "condense", "local", "deterministic", "trace", "log_level"))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:

@@ -291,6 +291,12 @@ class Settings:
         "seconds that an elastic job with too few workers keeps its state and waits for "
         "more; default: it ends at once",
     )
+    condense: bool = _option(
+        True,
+        FLAG,
+        "send gradients and sums over TCP in a shorter, lossless form, whose length depends on "
+        "their values; either end can turn it off",
+    )
 
     @property
     def ranks_per_node(self) -> int:

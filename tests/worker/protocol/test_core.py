@@ -10,7 +10,7 @@ import pytest
 
 from gradsum.errors import GradsumError, MismatchError, ProtocolError
 from gradsum.proto import data, peer
-from gradsum.proto.codings.blocks import unpack
+from gradsum.proto.condensing import open_body
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.worker.protocol import events as working
 from gradsum.worker.protocol.sender import PULL_FIRST
@@ -337,11 +337,12 @@ def test_a_push_leaves_without_its_zeros() -> None:
     worker = OneWorker(spec(elements=4096), slice_bytes=8192)
     payload = array(*[0] * 2048, *range(64), *[0] * 1984)
     worker.submit(1, payload)
-    assert [bytes(unpack(sent.packed, 8192)) for sent in worker.sent] == [
+    assert [bytes(open_body(memoryview(sent.condensed), 8192)) for sent in worker.sent] == [
         bytes(payload[:8192]),
         bytes(payload[8192:]),
     ]
     assert worker.core.links.by_peer[0].lane.sent == 2 * 8448
+    worker.core.transmit(0.0)  # the next turn knows the sizes
     assert worker.core.counters["pushed"] == 4 + 264
     assert [sent.header.length for sent in worker.sent] == [8192, 8192]
 
@@ -350,4 +351,4 @@ def test_a_push_in_shared_memory_keeps_its_zeros() -> None:
     worker = OneWorker(spec(elements=2048), slice_bytes=8192)
     worker.connect(local=True)
     worker.submit(1, bytearray(8192))
-    assert [sent.packed for sent in worker.sent] == [None]
+    assert [sent.condensed for sent in worker.sent] == [None]

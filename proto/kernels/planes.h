@@ -1,0 +1,297 @@
+/* Converts a block of 256 numbers to bit planes and back. docs/wire.md specifies the format.
+ *
+ * A block is 8 lines of 32 numbers. Each byte of their fields becomes 8 lines of 32 bytes, which a
+ * transposition turns into 8 planes. The 32 columns are independent, so one vector covers them on
+ * AVX2 and two on NEON. Nothing here checks bounds: condense.h does.
+ */
+#define COLUMNS 32
+#define HEAD_BYTES 256  /* the sign and the upper 7 bits of the mantissa, for each number */
+#define DENSE_BYTES 28  /* nonzero bytes from which a mask saves nothing */
+#define MAX_PLANES 24
+#define MAX_BLOCK_BYTES (HEAD_BYTES + MAX_PLANES * COLUMNS)
+
+#define EACH_VECTOR(at) for (int at = 0; at < COLUMNS; at += VECTOR)
+#define UNROLLED _Pragma("GCC unroll 16")
+
+enum { UNSCALED, MULTIPLIED, DIVIDED };
+
+typedef struct {
+    _Alignas(COLUMNS) char bytes[COLUMNS];
+} Plane;
+
+/* How many planes of a field are stored whole, and how many with a mask. The others are zero. */
+typedef struct {
+    unsigned whole, masked;
+} Depth;
+
+typedef struct {
+    unsigned top, has_zeros, scaling;
+    Depth codes, tails;
+} Descriptor;
+
+INLINE uint32_t encode_descriptor(Descriptor d) {
+    return d.top | d.codes.whole << 8 | d.codes.masked << 12 | d.tails.whole << 16 |
+           d.tails.masked << 21 | d.has_zeros << 26 | d.scaling << 27;
+}
+
+INLINE Descriptor decode_descriptor(uint32_t word) {
+    return (Descriptor){.top = word & 255,
+                        .codes = {word >> 8 & 15, word >> 12 & 15},
+                        .tails = {word >> 16 & 31, word >> 21 & 31},
+                        .has_zeros = word >> 26 & 1,
+                        .scaling = word >> 27};
+}
+
+/* Data grows from the start of a payload, and the directory's words from its end. */
+typedef struct {
+    char *data, *words;
+} Writer;
+
+typedef struct {
+    const char *data, *words;
+} Reader;
+
+INLINE void write_word(Writer *writer, uint32_t word) { memcpy(writer->words -= 4, &word, 4); }
+
+INLINE uint32_t read_word(Reader *reader) {
+    uint32_t word;
+    memcpy(&word, reader->words -= 4, 4);
+    return word;
+}
+
+/* By a mask of 8 bits: the indices that remove the other bytes, and those that restore them. */
+static uint8_t gather_indices[256][8], scatter_indices[256][8];
+
+static void fill_shuffle_tables(void) {
+    for (int mask = 0; mask < 256; mask++) {
+        int count = 0;
+        for (int bit = 0; bit < 8; bit++) {
+            scatter_indices[mask][bit] = mask >> bit & 1 ? count : 0x80;
+            if (mask >> bit & 1) gather_indices[mask][count++] = bit;
+        }
+    }
+}
+
+/* -- rearrangements, each of which is its own inverse ------------------------------------------ */
+
+/* Exchange the upper half of each lane of `a` with the lower half of `b`. */
+INLINE void swap_halves(Bits *a, Bits *b) {
+    Bits lower = (*a & 0xFFFF) | *b << 16;
+    *b = *a >> 16 | (*b & 0xFFFF0000);
+    *a = lower;
+}
+
+/* The same for the bytes of 16-bit lanes. */
+INLINE void swap_bytes(Bits *a, Bits *b) {
+    Halves x = (Halves)*a, y = (Halves)*b;
+    *a = (Bits)((x & 0xFF) | y << 8);
+    *b = (Bits)(x >> 8 | (y & 0xFF00));
+}
+
+/* Exchange bit j of each byte of v[i] with bit i of v[j]. */
+INLINE void transpose_bits(Bits *v) {
+    UNROLLED for (int step = 4; step; step /= 2) {
+        uint32_t mask = step == 4 ? 0x0F0F0F0F : step == 2 ? 0x33333333 : 0x55555555;
+        UNROLLED for (int i = 0; i < 8; i++) {
+            if (i & step) continue;
+            Bits difference = (v[i] >> step ^ v[i + step]) & mask;
+            v[i + step] ^= difference;
+            v[i] ^= difference << step;
+        }
+    }
+}
+
+INLINE Bits rotate_left(Bits x) { return (Bits)((Halves)x << 1 | (Halves)x >> 15); }
+INLINE Bits rotate_right(Bits x) { return (Bits)((Halves)x >> 1 | (Halves)x << 15); }
+
+/* The address of a line, in rows of 256 bytes. */
+#define LINE_OF(rows, line, width) ((rows)[(line) * (width) / 8] + (line) * (width) % 8 * COLUMNS)
+
+/* -- encoding ---------------------------------------------------------------------------------- */
+
+INLINE Bits rescale(Bits value, unsigned scaling, uint32_t divisor) {
+    if (scaling == DIVIDED) return (Bits)((Floats)value / (float)divisor);
+    return (Bits)((Floats)value * (float)(1.0 / divisor));
+}
+
+/* Write to `out` the float32 numbers that give `rows` when rescaled, or return false.
+ *
+ * Three roundings separate such a number from row * divisor, so it is found if its last 3 bits are
+ * zero. Tiny and huge numbers are refused, since their products depend on the processor's mode. */
+INLINE bool unscale_block(char *out, const char *const *rows, unsigned scaling, uint32_t divisor) {
+    const uint32_t least = 2u << 23, most = 227u << 23;
+    for (int line = 0; line < 8; line++) {
+        Bits wrong = {0};
+        UNROLLED for (int at = 0; at < 4 * COLUMNS; at += VECTOR, out += VECTOR) {
+            Bits given = load(LINE_OF(rows, line, 4) + at), magnitude = given & 0x7FFFFFFF;
+            Bits value = ((Bits)((Floats)given * (float)divisor) + 4) & ~7u;
+            wrong |= rescale(value, scaling, divisor) ^ given;
+            wrong |= magnitude & (Bits)(magnitude - least > most - least);
+            store(out, value);
+        }
+        if (!is_zero(wrong)) return false;
+    }
+    return true;
+}
+
+/* Return whether the last 3 bits of some number in a row are set, as a division leaves them. */
+INLINE bool looks_scaled(const char *row) {
+    Bits any = {0};
+    UNROLLED for (int at = 0; at < 8 * COLUMNS; at += VECTOR) any |= load(row + at);
+    return !is_zero(any & 7);
+}
+
+/* Append `count` planes without their zeros, and their masks. May write a plane too much. */
+INLINE Depth write_planes(Writer *writer, const Plane *planes, int count) {
+    uint32_t masks[16], dense = 1, used = 1;
+    UNROLLED for (int p = 0; p < count; p++) {
+        uint32_t mask = 0;
+        EACH_VECTOR(at) {
+            Bits bits = load(planes[p].bytes + at);
+            mask |= nonzero_bytes((Bytes)bits) << at;
+            store(writer->data + p * COLUMNS + at, bits);
+        }
+        masks[p] = mask;
+        dense = __builtin_popcount(mask) >= DENSE_BYTES ? 2u << p : dense;
+        used = mask ? 2u << p : used;
+    }
+    unsigned whole = __builtin_ctz(dense), end = __builtin_ctz(used);
+    char *to = writer->data + whole * COLUMNS;
+    for (unsigned p = whole; p < end; p++) {
+        write_word(writer, masks[p]);
+        UNROLLED for (int at = 0; at < COLUMNS; at += 8) {
+            uint8_t mask = masks[p] >> at;
+            shuffle8(to, planes[p].bytes + at, gather_indices[mask]);
+            to += __builtin_popcount(mask);
+        }
+    }
+    writer->data = to;
+    return (Depth){whole, end - whole};
+}
+
+/* Append the lower 16 bits of float32 numbers, the highest bit first. */
+INLINE Depth write_tails(Writer *writer, const char *const *rows) {
+    Plane planes[16];
+    EACH_VECTOR(at) {
+        Bits lower[8], upper[8];
+        UNROLLED for (int line = 0; line < 8; line++) {
+            const char *from = LINE_OF(rows, line, 4) + at;
+            Bits a = load(from), b = load(from + 32), c = load(from + 64), d = load(from + 96);
+            swap_halves(&a, &c), swap_halves(&b, &d), swap_bytes(&a, &b);
+            lower[line] = a, upper[line] = b;
+        }
+        transpose_bits(upper);
+        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[7 - bit].bytes + at, upper[bit]);
+        transpose_bits(lower);
+        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[15 - bit].bytes + at, lower[bit]);
+    }
+    return write_planes(writer, planes, 16);
+}
+
+/* Append a block of `width` rows, whose numbers have `width` bytes. */
+INLINE void write_block(Writer *writer, const char *const *rows, int width, unsigned scaling) {
+    Plane planes[8];
+    Bits any = {0};
+    Bytes most = {0}, least = ~(Bytes){0};
+    EACH_VECTOR(at) UNROLLED for (int line = 0; line < 8; line++) {
+        const char *from = LINE_OF(rows, line, width) + at;
+        Bits heads = load(from), exponents = load(from + 32);
+        if (width == 4) {
+            Bits a = heads, b = exponents;
+            heads = load(from + 64), exponents = load(from + 96);
+            any |= a | b | heads | exponents;
+            swap_halves(&a, &heads), swap_halves(&b, &exponents);
+        }
+        heads = rotate_left(heads), exponents = rotate_left(exponents);
+        swap_bytes(&heads, &exponents);
+        most = max8(most, (Bytes)exponents), least = min8(least, (Bytes)exponents);
+        store(writer->data + line * COLUMNS + at, heads);
+        store(planes[line].bytes + at, exponents);
+    }
+    Descriptor descriptor = {.scaling = scaling, .top = largest_byte(most)};
+    descriptor.has_zeros = !is_zero((Bits)(least == 0));
+    uint8_t first = descriptor.top + descriptor.has_zeros;
+    EACH_VECTOR(at) {
+        Bits codes[8];
+        UNROLLED for (int line = 0; line < 8; line++) {
+            Bytes exponents = (Bytes)load(planes[line].bytes + at);
+            codes[line] = (Bits)((first - exponents) & ~(Bytes)(exponents == 0));
+        }
+        transpose_bits(codes);
+        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[bit].bytes + at, codes[bit]);
+    }
+    Writer before = *writer;
+    writer->data += HEAD_BYTES, writer->words -= 4;
+    descriptor.codes = write_planes(writer, planes, 8);
+    if (!is_zero(any & 0xFFFF)) descriptor.tails = write_tails(writer, rows);
+    write_word(&before, encode_descriptor(descriptor));
+}
+
+/* -- decoding ---------------------------------------------------------------------------------- */
+
+/* Restore `count` planes. May read up to 8 bytes beyond their data. */
+INLINE void read_planes(Reader *reader, Plane *planes, int count, Depth depth) {
+    static const Plane zeros;
+    const char *from = reader->data;
+    UNROLLED for (int p = 0; p < count; p++) {
+        const char *source = (unsigned)p < depth.whole ? from + p * COLUMNS : zeros.bytes;
+        EACH_VECTOR(at) store(planes[p].bytes + at, load(source + at));
+    }
+    from += depth.whole * COLUMNS;
+    for (unsigned p = depth.whole; p < depth.whole + depth.masked; p++) {
+        uint32_t masks = read_word(reader);
+        UNROLLED for (int at = 0; at < COLUMNS; at += 8) {
+            uint8_t mask = masks >> at;
+            shuffle8(planes[p].bytes + at, from, scatter_indices[mask]);
+            from += __builtin_popcount(mask);
+        }
+    }
+    reader->data = from;
+}
+
+INLINE void join_block(char *const *rows, int width, const char *heads, Descriptor descriptor,
+                       const Plane *code_planes, const Plane *tail_planes) {
+    Bytes top = (Bytes){0} + (uint8_t)descriptor.top;
+    EACH_VECTOR(at) {
+        Bits codes[8], lower[8] = {0}, upper[8] = {0};
+        UNROLLED for (int bit = 0; bit < 8; bit++) codes[bit] = load(code_planes[bit].bytes + at);
+        transpose_bits(codes);
+        if (tail_planes) {
+            UNROLLED for (int i = 0; i < 8; i++) upper[i] = load(tail_planes[7 - i].bytes + at);
+            transpose_bits(upper);
+            UNROLLED for (int i = 0; i < 8; i++) lower[i] = load(tail_planes[15 - i].bytes + at);
+            transpose_bits(lower);
+        }
+        UNROLLED for (int line = 0; line < 8; line++) {
+            char *to = LINE_OF(rows, line, width) + at;
+            Bits a = lower[line], b = upper[line], c = load(heads + line * COLUMNS + at);
+            Bits d = (Bits)subtract8(top, (Bytes)codes[line] - (uint8_t)descriptor.has_zeros);
+            swap_bytes(&c, &d);
+            c = rotate_right(c), d = rotate_right(d);
+            if (width == 2) {
+                store(to, c), store(to + 32, d);
+                continue;
+            }
+            swap_bytes(&a, &b), swap_halves(&a, &c), swap_halves(&b, &d);
+            store(to, a), store(to + 32, b), store(to + 64, c), store(to + 96, d);
+        }
+    }
+}
+
+/* Restore the next block into `width` rows. */
+INLINE void read_block(Reader *reader, char *const *rows, int width, uint32_t divisor) {
+    Descriptor descriptor = decode_descriptor(read_word(reader));
+    Plane codes[8], tails[16];
+    const char *heads = reader->data;
+    reader->data += HEAD_BYTES;
+    read_planes(reader, codes, 8, descriptor.codes);
+    if (width == 4 && (descriptor.tails.whole || descriptor.tails.masked)) {
+        read_planes(reader, tails, 16, descriptor.tails);
+        join_block(rows, width, heads, descriptor, codes, tails);
+    } else {
+        join_block(rows, width, heads, descriptor, codes, NULL);
+    }
+    for (int row = 0; width == 4 && descriptor.scaling && row < 4; row++)
+        for (char *at = rows[row]; at < rows[row] + 8 * COLUMNS; at += VECTOR)
+            store(at, rescale(load(at), descriptor.scaling, divisor));
+}
