@@ -7,10 +7,13 @@ fence number, so a member can detect a missed update and fetch it.
 
 from __future__ import annotations
 
+import math
 from enum import StrEnum
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from gradsum.errors import ProtocolError
 from gradsum.proto.key_lists import KeyListCodec
+from gradsum.proto.limits import MAX_TIMEOUT, MAX_WAIT_NAME, MAX_WAIT_RANKS
 from gradsum.proto.plans import (
     AtFence,
     Consume,
@@ -205,6 +208,69 @@ class Drift(NamedTuple):
     fatal: bool
 
 
+class LongestWait(NamedTuple):
+    """A rank's oldest pending operation: its age in seconds, tensor and missing ranks."""
+
+    seconds: float
+    tensor: str
+    ranks: tuple[int, ...]
+
+
+class MemberReport(NamedTuple):
+    """The fields of a heartbeat that decide membership. None is for "does not apply".
+
+    Relays fill only ``silent``, and servers only ``drains``.
+    """
+
+    loops: bool | None = None  # its training loop can hand over its state
+    newcomer: bool | None = None  # it has joined the running job, and not yet completed a step
+    signaled: bool = False  # its script's own handler has received SIGTERM
+    leaves: bool | None = None  # it was asked to leave, and does so at the next fence (E6)
+    paused: int = 0  # the immediate fence for which it holds back operations
+    node: int = 0  # the ranks of its node, once it has called ``init_node_group`` (E11)
+    waits: LongestWait | None = None
+    stalled: float = 0.0  # with ``waits``: seconds since its transfers last made progress
+    timeout: float = 0.0  # the longest timeout that its script has given to a process group
+    silent: dict[int, float] | None = None  # seconds without a message, by a server's number (E9)
+    drains: bool = False  # it asks to hand over its slices and leave (E1)
+
+    def validate(self) -> None:
+        """Raise ProtocolError if a field is out of range. The codec has checked the types."""
+        wait, silent = self.waits, self.silent or {}
+        checks = {
+            "paused": self.paused >= 0,
+            "node": self.node >= 0,
+            "waits": wait is None
+            or (
+                0 < wait.seconds < math.inf
+                and len(wait.tensor) <= MAX_WAIT_NAME
+                and len(wait.ranks) <= MAX_WAIT_RANKS
+            ),
+            "stalled": 0 <= self.stalled < math.inf,
+            "timeout": 0 <= self.timeout <= MAX_TIMEOUT,
+            "silent": all(number >= 0 and 0 <= s < math.inf for number, s in silent.items()),
+        }
+        for name, is_valid in checks.items():
+            if not is_valid:
+                raise ProtocolError(
+                    f"received a message with an invalid field Heartbeat.report: {name} is out of "
+                    "range"
+                )
+
+    def describe(self) -> dict[str, Any]:
+        """Return the fields that are set, as the status shows them beside the counters."""
+        defaults = self._field_defaults
+        shown = {name: value for name, value in self._asdict().items() if value != defaults[name]}
+        if self.waits is not None:
+            shown |= {"waits": tuple(self.waits), "stalled": self.stalled}
+        if self.silent:
+            shown["silent"] = {str(number): seconds for number, seconds in self.silent.items()}
+        return shown
+
+
+EMPTY_REPORT: Final = MemberReport()
+
+
 class Heartbeat(NamedTuple):
     """A periodic message that tells the coordinator that a member is alive.
 
@@ -219,6 +285,7 @@ class Heartbeat(NamedTuple):
     digest: bytes
     idle: float
     info: dict[str, Any]  # counters for the status
+    report: MemberReport = EMPTY_REPORT
 
 
 class HeartbeatReply(NamedTuple):
@@ -349,7 +416,17 @@ class TableServers(NamedTuple):
     servers: tuple[TableServerReport, ...]
 
 
-CONTROL = KeyListCodec(
+class _ControlCodec(KeyListCodec):
+    """Also checks the ranges of the fields that decide membership."""
+
+    def build(self, value: Any) -> Any:
+        message = super().build(value)
+        if type(message) is Heartbeat:
+            message.report.validate()
+        return message
+
+
+CONTROL = _ControlCodec(
     (
         Hello,
         Welcome,

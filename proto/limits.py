@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL: Final = 3
+PROTOCOL: Final = 4
 """Version of the wire protocol. A message of another version is refused, with both versions
 named."""
 
@@ -24,5 +24,8 @@ MAX_PACKED: Final = 4096  # tensors in one packed buffer: their mask must fit a 
 MAX_INT: Final = (1 << 63) - 1  # any number on the wire
 MAX_RANKS: Final = 65_536  # workers or servers of a job; integer sums have room for this many
 MAX_GATHER: Final = 64 << 10  # bytes of a rank's value in a gather
+MAX_TIMEOUT: Final = 100_000_000  # seconds of a script's timeout; clocks overflow on much more
+MAX_WAIT_NAME: Final = 80  # characters of the tensor's name in a heartbeat's longest wait
+MAX_WAIT_RANKS: Final = 16  # missing ranks that it lists
 MAX_IN_FLIGHT: Final = 1024  # unacknowledged data frames from one process to another
 MAX_CONNECTIONS: Final = 16  # data connections between a worker and a server

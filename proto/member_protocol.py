@@ -91,6 +91,7 @@ class MemberProtocol(ABC):
         table: int,
         digest: bytes,
         info: dict[str, Any],
+        report: control.MemberReport,
         step: int = 0,
         idle: float = 0.0,
     ) -> None:
@@ -101,7 +102,7 @@ class MemberProtocol(ABC):
         if welcome is not None:
             self._heartbeat_due = now + welcome.heartbeat
             self.outbox.append(
-                control.Heartbeat(welcome.token, step, epoch, table, digest, idle, info)
+                control.Heartbeat(welcome.token, step, epoch, table, digest, idle, info, report)
             )
             self._check_silence(welcome, delay, now)
             return

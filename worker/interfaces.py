@@ -280,6 +280,12 @@ class Session(Protocol):
     def declare_node(self, size: int) -> None:
         """Tell the coordinator that this rank shares the fate of a block of ``size`` ranks."""
 
+    def declare_timeout(self, seconds: float) -> None:
+        """Tell the coordinator a timeout of the script. The longest one counts."""
+
+    def declare_newcomer(self, is_new: bool) -> None:
+        """Tell the coordinator whether this rank is in its first step after joining."""
+
     def wait_for_end(self) -> GradsumError | None:
         """Block a background thread until this rank's job ends, and return its error, if any."""
 

@@ -56,7 +56,6 @@ from gradsum.scheduler.members.nodes import (
     list_node,
 )
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS, PAUSED
 from gradsum.scheduler.members.relays import relay_info
 from gradsum.scheduler.members.reopening import Reopening
 from gradsum.scheduler.plan.levels import replace_relay
@@ -237,11 +236,11 @@ class Reconfiguration:
         """Return whether a fence is needed to release a worker or a
         server, or to rebalance after a loss.
         """
-        if self.shortage.is_open or any(worker.info.get(LEAVES) for worker in workers):
+        if self.shortage.is_open or any(worker.report.leaves for worker in workers):
             return True
         if now >= self._retry_at and (self._can_release_server() or self._has_stale_shares()):
             return True
-        loops = all(worker.info.get(LOOPS) for worker in workers)
+        loops = all(worker.report.loops for worker in workers)
         return self._needs_rebalance and loops and now >= self._retry_at
 
     def _has_stale_shares(self) -> bool:
@@ -367,7 +366,7 @@ class Reconfiguration:
         fence, over = self.fences.fence_to_resend(rank, step), self.fences.abandoned
         if fence is not None and rank in self._members.training_ranks:
             self._outbox.worker(rank, fence)
-        elif over is not None and (step == over.step or PAUSED in self._members.workers[rank].info):
+        elif over is not None and (step == over.step or self._members.workers[rank].report.paused):
             self._outbox.worker(rank, Go(over.number, self.current))
 
     def replan(self, message: Replan) -> UsageError | None:
@@ -399,12 +398,12 @@ class Reconfiguration:
             return
         workers = [self._members.workers[rank] for rank in sorted(self._members.training_ranks)]
         error = admission_error(self._table, workers)
-        loops = all(worker.info.get(LOOPS) for worker in workers)
-        if error is None and loops and member.info.get(LOOPS):  # both have declared any node
+        loops = all(worker.report.loops for worker in workers)
+        if error is None and loops and member.report.loops:  # both have declared any node
             error = check_joining_node(self._members, member)
         if error is not None:
             self._outbox.worker(member.rank, failed(0, error))
-        elif loops and (member.info.get(LOOPS) or not member.hello.node_size):
+        elif loops and (member.report.loops or not member.hello.node_size):
             member.ready = True
             if not self.fences.pending and is_node_ready(self._members, member):
                 self._request_rebalance()
@@ -474,7 +473,7 @@ def admission_error(table: Table, workers: Iterable[Member]) -> UsageError | Non
         text = f"the job has a running value, {table.running!r}, and admits no new workers"
         hint = "start the job with all its workers; those that are lost cannot come back"
         return UsageError(text, tensor=table.running, hint=hint)
-    without = [worker for worker in workers if not worker.info.get(LOOPS)]
+    without = [worker for worker in workers if not worker.report.loops]
     if not any(worker.step for worker in without):
         return None
     ranks = format_ranges([worker.rank for worker in without])
@@ -500,7 +499,7 @@ def release_leaving_workers(
     ``joined``, which need their state. The rest of a node that a rank has left goes too.
     """
     workers = members.workers
-    asking = (workers[rank] for rank in members.training_ranks if workers[rank].info.get(LEAVES))
+    asking = (workers[rank] for rank in members.training_ranks if workers[rank].report.leaves)
     leaving = {member.rank for worker in asking for member in list_node(members, worker)}
     leaving |= find_incomplete_nodes(members)
     stay = members.ranks(*PARTICIPATING) - leaving

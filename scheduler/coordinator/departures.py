@@ -26,7 +26,6 @@ from gradsum.scheduler.members.member import PARTICIPATING, SERVER, Member, Memb
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import list_node
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import LEAVES
 
 ACK_TIMEOUT_LEASES: Final = 2
 """Lease periods after which a live server that has not acknowledged a plan is evicted.
@@ -95,7 +94,7 @@ class Departures:
             return
         self._outbox.log("info", f"{member.title} leaves: {reason}")
         took_part = member.state in PARTICIPATING
-        is_drained = took_part and member.is_worker and member.info.get(LEAVES)
+        is_drained = took_part and member.is_worker and member.report.leaves
         leaving = list_node(self._members, member) if is_drained else [member]
         for other in leaving[1:]:
             self._outbox.peer(other.peer, Left(other.rank))

@@ -23,8 +23,7 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.preemption import SIGNALED
-from gradsum.scheduler.members.reachability import EXPIRED, LEAVES
+from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
@@ -266,7 +265,7 @@ class JobPhases:
         failure = self.failure.message if self.failure else ""
         last = self.job.plans.current.members if self.job and not failed else ()
         workers = filter(None, (self._members.workers.get(rank) for rank, _ in last))
-        if any(worker.info.get(key) for worker in workers for key in (LEAVES, SIGNALED)):
+        if any(worker.report.leaves or worker.report.signaled for worker in workers):
             state, failure = "stopped", INTERRUPTED
         elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
             state, failure = "stopped", EXPIRED

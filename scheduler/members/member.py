@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from gradsum.proto.codec import pack
-from gradsum.proto.control import Heartbeat, Hello
+from gradsum.proto.control import EMPTY_REPORT, Heartbeat, Hello, MemberReport
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
 from gradsum.scheduler.monitoring.progress import TRAINED, read_pace
 
@@ -20,7 +20,6 @@ WORKER: Final = "worker"
 SERVER: Final = "server"
 RELAY: Final = "relay"
 ROLES: Final = (WORKER, SERVER, RELAY)
-DRAINS: Final = "drains"  # counter of a server: whether it has asked to leave
 MAX_INFO: Final = 2048  # bytes of a member's counters
 
 
@@ -64,13 +63,14 @@ class Member:
     idle: float = 0.0
     step_time: float = 0.0  # s, mean of the steps between its last heartbeats; 0 while unknown
     info: dict[str, Any] = field(default_factory=dict)
+    report: MemberReport = EMPTY_REPORT
     experts: ExpertCounts = field(default_factory=ExpertCounts, compare=False, repr=False)
 
     def beat(self, message: Heartbeat) -> None:
-        """Store a heartbeat's counters and update the member's step time."""
+        """Store a heartbeat's counters and report, and update the member's step time."""
         self.step, self.epoch, self.table = message.step, message.epoch, message.table
         before = read_pace(self.info)
-        self.idle, self.info = message.idle, dict(message.info)
+        self.idle, self.info, self.report = message.idle, dict(message.info), message.report
         self.experts.add_report(self.info.pop(EXPERTS, None))
         now = read_pace(self.info)
         if before is not None and now is not None and now[0] > before[0] and now[1] > before[1]:
@@ -85,8 +85,9 @@ class Member:
 
     @property
     def counters(self) -> dict[str, Any]:
-        """The member's heartbeat counters, or an empty dict if they are too large to report."""
-        return self.info if _small(self.info) else {}
+        """The member's counters and report for the status, or nothing if they are too large."""
+        shown = self.info | self.report.describe()
+        return shown if _small(shown) else {}
 
     @property
     def uplink(self) -> float:
@@ -126,11 +127,6 @@ class Member:
         return self._rate("waited")
 
     @property
-    def stalled(self) -> float:
-        """Seconds for which a worker's pending transfers have made no progress."""
-        return self._rate("stalled")
-
-    @property
     def load(self) -> float:
         """CPU utilization of the member's machine from 0 to 1, or 0 if unknown."""
         return min(self._rate("load"), 1.0)
@@ -165,7 +161,7 @@ class Member:
     @property
     def is_draining(self) -> bool:
         """Whether this is a server that has asked to hand over its slices and leave."""
-        return self.hello.role == SERVER and self.info.get(DRAINS) is True
+        return self.hello.role == SERVER and self.report.drains
 
     @property
     def machine(self) -> str:

@@ -17,8 +17,7 @@ from gradsum.scheduler.members.member import Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import is_node_ready
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.preemption import SIGNALED
-from gradsum.scheduler.members.reachability import EXPIRED, EXPIRY_HINT, LEAVES, LOOPS
+from gradsum.scheduler.members.reachability import EXPIRED, EXPIRY_HINT
 
 
 def list_whole_nodes(members: Membership) -> list[Member]:
@@ -82,7 +81,7 @@ class Shortage:
             return False
         if now < self._deadline:
             workers = (self._members.workers[rank] for rank in self._members.training_ranks)
-            if self.is_closing or any(worker.info.get(SIGNALED) for worker in workers):
+            if self.is_closing or any(worker.report.signaled for worker in workers):
                 return False  # the script has to run to act on the signal
             if now >= self._repeat:
                 self._repeat = now + self._config.waiting_every
@@ -99,12 +98,12 @@ class Shortage:
 
     def _has_loops(self) -> bool:
         members = self._members
-        return all(members.workers[rank].info.get(LOOPS) for rank in members.training_ranks)
+        return all(members.workers[rank].report.loops for rank in members.training_ranks)
 
     def _has_change(self) -> bool:
         """Return whether a node is ready to join, or asks to leave."""
         members, workers = self._members, self._members.workers
-        return any(workers[rank].info.get(LEAVES) for rank in members.training_ranks) or any(
+        return any(workers[rank].report.leaves for rank in members.training_ranks) or any(
             is_node_ready(members, workers[rank]) for rank in members.ranks(MemberState.JOINING)
         )
 

@@ -15,13 +15,10 @@ from gradsum.errors import UsageError
 from gradsum.proto.control import Hello
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
-from gradsum.scheduler.members.waits import WAITS, waits
+from gradsum.scheduler.members.waits import waits
 
 NODE: Final = "node"
-"""Counter of a worker: the ranks of its node, once it has called ``init_node_group``."""
-
-NEWCOMER: Final = "newcomer"
-"""Counter of a worker: whether it has joined the running job, and has not yet completed a step."""
+"""The key under which the status shows the ranks of a worker's node."""
 
 HANDOVER: Final = "handover: "
 """The prefix of the tags of the gathers in which ranks hand over their state."""
@@ -34,8 +31,8 @@ def find_node_size(members: Membership) -> int:
 
 
 def _get_declared_size(worker: Member) -> int:
-    size = worker.info.get(NODE)
-    return size if type(size) is int and size == worker.hello.node_size > 0 else 0
+    size = worker.report.node
+    return size if size == worker.hello.node_size else 0
 
 
 def list_node(members: Membership, worker: Member) -> list[Member]:
@@ -155,7 +152,7 @@ def find_hung_workers(
             own = [rank for wait in waits([worker]) for rank in wait["missing"]]
             is_waiting = any(rank // size != worker.rank // size for rank in own)
             is_active = any(
-                other.idle <= limit or (WAITS in other.info and other.stalled <= limit)
+                other.idle <= limit or (other.report.waits and other.report.stalled <= limit)
                 for other in list_node(members, worker)
             )
             if not (is_waiting or is_active):
@@ -172,10 +169,10 @@ def find_stuck_newcomers(
         gathers: The missing ranks of each open gather.
     """
     workers = {rank: members.workers[rank] for rank in members.training_ranks}
-    new = {rank for rank, worker in workers.items() if worker.info.get(NEWCOMER) is True}
+    new = {rank for rank, worker in workers.items() if worker.report.newcomer}
     awaited: dict[int, dict[int, str]] = {}
     for rank, worker in workers.items() if new else ():
-        if worker.idle > limit and (WAITS not in worker.info or worker.stalled > limit):
+        if worker.idle > limit and (not worker.report.waits or worker.report.stalled > limit):
             calls = {tag: missing for tag, missing in gathers.items() if rank not in missing}
             calls |= {wait["tensor"]: wait["missing"] for wait in waits([worker])}
             awaited[rank] = {other: name for name, ranks in calls.items() for other in ranks}

@@ -1,4 +1,4 @@
-"""What the coordinator and workers tell each other about a preemption, besides LEAVES (E6).
+"""What the coordinator and workers tell each other about a preemption, besides ``leaves`` (E6).
 
 A script's own SIGTERM handler runs at different steps on different nodes. If it leads to
 ``save_checkpoint``, that save is *stranded*: it waits for ranks that wait for its next gradients.
@@ -13,11 +13,6 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.gather import Gathers, Replies
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import list_node
-from gradsum.scheduler.members.reachability import LEAVES
-from gradsum.scheduler.members.waits import WAITS
-
-SIGNALED: Final = "signaled"
-"""Counter of a worker: its script's own handler has received SIGTERM."""
 
 CLOSING: Final = "the coordinator has received SIGTERM, and stops with its launcher"
 """The Waiting after which a job with ``autosave`` saves and ends."""
@@ -27,7 +22,7 @@ STRANDED: Final = "save_checkpoint was called after SIGTERM, but the job has tra
 
 WRITER_TAG: Final = "save_checkpoint: writer"
 _FIRST_TAGS: Final = (WRITER_TAG, "save_checkpoint")  # of a save with nodes, and without
-_HEARTBEATS: Final = 3  # for which a save must look stranded, since counters are that old
+_HEARTBEATS: Final = 3  # for which a save must look stranded, since reports are that old
 
 
 class StrandedSaves:
@@ -50,12 +45,11 @@ class StrandedSaves:
 
     def _is_stranded(self, ranks: set[int]) -> bool:
         workers = self._members.workers
-        if not any(workers[rank].info.get(key) for rank in ranks for key in (SIGNALED, LEAVES)):
+        if not any(workers[rank].report.signaled or workers[rank].report.leaves for rank in ranks):
             return False
         step = max(workers[rank].step for rank in ranks)
         for other in (workers[rank] for rank in self._members.active - ranks):
-            stalled = other.info.get("stalled") if WAITS in other.info else None
-            if other.step > step or (isinstance(stalled, float) and stalled > self._delay):
+            if other.step > step or (other.report.waits and other.report.stalled > self._delay):
                 return True
         return False
 

@@ -6,14 +6,10 @@ Otherwise the workers that cannot reach it are.
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from gradsum.scheduler.members.member import Member
 
-SILENT: Final = "silent"  # counter of a worker: {number of a server: seconds without a message}
-LOOPS: Final = "loops"  # counter: whether its training loop can hand over its state
-LEAVES: Final = "leaves"  # counter: whether it was asked to leave, and does so at the next fence
-PAUSED: Final = "paused"  # counter: the immediate fence for which it holds back operations, if any
 UNREACHED: Final = "workers cannot reach this server"  # begins the Waiting that tells it so
 EXPIRED: Final = "min_workers_wait has passed"  # begins the Waiting that stops all ranks (E12)
 EXPIRY_HINT: Final = "start the job again; raise min_workers_wait, or lower --min-workers"
@@ -40,9 +36,9 @@ def find_partitions(
     for equally long afterward.
     """
     found = []
-    reported = {name for member in members for name in _silent(member)}
+    reported = {number for member in members for number in member.report.silent or ()}
     for number, server in sorted(servers.items()):
-        if str(number) not in reported:
+        if number not in reported:
             continue
         most = 0.0 if server.busy else now - server.back
         silent = [min(_silence(member, number), most) for member in members]
@@ -52,12 +48,5 @@ def find_partitions(
     return found
 
 
-def _silent(member: Member) -> dict[str, Any]:
-    """Return the servers that are not responding to this member, according to its heartbeat."""
-    silent = member.info.get(SILENT)
-    return silent if isinstance(silent, dict) else {}
-
-
 def _silence(member: Member, server: int) -> float:
-    seconds = _silent(member).get(str(server))
-    return seconds if isinstance(seconds, float) else 0.0
+    return (member.report.silent or {}).get(server, 0.0)

@@ -1,30 +1,18 @@
 """Summarizes which workers are blocked on which ranks, from their heartbeats.
 
 Each worker reports its longest wait: the duration, the tensor, and the ranks known not to have
-pushed it. Workers blocked on the same ranks share one entry, which keeps the status short. Invalid
-reports are ignored.
+pushed it. Workers blocked on the same ranks share one entry, which keeps the status short.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from typing import Any, Final
 
 from gradsum.scheduler.members.member import Member
 
-WAITS: Final = "waits"
-"""Counter of a worker: (seconds, tensor, missing ranks)."""
-
-TIMEOUT: Final = "timeout"
-"""Counter of a worker: the longest timeout that its script has given to a process group."""
-
-MAX_TIMEOUT: Final = 1e8  # seconds; locks and clocks overflow on much more
-
 SHOWN: Final = 20
 """Maximum entries in the status, longest wait first."""
-
-Report = tuple[float, str, tuple[int, ...]]
 
 
 def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
@@ -34,7 +22,7 @@ def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
     """
     found: dict[tuple[int, ...], dict[str, Any]] = {}
     for member in members:
-        report = _report(member.info.get(WAITS))
+        report = member.report.waits
         if report is None:
             continue
         seconds, tensor, missing = report
@@ -47,13 +35,4 @@ def waits(members: Iterable[Member]) -> list[dict[str, Any]]:
 
 def extend_timeout(limit: float, workers: Iterable[Member]) -> float:
     """Return ``limit``, or the longest timeout of the workers' scripts if that is longer."""
-    asked = (worker.info.get(TIMEOUT) for worker in workers)
-    return max([limit, *(each for each in asked if type(each) is float and each <= MAX_TIMEOUT)])
-
-
-def _report(raw: Any) -> Report | None:
-    match raw:
-        case (float(seconds), str(tensor), tuple(ranks)):
-            valid = 0 < seconds < math.inf and all(type(rank) is int for rank in ranks)
-            return (seconds, tensor[:80], ranks[:16]) if valid else None
-    return None
+    return max([limit, *(worker.report.timeout for worker in workers)])

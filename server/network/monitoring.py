@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from gradsum.proto.control import Welcome
+from gradsum.proto.control import MemberReport, Welcome
 from gradsum.proto.http.request import Answer
 from gradsum.proto.http.server import Route, open_for
 from gradsum.scheduler.monitoring import answers
@@ -47,10 +47,10 @@ class Monitoring:
         sys.stdout.flush()
 
     def report(
-        self, welcome: Welcome | None, engine: Engine, info: dict[str, Any]
+        self, welcome: Welcome | None, engine: Engine, info: dict[str, Any], report: MemberReport
     ) -> dict[str, Any]:
         """Return ``info`` plus process and round statistics for a heartbeat, and publish it on
-        HTTP.
+        HTTP, together with ``report``.
         """
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
         process["busy_seconds"] = round(self._busy.read(), 3)
@@ -65,7 +65,7 @@ class Monitoring:
             "state": "here",
             "time": time.time(),
             "epoch": engine.epoch,
-            "info": info,
+            "info": info | report.describe(),
         }
         job = None if engine.plan is None else engine.plan.job
         self._snapshot = {"job": job, "lack": "", self._group: [member]}

@@ -320,9 +320,10 @@ class Shard:
     def _send_heartbeat(self, now: float) -> None:
         engine, above = self._engine, self._servers
         info = above.describe(now) if above else engine.info()
-        info = self._monitoring.report(self._protocol.welcome, engine, info)
+        report = control.MemberReport(silent=above.find_silent(now) if above else None)
+        info = self._monitoring.report(self._protocol.welcome, engine, info, report)
         self._protocol.record_activity(self._workers.heard)
-        self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info)
+        self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info, report)
         self._coordinator.follow(now)
         self._take_news(now)
 

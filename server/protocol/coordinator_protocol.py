@@ -19,7 +19,6 @@ from gradsum.errors import Refused
 from gradsum.proto import control, plans
 from gradsum.proto.member_protocol import MISSED_HEARTBEATS, MemberProtocol
 from gradsum.repeated_warning import Reminder
-from gradsum.scheduler.members.member import DRAINS
 from gradsum.scheduler.members.reachability import UNREACHED
 from gradsum.scheduler.plan.levels import local_server_index
 from gradsum.scheduler.plan.plan import Plan
@@ -115,14 +114,21 @@ class ServerProtocol(MemberProtocol):
         if not self._is_released:
             self.outbox.append(control.Leave("shutdown"))
 
-    def tick(self, now: float, epoch: int, table: int, digest: bytes, info: dict[str, Any]) -> None:
+    def tick(
+        self,
+        now: float,
+        epoch: int,
+        table: int,
+        digest: bytes,
+        info: dict[str, Any],
+        report: control.MemberReport = control.EMPTY_REPORT,
+    ) -> None:
         """Queue a registration request (Hello) or heartbeat if one is due.
 
         Raise Unreachable if this server must exit.
         """
-        if self._drain_until < math.inf:
-            info = info | {DRAINS: True}
-        self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info)
+        report = report._replace(drains=self._drain_until < math.inf)
+        self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info, report=report)
 
     def _handle_connect_timeout(self, now: float) -> None:
         if self.state != WAITS and (self._once or not self.state):

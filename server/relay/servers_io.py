@@ -150,8 +150,12 @@ class ServersIO:
         above: dict[str, Any] = {"links": {}}
         if self._servers is not None:
             self._servers.follow_addresses(now)
-            above = self._servers.describe(now)
+            above = self._servers.describe()
         return above | self._engine.counters  # of the workers' pushes, as servers count them
+
+    def find_silent(self, now: float) -> dict[int, float] | None:
+        """Return the seconds of silence of each suspect server, or None without a job."""
+        return None if self._servers is None else self._servers.find_silent(now)
 
     def close(self) -> None:
         """Close all sockets."""

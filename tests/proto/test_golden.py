@@ -69,7 +69,7 @@ def test_a_frame_from_before_a_field_was_added_has_the_default(text: str, frame:
 
 
 def test_the_golden_frames_are_of_this_protocol() -> None:
-    assert PROTOCOL == 3, "replace the golden frames, but keep older.txt and protocol*.txt"
+    assert PROTOCOL == 4, "replace the golden frames, but keep older.txt and protocol*.txt"
 
 
 def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
@@ -86,15 +86,18 @@ def test_a_process_of_protocol_1_gets_a_refusal_that_it_can_read() -> None:
         assert unpack(ours)[:2] == ("Hello", PROTOCOL)  # all that an older coordinator reads
 
 
-def test_the_processes_of_protocol_2_are_refused_with_the_upgrade_step() -> None:
-    *hellos, report, attach = (frame for _, frame in frames("protocol2"))
+@pytest.mark.parametrize("old", [2, 3])
+def test_the_processes_of_older_protocols_are_refused_with_the_upgrade_step(old: int) -> None:
+    *hellos, report, attach = (frame for _, frame in frames(f"protocol{old}"))
     refusal = Refusal(
-        f"this process speaks protocol version 2, the coordinator {PROTOCOL}", UPGRADE
+        f"this process speaks protocol version {old}, the coordinator {PROTOCOL}", UPGRADE
     )
     assert [admission.refuse_malformed(admission.decode(each)) for each in hellos] == [refusal] * 2
     actions = TableDirectory(10.0).step(Received(b"peer", admission.decode(report)), 0.0)
     assert actions[-1] == Send(b"peer", refusal)
-    with pytest.raises(ProtocolError, match=f"protocol 2, but .* protocol {PROTOCOL}") as raised:
+    with pytest.raises(
+        ProtocolError, match=f"protocol {old}, but .* protocol {PROTOCOL}"
+    ) as raised:
         peer.decode_envelope(attach)
     assert raised.value.hint == UPGRADE
 

@@ -28,6 +28,8 @@ MESSAGES: dict[str, Any] = {
     **{
         kind.__name__: kind
         for kind in (
+            control.MemberReport,
+            control.LongestWait,
             plans.Machine,
             plans.ServerInfo,
             data.Header,

@@ -12,11 +12,10 @@ import pytest
 
 import gradsum
 from gradsum.errors import UsageError
-from gradsum.proto.control import Gather, Gathered, Heartbeat
+from gradsum.proto.control import Gather, Gathered, Heartbeat, MemberReport
 from gradsum.proto.plans import PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.journal import encoding
-from gradsum.scheduler.members.nodes import NODE
 from gradsum.worker.model_parallel.split.guards import watch_for_stage_files
 from tests.promises.models import flatten, make_blocks, make_mlp, train
 from tests.promises.results import list_differences, run_programs
@@ -80,8 +79,8 @@ def driver(tmp_path: Path) -> Successor:
     journal = Path(shutil.copy(make.FOLDER / "journal-nodes", tmp_path))
     driver = Successor(journal, workers=4, min_workers=2, max_workers=6)
     for peer, token in driver.tokens.items():
-        counters = {NODE: 2} if peer in driver.worker_peers else {}
-        driver.send(peer, Heartbeat(token, 3, 1, 0, b"", 0.0, counters))
+        report = MemberReport(node=2 if peer in driver.worker_peers else 0)
+        driver.send(peer, Heartbeat(token, 3, 1, 0, b"", 0.0, {}, report))
     return driver
 
 

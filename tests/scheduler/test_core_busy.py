@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from gradsum.proto.control import Failed, Heartbeat, Pulse
+from gradsum.proto.control import Failed, Heartbeat, MemberReport, Pulse
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Action, Event, Received, Send
-from gradsum.scheduler.members.reachability import SILENT
 
 from .driver import hello
 from .journal_driver import JournalDriver
@@ -170,8 +169,8 @@ def reports(driver: PulseDriver, seconds: float, silent: float) -> None:
         driver.wait(0.5, beat=(b"s0",))
         silent += 0.5
         for peer in driver.worker_peers:
-            info = {SILENT: {"1": silent}}
-            driver.send(peer, Heartbeat(driver.tokens[peer], 0, 1, 0, b"", 0.0, info))
+            report = MemberReport(silent={1: silent})
+            driver.send(peer, Heartbeat(driver.tokens[peer], 0, 1, 0, b"", 0.0, {}, report))
 
 
 def test_workers_that_do_not_hear_a_busy_server_have_nobody_evicted(driver: PulseDriver) -> None:

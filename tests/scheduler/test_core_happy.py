@@ -13,6 +13,8 @@ from gradsum.proto.control import (
     JobEnd,
     Leave,
     Left,
+    LongestWait,
+    MemberReport,
     Register,
     Registered,
     StatusQuery,
@@ -174,11 +176,10 @@ def test_the_status_says_who_waits_for_whom() -> None:
         b"w0": (2.5, "a", (1,)),
         b"w2": (5.25, "b", (1,)),
         b"w3": (1.5, "c", ()),
-        b"w1": (-1.0, 7),
     }
-    for peer, report in reports.items():
-        beat = Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {"waits": report})
-        driver.send(peer, beat)
+    for peer, wait in reports.items():
+        report = MemberReport(waits=LongestWait(*wait))
+        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {}, report))
     driver.send(b"anybody", StatusQuery(1))
     assert driver.last(b"anybody", StatusReply).status["waits"] == [
         {"missing": [1], "ranks": [0, 2], "seconds": 5.25, "tensor": "b"},

@@ -11,6 +11,7 @@ from gradsum.proto.control import (
     HeartbeatReply,
     Leave,
     Left,
+    MemberReport,
     Refusal,
     Waiting,
     Welcome,
@@ -18,16 +19,15 @@ from gradsum.proto.control import (
 )
 from gradsum.proto.plans import AtFence, Fence, FenceAck, Go, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS, SILENT
 
 from .driver import CoreDriver, hello, spec
 
 
-def beat(driver: CoreDriver, *peers: bytes, **info: object) -> None:
+def beat(driver: CoreDriver, *peers: bytes, **fields: object) -> None:
     """Heartbeats of workers whose loops can hand over their state."""
     for peer in peers:
-        told = {LOOPS: True, **info}
-        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, told))
+        told = MemberReport(loops=True, **fields)
+        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {}, told))
 
 
 def started(workers: int = 2, servers: int = 2, **config: int) -> CoreDriver:
@@ -205,25 +205,25 @@ def test_e4_the_last_server_is_replaced_by_the_next_that_comes() -> None:
 def test_e9_a_server_that_most_cannot_reach_is_evicted_otherwise_those_workers() -> None:
     driver = started(workers=3)
     beat(driver, b"w0", b"w2")
-    beat(driver, b"w1", **{SILENT: {"1": 11.0}})
+    beat(driver, b"w1", silent={1: 11.0})
     driver.wait(0.3, beat=(b"s0", b"s1"))
     assert any(
         "server 1 at tcp://127.0.0.1:5201 cannot be reached from worker 1" in text
         for text in driver.logs("warning")
     )
     assert [rank for rank, _ in acknowledge(driver, b"s0", b"s1").members] == [0, 2]
-    beat(driver, b"w0", b"w2", **{SILENT: {"0": 10.5}})
+    beat(driver, b"w0", b"w2", silent={0: 10.5})
     driver.wait(0.3, beat=(b"s0", b"s1"))
     plan = acknowledge(driver, b"s1")
     assert [place for place, *_ in plan.lost] == [0]
-    beat(driver, b"w0", b"w2", **{SILENT: {"1": 10.5}})
+    beat(driver, b"w0", b"w2", silent={1: 10.5})
     driver.wait(0.3, beat=(b"s1",))
     assert driver.core.phase is not JobPhase.RUNNING or not driver.got(b"s1", Refusal)
 
 
 def test_e9_a_partition_ends_a_fixed_job_by_name() -> None:
     driver = started(min_workers=0)
-    beat(driver, b"w0", **{SILENT: {"1": 11.0}})
+    beat(driver, b"w0", silent={1: 11.0})
     driver.wait(0.3, beat=(b"s0", b"s1"))
     failed = driver.last(b"w1", Failed)
     assert (failed.kind, failed.peer) == ("Unreachable", "server 1")
@@ -233,7 +233,7 @@ def test_e9_a_partition_ends_a_fixed_job_by_name() -> None:
 def test_e6_a_worker_that_was_asked_to_leave_is_out_at_the_next_fence() -> None:
     driver = started(workers=3)
     beat(driver, b"w0", b"w1")
-    beat(driver, b"w2", **{LEAVES: True})
+    beat(driver, b"w2", leaves=True)
     driver.wait(0.3)
     driver.come_to_fence(b"w0", b"w1", b"w2")
     assert driver.last(b"w2", Left) == Left(2)
@@ -247,7 +247,7 @@ def test_e6_a_worker_that_was_asked_to_leave_is_out_at_the_next_fence() -> None:
 def test_e6_a_worker_that_the_job_needs_may_not_leave() -> None:
     driver = started(workers=2, min_workers=2)
     beat(driver, b"w0")
-    beat(driver, b"w1", **{LEAVES: True})
+    beat(driver, b"w1", leaves=True)
     driver.wait(0.3)
     driver.come_to_fence(b"w0", b"w1")
     assert [rank for rank, _ in acknowledge(driver, b"s0", b"s1").members] == [0, 1]

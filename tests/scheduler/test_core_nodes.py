@@ -2,21 +2,28 @@
 
 import pytest
 
-from gradsum.proto.control import Enter, Failed, Gather, Heartbeat, Leave, Left, Welcome
+from gradsum.proto.control import (
+    Enter,
+    Failed,
+    Gather,
+    Heartbeat,
+    Leave,
+    Left,
+    LongestWait,
+    MemberReport,
+    Welcome,
+)
 from gradsum.proto.plans import Fence, Go, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.nodes import NEWCOMER, NODE
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS
-from gradsum.scheduler.members.waits import WAITS
 from tests.scheduler.driver import CoreDriver, hello, spec
 
 FIRST, SECOND = (b"w0", b"w1"), (b"w2", b"w3")
 
 
-def beat(driver, *peers, idle=0.0, **info):
+def beat(driver, *peers, idle=0.0, **fields):
     for peer in peers:
-        counters = {LOOPS: True, NODE: 2, **info}
-        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", idle, counters))
+        report = MemberReport(loops=True, node=2)._replace(**fields)
+        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", idle, {}, report))
 
 
 def start(node=2, **config):
@@ -118,7 +125,7 @@ def test_e11_an_unlike_node_is_refused_alone(size, declared, text):
 
 def test_e11_one_rank_that_asks_to_leave_takes_its_node():
     driver = start()
-    beat(driver, b"w3", **{LEAVES: True})
+    beat(driver, b"w3", leaves=True)
     driver.come_to_fence(*FIRST, *SECOND)
     driver.acknowledge()
     assert list_ranks(driver.last(b"w0", Go).plan) == [0, 1]
@@ -130,14 +137,18 @@ def test_e11_one_rank_that_asks_to_leave_takes_its_node():
     [
         (301.0, {}, True),
         (299.0, {}, False),
-        (301.0, {WAITS: (301.0, "b", (0,)), "stalled": 301.0}, False),  # it waits for a node
-        (301.0, {WAITS: (301.0, "a", ()), "stalled": 0.1}, False),  # its link is slow
-        (301.0, {WAITS: (301.0, "a", ()), "stalled": 301.0}, True),  # its device hangs
+        (
+            301.0,
+            {"waits": LongestWait(301.0, "b", (0,)), "stalled": 301.0},
+            False,
+        ),  # it waits for a node
+        (301.0, {"waits": LongestWait(301.0, "a", ()), "stalled": 0.1}, False),  # its link is slow
+        (301.0, {"waits": LongestWait(301.0, "a", ()), "stalled": 301.0}, True),  # its device hangs
     ],
 )
 def test_e11_a_node_hangs_if_others_wait_for_it_while_it_waits_for_nothing(waited, own, is_evicted):
     driver = start()
-    beat(driver, *FIRST, b"w2", idle=waited, stalled=waited, **{WAITS: (waited, "a", (3,))})
+    beat(driver, *FIRST, b"w2", idle=waited, stalled=waited, waits=LongestWait(waited, "a", (3,)))
     beat(driver, b"w3", idle=waited, **own)
     advance(driver, 0.3)
     plans = [list_ranks(plan) for plan in driver.got(b"s0", PlanMessage)]
@@ -148,8 +159,8 @@ def test_e11_a_node_hangs_if_others_wait_for_it_while_it_waits_for_nothing(waite
 @pytest.mark.parametrize(("waited", "left"), [(301.0, [[0, 1]]), (299.0, [])])
 def test_a_new_worker_in_a_deadlock_with_the_others_is_evicted(node, waited, left):
     driver, common = start(node), {"node": node, "idle": waited, "stalled": waited}
-    beat(driver, *FIRST, **common, **{WAITS: (waited, "a", (2, 3))})
-    beat(driver, *SECOND, **common, **{WAITS: (waited, "b", (0, 1)), NEWCOMER: True})
+    beat(driver, *FIRST, **common, waits=LongestWait(waited, "a", (2, 3)))
+    beat(driver, *SECOND, **common, waits=LongestWait(waited, "b", (0, 1)), newcomer=True)
     advance(driver, 0.3)
     assert [list_ranks(plan) for plan in driver.got(b"s0", PlanMessage)][-1:] == left
 
@@ -170,14 +181,14 @@ def test_e11_the_last_holders_of_the_state_stay_for_the_fence_that_admits_their_
         rank = come(driver, peer, "A", index)
         beat(driver, peer)
         driver.send(peer, Enter(rank))
-    beat(driver, *FIRST, *SECOND, **{LEAVES: True})
+    beat(driver, *FIRST, *SECOND, leaves=True)
     assert list_ranks(driver.pass_fence(3)) == [0, 1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize("was_asked", [True, False])
 def test_e11_the_rest_of_a_node_follows_a_rank_that_leaves(was_asked):
     driver = start()
-    beat(driver, b"w3", **{LEAVES: was_asked})
+    beat(driver, b"w3", leaves=was_asked)
     driver.send(b"w3", Leave("shutdown"))
     driver.acknowledge()
     if not was_asked:  # its sibling may be saving the model, and goes only if it trains on

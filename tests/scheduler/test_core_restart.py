@@ -16,6 +16,7 @@ from gradsum.proto.control import (
     JobEnd,
     Joined,
     Leave,
+    MemberReport,
     Refusal,
     Register,
     Registered,
@@ -38,7 +39,6 @@ from gradsum.proto.plans import (
 )
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import JournalStatus
-from gradsum.scheduler.members.reachability import LOOPS, SILENT
 from gradsum.scheduler.transfer.slice_size import START
 from tests.scheduler.journal_driver import running
 
@@ -386,7 +386,9 @@ def test_a_worker_that_came_late_is_known_with_what_it_has_named(moments: tuple[
     perhaps(0, b"w0", b"new")
     assert driver.register(b"new", 1, spec("a", 4), group="opt0") == (0,)
     perhaps(1, b"w0", b"new")
-    driver.send(b"w0", Heartbeat(driver.tokens[b"w0"], 3, 0, 0, b"", 0.0, {LOOPS: True}))
+    driver.send(
+        b"w0", Heartbeat(driver.tokens[b"w0"], 3, 0, 0, b"", 0.0, {}, MemberReport(loops=True))
+    )
     driver.send(b"new", Enter(1))
     assert [rank for rank, _ in pass_fence(driver, b"w0").members] == [0, 1]
     perhaps(2, b"w0", b"new")
@@ -405,12 +407,12 @@ def test_e9_a_silent_server_is_not_blamed_on_the_worker_that_is_back_first() -> 
     driver = running(workers=2, servers=2)
     driver.restart()
     driver.back(b"s0", b"s1")
-    silent = {SILENT: {"1": 60.0}}
-    driver.send(b"w0", Heartbeat(driver.tokens[b"w0"], 0, 1, 0, b"", 0.0, silent))
+    silent = MemberReport(silent={1: 60.0})
+    driver.send(b"w0", Heartbeat(driver.tokens[b"w0"], 0, 1, 0, b"", 0.0, {}, silent))
     driver.wait(0.6)
     assert not driver.got(b"w0", Failed)
-    later = {SILENT: {"1": 9.9}}  # a moment below the lease
-    driver.send(b"w1", Heartbeat(driver.tokens[b"w1"], 0, 1, 0, b"", 0.0, later))
+    later = MemberReport(silent={1: 9.9})  # a moment below the lease
+    driver.send(b"w1", Heartbeat(driver.tokens[b"w1"], 0, 1, 0, b"", 0.0, {}, later))
     driver.wait(0.3)
     driver.send(b"s0", PlanAck(driver.last(b"s0", PlanMessage).epoch))
     assert driver.last(b"w0", Go).plan.lost == ((1, 0, 2),)

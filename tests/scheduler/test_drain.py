@@ -7,10 +7,18 @@ from pathlib import Path
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.proto.control import Failed, Heartbeat, Leave, Left, Refusal, StopJob, Welcome
+from gradsum.proto.control import (
+    Failed,
+    Heartbeat,
+    Leave,
+    Left,
+    MemberReport,
+    Refusal,
+    StopJob,
+    Welcome,
+)
 from gradsum.proto.plans import Fence, Go, PlanAck, PlanMessage, Replan
 from gradsum.scheduler.coordinator.jobs.hosted_job import require_no_hosted_job
-from gradsum.scheduler.members.member import DRAINS
 
 from .driver import CoreDriver, hello, spec
 from .service_driver import ServiceDriver
@@ -24,7 +32,9 @@ def started(servers: int = 2) -> CoreDriver:
 
 
 def drain(driver: CoreDriver, peer: bytes) -> None:
-    driver.send(peer, Heartbeat(driver.tokens[peer], 0, 1, 0, b"", 0.0, {DRAINS: True}))
+    driver.send(
+        peer, Heartbeat(driver.tokens[peer], 0, 1, 0, b"", 0.0, {}, MemberReport(drains=True))
+    )
 
 
 def tick(driver: CoreDriver) -> None:

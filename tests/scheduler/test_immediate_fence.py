@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gradsum.proto.control import Enter, Heartbeat, Joined, Leave
+from gradsum.proto.control import Enter, Heartbeat, Joined, Leave, MemberReport
 from gradsum.proto.plans import (
     IMMEDIATE,
     AtFence,
@@ -20,7 +20,6 @@ from gradsum.proto.plans import (
 )
 from gradsum.scheduler.changes.reconfiguration import ANSWER_TIMEOUT
 from gradsum.scheduler.changes.stopped_steps import FIRST_STEP_SECONDS
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS, PAUSED
 from gradsum.scheduler.plan.policy import Policy
 
 from .driver import hello, spec
@@ -43,6 +42,7 @@ class Job(JournalDriver):
         self.register(b"w0", 1, spec("a", NBYTES // 4))
         self.steps, self.pushed = [step, step], 0
         self.info: dict[str, Any] = {}
+        self.report = MemberReport()
         self.clear()
 
     def run(self, seconds: float, pushed: int = NBYTES, steps: int = 0) -> None:
@@ -53,7 +53,9 @@ class Job(JournalDriver):
             self.steps = [step + steps for step in self.steps]
             for peer, step in zip(self.everybody, (0, 0, *self.steps), strict=True):
                 info = self.info | {"pushed": self.pushed}
-                self.send(peer, Heartbeat(self.tokens[peer], step, 1, 0, b"", 0.0, info))
+                self.send(
+                    peer, Heartbeat(self.tokens[peer], step, 1, 0, b"", 0.0, info, self.report)
+                )
 
     def open_fence(self) -> Fence:
         """Push without steps, request slices of 4096 bytes, and return the fence for them."""
@@ -146,10 +148,10 @@ def test_packing_waits_for_a_step_and_is_overtaken() -> None:
 
 def test_workers_neither_join_nor_leave_at_an_immediate_fence() -> None:
     job = Job(step=3, min_workers=1, max_workers=3)
-    job.info = {LOOPS: True}
+    job.report = MemberReport(loops=True)
     job.open_fence()
     job.send(b"w2", hello("worker", 2), Enter(2))
-    job.info[LEAVES] = True
+    job.report = MemberReport(loops=True, leaves=True)
     job.run(0.5)
     plan = job.finish()
     assert (plan.members, plan.joined) == (job.first.members, ())
@@ -241,7 +243,10 @@ def test_a_restarted_coordinator_releases_ranks_until_they_have_heard_it() -> No
     assert job.last(b"w0", Go) == Go(fence.number, job.first)
     job.clear()
     job.back(b"w0")
-    job.send(b"w1", Heartbeat(job.tokens[b"w1"], 0, 1, 0, b"", 0.0, {PAUSED: fence.number}))
+    job.send(
+        b"w1",
+        Heartbeat(job.tokens[b"w1"], 0, 1, 0, b"", 0.0, {}, MemberReport(paused=fence.number)),
+    )
     assert (job.got(b"w0", Go), job.got(b"w1", Go)) == ([], [Go(fence.number, job.first)])
 
 

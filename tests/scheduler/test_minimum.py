@@ -3,7 +3,15 @@
 import pytest
 
 from gradsum.errors import ConfigError
-from gradsum.proto.control import Failed, Gather, Heartbeat, Leave, Waiting
+from gradsum.proto.control import (
+    Failed,
+    Gather,
+    Heartbeat,
+    Leave,
+    LongestWait,
+    MemberReport,
+    Waiting,
+)
 from gradsum.proto.plans import Fence
 from gradsum.scheduler.members.job_settings import config_of
 from gradsum.settings.table import Settings
@@ -19,9 +27,10 @@ def start(min_workers=2, **config):
     return driver
 
 
-def beat(driver, *peers, **info):
+def beat(driver, *peers, **fields):
+    report = MemberReport(loops=True, **fields)
     for peer in peers:
-        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {"loops": True} | info))
+        driver.send(peer, Heartbeat(driver.tokens[peer], 3, 1, 0, b"", 0.0, {}, report))
 
 
 def test_e12_the_wait_must_end_before_the_workers_give_up():
@@ -83,22 +92,22 @@ def test_impossible_counts_name_their_flag(workers, servers, bounds, text):
 
 
 @pytest.mark.parametrize(
-    ("signaled", "step", "info", "is_stranded"),
+    ("signaled", "step", "report", "is_stranded"),
     [
-        (True, 4, {}, True),
-        (True, 3, {"stalled": 9.0, "waits": (9.0, "w", (0, 1))}, True),
-        (True, 3, {}, False),  # the others may be on their way to the save
-        (False, 4, {}, False),
+        (True, 4, MemberReport(), True),
+        (True, 3, MemberReport(stalled=9.0, waits=LongestWait(9.0, "w", (0, 1))), True),
+        (True, 3, MemberReport(), False),  # the others may be on their way to the save
+        (False, 4, MemberReport(), False),
     ],
 )
-def test_e6_a_save_is_released_if_the_others_train_on(signaled, step, info, is_stranded):
+def test_e6_a_save_is_released_if_the_others_train_on(signaled, step, report, is_stranded):
     driver = start()
     for peer in FIRST:
         driver.send(peer, Gather(7, "save_checkpoint", 1, b"\xc0"))
     for _ in range(6):
         beat(driver, *FIRST, signaled=signaled)
         for peer in SECOND:
-            driver.send(peer, Heartbeat(driver.tokens[peer], step, 1, 0, b"", 0.0, info))
+            driver.send(peer, Heartbeat(driver.tokens[peer], step, 1, 0, b"", 0.0, {}, report))
         driver.wait(driver.config.heartbeat, beat=(b"s0",))
     for peer in FIRST:
         assert ("rank 2-3 does not take part" in str(driver.inbox.get(peer))) == is_stranded

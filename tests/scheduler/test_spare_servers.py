@@ -2,10 +2,9 @@
 
 import pytest
 
-from gradsum.proto.control import Heartbeat, Leave, Refusal, Waiting, Welcome
+from gradsum.proto.control import Heartbeat, Leave, MemberReport, Refusal, Waiting, Welcome
 from gradsum.proto.plans import AtFence, Fence, FenceAck, PlanAck, PlanMessage
 from gradsum.scheduler.coordinator.job_phases import JobPhase
-from gradsum.scheduler.members.reachability import SILENT
 from gradsum.server.protocol.coordinator_protocol import ServerProtocol
 
 from .driver import CoreDriver, hello, spec
@@ -46,7 +45,9 @@ class Job(CoreDriver):
         return [round(s.weight, 3) for s in self.core.job.plans.current.servers if s.incarnation]
 
     def report_silence(self, peer, silent):
-        self.send(peer, Heartbeat(self.tokens[peer], 3, 1, 0, b"", 0.0, {SILENT: silent}))
+        self.send(
+            peer, Heartbeat(self.tokens[peer], 3, 1, 0, b"", 0.0, {}, MemberReport(silent=silent))
+        )
         self.wait(0.3)
 
     def list_layout_warnings(self):
@@ -84,7 +85,7 @@ def test_a_spare_that_one_worker_cannot_reach_is_told_and_kept_out(network, seco
     job = Job()
     job.add(4, network)
     job.settle()
-    job.report_silence(b"w1", {"4": seconds})
+    job.report_silence(b"w1", {4: seconds})
     assert remedy in job.last(b"s4", Waiting).text
     job.add(4, network)
     assert job.settle() == [0.25] * 4
@@ -97,7 +98,7 @@ def test_a_spare_is_not_blamed_for_a_worker_that_reaches_nobody():
     job = Job(min_workers=1)
     job.add(4)
     job.settle()
-    job.report_silence(b"w1", dict.fromkeys("0234", 11.0))
+    job.report_silence(b"w1", dict.fromkeys((0, 2, 3, 4), 11.0))
     assert (len(job.core.members.servers), job.core.members.active) == (5, {0, 2, 3})
 
 

@@ -198,7 +198,7 @@ def draining() -> ServerProtocol:
 def test_a_draining_server_says_so_at_once_and_serves_until_it_is_released() -> None:
     found = draining()
     (sent,) = beat(found, 1.0)
-    assert sent.info == {"drains": True}
+    assert (sent.info, sent.report) == ({}, control.MemberReport(drains=True))
     assert not found.is_drain_over(1.0)
     found.receive(control.Left(1), 1, 0, 1.5)
     assert found.is_drain_over(1.5)

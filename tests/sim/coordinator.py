@@ -9,9 +9,9 @@ from __future__ import annotations
 import random
 from functools import partial
 
+from gradsum.proto.control import MemberReport
 from gradsum.proto.plans import PlanMessage, ServerInfo
 from gradsum.scheduler.changes.next_plan import orphaned, rebalance_servers, without_servers
-from gradsum.scheduler.members.member import DRAINS
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import Policy
@@ -265,7 +265,7 @@ class Coordinator:
         members.enter(0, b"w", hello("worker", 0), self.clock.now)
         for index in sorted(self.alive):
             server = members.enter(index, b"%d" % index, hello("server", index), self.clock.now)
-            server.info = {DRAINS: index == place}
+            server.report = MemberReport(drains=index == place)
         chosen = rebalance_servers(plan, members, None, changed=False)
         self.alive = {info.number for info in chosen if info.incarnation}
         self.clock.after(self.rng.random(), self.ports[place].kill)

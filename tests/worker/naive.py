@@ -331,6 +331,12 @@ class NaiveSession:
     def declare_node(self, size):
         pass
 
+    def declare_timeout(self, seconds):
+        pass
+
+    def declare_newcomer(self, is_new):
+        pass
+
     def loop(self) -> None:
         """Nobody comes to these jobs."""
 

@@ -19,7 +19,6 @@ from gradsum.proto.transport.coordinator_client import CoordinatorClient
 from gradsum.repeated_warning import Reminder
 from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.reachability import EXPIRED
-from gradsum.scheduler.members.waits import WAITS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.system import machine_limits
 from gradsum.worker.network.job_state import DriftError, JobState
@@ -82,7 +81,7 @@ class CoordinatorHandler:
         if now >= self._coordinator_protocol.next_deadline():
             job, core = self._job, self._server_io.core
             table, digest = (0, b"") if core is None else (len(core.table), core.table.digest)
-            info = self._server_io.describe(now) | job.step_gate.describe() | job.notes
+            info = self._server_io.describe() | job.step_gate.describe() | job.notes
             if EXPERTS in info:
                 info[EXPERTS] = self._expert_reporter.build_report(info[EXPERTS])
             info |= {
@@ -91,15 +90,28 @@ class CoordinatorHandler:
                 "waited": round(job.waited.seconds, 3),
                 "deferred": round(job.waited.deferred, 3),
             }
-            if core is not None and WAITS in info:
-                info["stalled"] = round(now - self._watchdog.last_progress(core, now), 3)
             self._coordinator_protocol.tick(
-                now, job.step_gate.step, table, digest, job.idle_for(now), info
+                now, job.step_gate.step, table, digest, job.idle_for(now), info, self._report(now)
             )
             self._refresh_address(now)
             self.handle_events(now)
         if self.at_fence:
             self._advance_fence(now)
+
+    def _report(self, now: float) -> control.MemberReport:
+        """Return the fields of the next heartbeat that decide membership."""
+        job, core, servers = self._job, self._server_io.core, self._server_io.servers
+        report = job.step_gate.report()._replace(
+            newcomer=job.is_newcomer,
+            signaled=job.is_signaled,
+            node=job.declared_node,
+            timeout=job.script_timeout,
+            silent=None if servers is None else servers.find_silent(now),
+        )
+        if core is None or (wait := core.operations.longest_wait(now)) is None:
+            return report
+        stalled = max(now - self._watchdog.last_progress(core, now), 0.0)
+        return report._replace(waits=wait, stalled=round(stalled, 3))
 
     def receive(self, client: CoordinatorClient, now: float) -> None:
         """Process a batch of messages from the coordinator."""

@@ -50,6 +50,10 @@ class JobState:
         self.is_closing = False  # the coordinator is about to stop
         self.joining = False  # from the call of join() until this rank contributes again
         self.called = time.monotonic()  # when a training thread last called gradsum
+        self.declared_node = 0  # the ranks of this rank's node, once it has called init_node_group
+        self.script_timeout = 0.0  # the longest one that the script has given to a process group
+        self.is_newcomer: bool | None = None  # in its first step after joining; None if it began
+        self.is_signaled = False  # the script's own handler has received SIGTERM
         self.notes: dict[str, Any] = {}  # for ``gradsum status``
         self.waited = WaitTimer(time.monotonic)
         self.step_gate = StepGate()

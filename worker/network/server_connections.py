@@ -16,7 +16,6 @@ from gradsum.proto.handshake import Terms, merge_terms, read_terms
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.keys import RELAY
-from gradsum.scheduler.members.reachability import SILENT
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.batching import Batch
 from gradsum.settings.table import Settings
@@ -167,16 +166,19 @@ class ServerConnections:
         found = ((place, self.by_server.get(place)) for place in list(self.by_server))
         return {place: "shm" if c.local else "tcp" for place, c in found if c is not None}
 
-    def describe(self, now: float) -> dict[str, Any]:
-        """Return the counters for heartbeats, the transports, and the servers that are silent."""
-        silences = {str(place): now - c.heard for place, c in self.by_server.items()}
+    def describe(self) -> dict[str, Any]:
+        """Return the counters for heartbeats, and the transports."""
         counters = self._core.describe() | tcp_limits.describe_limits()
         return counters | {
             "busy_seconds": round(busy_time.read_thread_busy_time(), 3),
             "tcp_connections": sum(c.count for c in self.by_server.values() if not c.local),
             "links": {str(place): how for place, how in self.transports().items()},
-            SILENT: {place: s for place, s in silences.items() if s > self._settings.suspect},
         }
+
+    def find_silent(self, now: float) -> dict[int, float]:
+        """Return the seconds without a message, for each server silent for over ``suspect``."""
+        silences = {place: now - c.heard for place, c in self.by_server.items()}
+        return {place: s for place, s in silences.items() if s > self._settings.suspect}
 
     def close(self) -> None:
         """Close all sockets."""

@@ -14,7 +14,6 @@ from typing import Any
 from gradsum.errors import ProtocolError
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.dialer import Dialer
-from gradsum.scheduler.members.waits import WAITS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
@@ -123,11 +122,9 @@ class ServerIO:
         self.feed(protocol.Adopt(plan), now)
         return fresh
 
-    def describe(self, now: float) -> dict[str, Any]:
-        """Return connection statistics and the longest pending wait, for ``gradsum status``."""
-        found = {"links": {}} if self.servers is None else self.servers.describe(now)
-        wait = None if self.core is None else self.core.operations.longest_wait(now)
-        return found if wait is None else found | {WAITS: tuple(wait)}
+    def describe(self) -> dict[str, Any]:
+        """Return connection statistics, for ``gradsum status``."""
+        return {"links": {}} if self.servers is None else self.servers.describe()
 
     # -- the core -----------------------------------------------------------------------------
 

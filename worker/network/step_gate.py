@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from gradsum.proto.control import MemberReport
 from gradsum.proto.plans import Fence
-from gradsum.scheduler.members.reachability import LEAVES, LOOPS, PAUSED
 from gradsum.worker.protocol.fence import Gate
 
 LEAVE_TIMEOUT: Final = 5.0
@@ -167,7 +167,10 @@ class StepGate:
         self._release.set()
 
     def describe(self) -> dict[str, Any]:
-        """Return this rank's step progress and any request to leave, for the next heartbeat."""
+        """Return this rank's step progress, for the next heartbeat."""
+        return {"passed": self._passed}
+
+    def report(self) -> MemberReport:
+        """Return this gate's fields of the next heartbeat, including any request to leave."""
         self.told = self.is_asked
-        info = {"passed": self._passed, LOOPS: self.loops, LEAVES: self.told}
-        return info | {PAUSED: self.immediate_fence} if self.immediate_fence else info
+        return MemberReport(loops=self.loops, leaves=self.told, paused=self.immediate_fence)

@@ -89,7 +89,14 @@ class WorkerProtocol(MemberProtocol):
         return min(self._requests.next_deadline(), self._heartbeat_due, fetch_due)
 
     def tick(
-        self, now: float, step: int, table: int, digest: bytes, idle: float, info: dict[str, Any]
+        self,
+        now: float,
+        step: int,
+        table: int,
+        digest: bytes,
+        idle: float,
+        info: dict[str, Any],
+        report: control.MemberReport = control.EMPTY_REPORT,
     ) -> None:
         """Retry unanswered requests, fail those that timed out, and send a heartbeat if due."""
         if self.ended:
@@ -103,7 +110,14 @@ class WorkerProtocol(MemberProtocol):
         if welcome is not None and self._leaving and not self.gone:
             self.outbox.append(LEAVE)
         self._send_heartbeat(
-            now, epoch=self.epoch, table=table, digest=digest, info=info, step=step, idle=idle
+            now,
+            epoch=self.epoch,
+            table=table,
+            digest=digest,
+            info=info,
+            report=report,
+            step=step,
+            idle=idle,
         )
         if welcome is not None and self._entering:  # after the heartbeat that describes its node
             self.outbox.append(control.Enter(welcome.rank))

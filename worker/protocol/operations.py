@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from gradsum.errors import GradsumError, PeerLost, ProtocolError
 from gradsum.proto import peer
+from gradsum.proto.control import LongestWait
+from gradsum.proto.limits import MAX_WAIT_NAME, MAX_WAIT_RANKS
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, Policy
 from gradsum.scheduler.plan.slicing import Layout
@@ -26,17 +28,6 @@ LONG: Final = 1.0
 
 MAX_SCANNED: Final = 1024
 """Tensors that a periodic check looks at, so that its cost does not grow with the model."""
-
-MAX_NAME_CHARS: Final = 80
-MAX_LISTED_RANKS: Final = 16
-
-
-class LongestWait(NamedTuple):
-    """This rank's oldest pending operation: its age in seconds, tensor and missing ranks."""
-
-    seconds: float
-    tensor: str
-    ranks: tuple[int, ...]
 
 
 class Operations:
@@ -252,8 +243,8 @@ class Operations:
         oldest = min(begun, key=lambda op: op.since, default=None)
         if oldest is None or now - oldest.since < LONG:
             return None
-        ranks = (oldest.missing or ())[:MAX_LISTED_RANKS]
-        return LongestWait(now - oldest.since, oldest.name[:MAX_NAME_CHARS], ranks)
+        ranks = (oldest.missing or ())[:MAX_WAIT_RANKS]
+        return LongestWait(now - oldest.since, oldest.name[:MAX_WAIT_NAME], ranks)
 
     def progress(self, op: Op) -> Progress:
         """Return the progress of a pending operation, for diagnosing stalls."""

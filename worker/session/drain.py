@@ -22,8 +22,7 @@ from typing import Any, Final, NoReturn
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.nodes import NODE
-from gradsum.scheduler.members.preemption import CLOSING, SIGNALED
+from gradsum.scheduler.members.preemption import CLOSING
 from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
 from gradsum.settings.table import Settings
@@ -103,7 +102,7 @@ class Drain:
         """Note SIGTERM for a script's own handler, and return whether ``call`` has to wait."""
         is_repeated = self._signaled_at < math.inf and not self.is_echo()
         self.record_signal()
-        self._job.notes[SIGNALED] = True
+        self._job.is_signaled = True
         if not self.saves or self._job.closed or is_repeated:
             return False
         self._deferred = call
@@ -165,7 +164,7 @@ class Drain:
     def _stop_together(self, asked: dict[int, bool]) -> None:
         job = self._job
         least = 1 if self.is_short else job.least  # any rank of a short job can go on waiting
-        if not (leaving := find_last_leavers(asked, least, job.notes.get(NODE, 1))):
+        if not (leaving := find_last_leavers(asked, least, job.declared_node or 1)):
             return
         self.is_last = True
         if job.rank in leaving or job.step_gate.is_asked or self._signaled_at < math.inf:
@@ -182,12 +181,12 @@ class Drain:
         if self._follows_coordinator and not is_preempted:
             raise PeerLost(f"the job has ended: {CLOSING}", peer="coordinator", hint=_RESUME)
         self._report_leaving()
-        self.has_left_others = not self.is_last and self._job.size > self._job.notes.get(NODE, 1)
+        self.has_left_others = not self.is_last and self._job.size > (self._job.declared_node or 1)
         raise SystemExit(0)
 
     def close(self) -> None:
         """Tell the launcher if the script's own handler has ended the loop."""
-        if self._job.notes.get(SIGNALED) and not self._is_finished:
+        if self._job.is_signaled and not self._is_finished:
             self._report_leaving()
 
     def _report_leaving(self) -> None:

@@ -211,6 +211,12 @@ class LocalSession:
     def declare_node(self, size: int) -> None:
         pass
 
+    def declare_timeout(self, seconds: float) -> None:
+        pass
+
+    def declare_newcomer(self, is_new: bool) -> None:
+        pass
+
     def wait_for_end(self) -> None:
         pass
 

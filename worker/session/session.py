@@ -19,13 +19,11 @@ from gradsum.proto import control
 from gradsum.proto.address import parse_addresses
 from gradsum.proto.codec import pack, unpack
 from gradsum.proto.codings.names import form_of
-from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER, PROTOCOL
+from gradsum.proto.limits import MAX_CONTROL, MAX_GATHER, MAX_TIMEOUT, PROTOCOL
 from gradsum.proto.shm.segment import machine
 from gradsum.proto.shm.shared_memory import SharedMemory
 from gradsum.proto.transport.liveness import new_name
 from gradsum.scheduler.members import reopening
-from gradsum.scheduler.members.nodes import NODE
-from gradsum.scheduler.members.waits import TIMEOUT
 from gradsum.scheduler.plan import slicing
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.policy import STATE, SUM, validate_policy
@@ -133,15 +131,14 @@ class Session:
         Raises Unreachable, Refused or StallTimeout, naming the address or the missing members.
         """
         session = cls(settings)
-        if timeout:
-            session.notes[TIMEOUT] = timeout
+        session.declare_timeout(timeout)
         session._connect()
         return session
 
     def _connect(self) -> None:
         """Start the I/O thread and block until all members have joined the job."""
         self.io_thread.start()
-        asked = self.notes.get(TIMEOUT, 0.0)
+        asked = self.job.script_timeout
         limit, grace = max(asked, self.settings.start_timeout), 10.0
         if self.settings.drop_in and 0 < asked < limit:
             limit, grace = asked, 2.0  # the service starts at the same time
@@ -347,8 +344,14 @@ class Session:
         return self.protocol.welcome.node_size if self.protocol.welcome else 0
 
     def declare_node(self, size: int) -> None:
-        self.notes[NODE] = size
+        self.job.declared_node = size
         self.io_thread.post(self.protocol.send_heartbeat_soon)
+
+    def declare_timeout(self, seconds: float) -> None:
+        self.job.script_timeout = max(self.job.script_timeout, float(min(seconds, MAX_TIMEOUT)))
+
+    def declare_newcomer(self, is_new: bool) -> None:
+        self.job.is_newcomer = is_new
 
     def wait_for_end(self) -> GradsumError | None:
         self.job.ended.wait()

@@ -32,7 +32,7 @@ from tests.support.process_groups import KEPT, process_group
     ],
 )
 def test_which_timeout_holds(timeout, settings, limit):
-    session = SimpleNamespace(settings=Settings(**settings), notes={})
+    session = SimpleNamespace(settings=Settings(**settings), declare_timeout=Mock())
     assert Timeouts(session).apply_timeout(timeout) == session.settings.stall_timeout == limit
 
 

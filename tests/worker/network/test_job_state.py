@@ -75,10 +75,11 @@ def test_e6_after_the_job_ends_requests_fail_but_leaving_is_awaited() -> None:
 def test_a_process_that_is_to_leave_says_so_and_waits_some_seconds_for_a_fence() -> None:
     gate = StepGate()
     assert gate.arrive(5.0) is None
-    assert gate.describe() == {"passed": (1, 5.0), "loops": False, "leaves": False}
+    assert gate.describe() == {"passed": (1, 5.0)}
+    assert gate.report().describe() == {"loops": False, "leaves": False}
     gate.leave_soon()
     assert not gate.told
-    assert gate.describe()["leaves"]
+    assert gate.report().leaves
     assert gate.told
     now = gate._leaving - LEAVE_TIMEOUT
     assert not gate.must_leave(now + 0.9 * LEAVE_TIMEOUT)

@@ -17,7 +17,6 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.poller import Poller
 from gradsum.proto.transport.sockets import DATA_LIMIT, bind_router, new_context
-from gradsum.scheduler.members.reachability import SILENT
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.worker.network.connection import HANDSHAKE, RETRY, RETRY_LATEST
@@ -141,10 +140,10 @@ def test_e9_a_silent_server_is_reported_unless_this_process_was_paused(worker):
     worker.adopt(1)
     worker.accept()
     pause = 2 * SETTINGS.lease
-    assert worker.servers.describe(worker.now + pause)[SILENT] == {"0": pause}
+    assert worker.servers.find_silent(worker.now + pause) == {0: pause}
     worker.servers.discount_pause(pause)
     worker.servers.turn((), worker.now + pause)
-    assert worker.servers.describe(worker.now + pause)[SILENT] == {}
+    assert worker.servers.find_silent(worker.now + pause) == {}
     assert worker.servers.by_server[0].open
 
 
@@ -156,7 +155,7 @@ def test_e9_a_sum_ends_the_silence_of_its_server(worker):
     header = data.Header(data.SUM, 1, 0, 0, 1, 0, 5, 0, 5, 2, 2, b"")
     worker.data.send(*channel.encode(data.Frame(0, header, memoryview(b"sum 0")), None)[1:], route)
     worker.wait(lambda: worker.sums)
-    assert worker.servers.describe(worker.now + SETTINGS.lease)[SILENT] == {"0": SETTINGS.lease}
+    assert worker.servers.find_silent(worker.now + SETTINGS.lease) == {0: SETTINGS.lease}
 
 
 def test_e9_only_timeouts_extend_the_handshake_and_they_add_no_backoff(worker):

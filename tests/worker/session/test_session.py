@@ -21,7 +21,7 @@ def test_e6_a_rank_asked_to_leave_exits_at_a_fence_with_a_new_plan(
     job, gate = session.job, session.job.step_gate
     job.adopt(PLAN)
     gate.leave_soon()
-    assert gate.describe()["leaves"]
+    assert gate.report().leaves
     fences = iter(
         [
             lambda: gate.open(1),

@@ -12,7 +12,7 @@ from typing import Final
 
 from torch.distributed import constants
 
-from gradsum.scheduler.members.waits import MAX_TIMEOUT, TIMEOUT
+from gradsum.proto.limits import MAX_TIMEOUT
 from gradsum.settings.table import Settings
 from gradsum.worker.interfaces import Session
 
@@ -27,7 +27,7 @@ def find_script_timeout(timeout: timedelta | None, settings: Settings) -> float:
         limits = settings.stall_timeout, settings.start_timeout
         if not settings.drop_in or limits != (_DEFAULTS.stall_timeout, _DEFAULTS.start_timeout):
             return 0.0
-    return min(max(timeout.total_seconds(), 0.0), MAX_TIMEOUT)
+    return min(max(timeout.total_seconds(), 0.0), float(MAX_TIMEOUT))
 
 
 class Timeouts:
@@ -43,8 +43,7 @@ class Timeouts:
         session, settings = self._session, self._settings
         asked = find_script_timeout(timeout, settings)
         limit = asked if asked and settings.drop_in else max(asked, settings.stall_timeout)
-        if asked > session.notes.get(TIMEOUT, 0.0):
-            session.notes[TIMEOUT] = asked
+        session.declare_timeout(asked)
         if limit > self._longest:
             self._longest = limit
             session.settings = dataclasses.replace(session.settings, stall_timeout=limit)

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from gradsum.scheduler.members.nodes import NEWCOMER
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Arrival
 from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
@@ -36,7 +35,7 @@ class Joining:
         session = self._client.session
         self.arrival.end_solo()
         if self._is_new:
-            session.notes[NEWCOMER] = False
+            session.declare_newcomer(False)
         self._is_new = not self._has_begun and session.outside
         if not self._has_begun:
             self._has_begun = True
@@ -45,7 +44,7 @@ class Joining:
                 self._history.frozen.update_hashes(get_parts())
         yield
         if self._is_new:
-            session.notes[NEWCOMER] = True
+            session.declare_newcomer(True)
             self.arrival.begin_solo(get_parts())
 
     def hand_over(
