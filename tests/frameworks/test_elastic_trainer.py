@@ -18,7 +18,7 @@ from gradsum.errors import UsageError
 from gradsum.huggingface import elastic
 from gradsum.huggingface.checkpoints import find_checkpoint
 from tests.promises.models import flatten
-from tests.samples.v0_4_0 import make_trainer
+from tests.samples.v0_4_0 import make_trainer, make_trainer_stream
 
 
 @pytest.fixture
@@ -133,6 +133,15 @@ def test_a_checkpoint_of_release_0_4_0_resumes_with_its_global_batch(node, caplo
     assert trainer.train(str(make_trainer.SAMPLE)).global_step == 8
     expected = json.loads(make_trainer.EXPECTED.read_text())
     torch.testing.assert_close(flatten(trainer.model), torch.tensor(expected))
+    assert "other samples" not in caplog.text
+
+
+def test_a_checkpoint_of_release_0_4_0_seeks_in_its_stream(node, caplog):
+    trainer = make_trainer_stream.build(seed=1)
+    assert trainer.train(str(make_trainer_stream.SAMPLE)).global_step == 6
+    expected = json.loads(make_trainer_stream.EXPECTED.read_text())
+    torch.testing.assert_close(flatten(trainer.model), torch.tensor(expected))
+    assert trainer.train_dataset.position < 1024, "only a copy is read, from the stored position"
     assert "other samples" not in caplog.text
 
 
