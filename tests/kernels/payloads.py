@@ -51,3 +51,15 @@ def python_calls(work):
         sys.setprofile(None)
         gc.enable()
     return names[1:]
+
+
+def condense(data, width, divisor=1):
+    """The kernels' condensed form of a payload, even if it is longer."""
+    data = memoryview(data).cast("B")
+    if data and len(body := kernels.native.Condenser(data, width, divisor, len(data) - 1)) < len(
+        data
+    ):
+        return bytes(body)
+    rows = len(data) // 256  # more rows of zeros at the end raise the limit, and change nothing
+    padded = bytes(data[: 256 * rows]) + bytes(256 * (rows // 16 + 1)) + data[256 * rows :]
+    return bytes(kernels.native.Condenser(padded, width, divisor, len(padded) - 1))
