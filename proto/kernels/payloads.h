@@ -191,6 +191,7 @@ static void release_operand(Operand *operand) {
         PyBuffer_Release(&operand->buffer);
         return;
     }
-    operand->condensed->readers--;
-    Py_DECREF((PyObject *)operand->condensed);
+    Condensed *condensed = operand->condensed;
+    if (!--condensed->readers && condensed->expanded) PyBuffer_Release(&condensed->body);
+    Py_DECREF((PyObject *)condensed);
 }
