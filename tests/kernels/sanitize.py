@@ -38,6 +38,7 @@ def build_and_run(sanitizer):
             "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at exit
             "TSAN_OPTIONS": "ignore_noninstrumented_modules=1",  # libzmq's atomics are invisible
             "PYTHONMALLOC": "malloc",
+            "FUZZ_ROUNDS": os.environ.get("FUZZ_ROUNDS", "5"),  # for test_condensed_fuzzing.py
         }
         words = ["setarch", "-R", "env", preload, sys.executable, __file__, library, *tests]
         return subprocess.call(words, env=env, timeout=1200)

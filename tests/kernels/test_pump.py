@@ -1,5 +1,6 @@
 """The C extension's pump: deferred work, decryption on arrival, batches, and hostile input."""
 
+import ctypes
 import gc
 import os
 import random
@@ -14,14 +15,15 @@ import zmq
 
 from gradsum.proto import data, kernels, sealing
 from gradsum.proto.channel import HEAD
-from gradsum.proto.ciphers import create_sealer
-from gradsum.proto.sealing import Cipher, CorruptFrame
+from gradsum.proto.ciphers import TAG_BYTES, create_sealer
+from gradsum.proto.sealing import Checksum, Cipher, CorruptFrame
 from gradsum.proto.transport.dialer import Dialer
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.pipes import Pipe
 from gradsum.proto.transport.pump import NativePoller, create_poller
 from gradsum.proto.transport.sockets import DATA_LIMIT, bind_router, new_context, new_dealer
-from tests.kernels.payloads import needs_kernels
+from tests.kernels.gradients import draw_payload
+from tests.kernels.payloads import condense, needs_kernels
 from tests.proto.channels import CIPHERS
 
 pytestmark = needs_kernels
@@ -37,9 +39,9 @@ class Link:
     With ``inproc``, a message has arrived when its send returns.
     """
 
-    def __init__(self, inproc=False):
+    def __init__(self, inproc=False, defers=True):
         self.context, self.wake = new_context(), os.eventfd(0, os.EFD_NONBLOCK)
-        self.poller = create_poller(self.wake, defers=True)
+        self.poller = create_poller(self.wake, defers=defers)
         assert type(self.poller) is NativePoller
         self.peer, self.address = bind_router(self.context, "127.0.0.1", 0, max_message=DATA_LIMIT)
         self.peer.rcvtimeo = int(1000 * TIMEOUT)
@@ -71,7 +73,8 @@ class Link:
 
 @pytest.fixture
 def link(request):
-    link = Link(inproc=getattr(request, "param", "tcp") == "inproc")
+    kind = getattr(request, "param", "tcp")
+    link = Link(inproc=kind == "inproc", defers=kind != "immediate")
     yield link
     link.close()
 
@@ -212,6 +215,134 @@ def test_closing_releases_the_work_that_is_still_queued(link):
     assert reference() is None
     with pytest.raises(RuntimeError, match="closed"):
         poller.poll(0)
+
+
+def draw_gradient(nbytes, kind="autocast"):
+    return draw_payload(np.random.default_rng(nbytes), nbytes, 4, kind)
+
+
+def create_condenser(bits):
+    return kernels.native.Condenser(bits, 4, 1, int(0.98 * bits.nbytes))
+
+
+@pytest.mark.parametrize("link", ["tcp", "immediate"], indirect=True)
+@pytest.mark.parametrize("protection", [*CIPHERS, "checksum", "none"])
+@pytest.mark.parametrize("kind", ["autocast", "noise"])
+def test_a_condenser_arrives_as_its_bytes(link, protection, kind):
+    ours = theirs = Checksum() if protection == "checksum" else None
+    if protection in CIPHERS:
+        ours = Cipher(SECRET, protection, link.poller.create_sealer)
+        theirs = Cipher(SECRET, protection)
+    payloads = [draw_gradient(nbytes, kind) for nbytes in (4096, 8191, 30_000, 300_001)]
+    condensers = [create_condenser(bits) for bits in payloads]
+    len(condensers[2])  # one has been read before
+    for number, condenser in enumerate(condensers):
+        message = b"head %d" % number, condenser
+        assert link.pipe.send(*(ours.seal(*message) if ours else message))
+    link.poller.poll(0)
+    for number, (bits, condenser) in enumerate(zip(payloads, condensers, strict=True)):
+        body = bits.tobytes() if kind == "noise" else condense(bits, 4)
+        message = b"head %d" % number, memoryview(body)
+        found = link.peer.recv_multipart()[1:]
+        assert found == list(map(bytes, theirs.seal(*message) if theirs else message))
+        assert condenser.size == len(body)
+        if protection in CIPHERS:
+            assert len(found[1]) == len(body) + TAG_BYTES
+            assert not any(body[at : at + 16] in found[1] for at in range(0, len(body) - 16, 4001))
+        assert np.array_equal(bits, draw_gradient(bits.nbytes, kind))
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_only_the_pump_reads_a_condenser_that_it_has_taken(link, create_ends, is_sealed):
+    (ours, theirs), bits = create_ends(), draw_gradient(100_000)
+    condenser = create_condenser(bits)
+    message = (b"head", memoryview(condense(bits, 4)))
+
+    def assert_unreadable():
+        for read in (bytes, len, lambda body: create_ends()[0].seal(b"head", body)):
+            with pytest.raises(BufferError):
+                read(condenser)
+
+    if is_sealed:
+        assert ours.seal(b"head", condenser)[1] is condenser
+        assert_unreadable()
+        message = theirs.seal(*message)
+    link.pipe.send(b"head", condenser)
+    assert condenser.size == 0
+    for _ in ("queued", "sent"):
+        assert_unreadable()
+        with pytest.raises(BufferError):
+            link.pipe.send(b"again", condenser)
+        link.poller.poll(0)
+    link.pipe.send(b"end")
+    link.poller.poll(0)
+    assert link.peer.recv_multipart()[1:] == list(map(bytes, message))
+    assert link.peer.recv_multipart()[1:] == [b"end"]
+
+
+def test_a_condenser_reads_its_payload_after_the_writes_that_precede_it(link):
+    bits = draw_gradient(100_000)
+    out = np.zeros_like(bits)
+    link.poller.defer_writes(kernels.native.copy, out, 0, bits)
+    link.pipe.send(b"head", create_condenser(out))
+    link.poller.poll(0)
+    assert link.peer.recv_multipart()[2] == condense(bits, 4)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "expanded", "dropped", "expanded and dropped"])
+def test_deferred_writes_expand_a_condensed_payload(link, meanwhile):
+    bits = draw_gradient(200_004).view("f4")
+    body = np.frombuffer(condense(bits, 4), "u1").copy()
+    condensed, reference = kernels.native.Condensed(body, bits.nbytes), weakref.ref(body)
+    del body
+    out = np.zeros((2, bits.size), "f4")
+    link.poller.defer_writes(kernels.native.copy, out, 0, condensed)
+    link.poller.defer_writes(kernels.native.divide, out, bits.nbytes, condensed, kernels.FLOAT32, 3)
+    if "expanded" in meanwhile:
+        assert bytes(condensed) == bits.tobytes()
+    if "dropped" in meanwhile:
+        del condensed
+    assert not out.any() and reference() is not None
+    link.poller.poll(0)
+    assert out.tobytes() == bits.tobytes() + (bits / 3).tobytes()
+    assert (reference() is None) == (meanwhile != "nothing")
+
+
+class MallocInfo(ctypes.Structure):
+    _fields_ = (("counts", ctypes.c_size_t * 10),)
+
+
+def count_allocated_bytes():
+    """Return the bytes that glibc's malloc has handed out, or 0 with another allocator."""
+    if (read := getattr(ctypes.CDLL(None), "mallinfo2", None)) is None:
+        return 0
+    read.restype = MallocInfo
+    counts = read().counts
+    return counts[4] + counts[7]  # hblkhd and uordblks
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_closing_frees_condensers_and_condensed_payloads(is_flushed):
+    bits, references = draw_gradient(1 << 20), []
+    body, before = np.frombuffer(condense(bits, 4), "u1"), count_allocated_bytes()
+    link = Link(inproc=True)
+    cipher = Cipher(SECRET, CIPHERS[0], link.poller.create_sealer)
+    for _ in range(12):
+        arrays = [bits[:], bits[:], bits[:], body[:], np.zeros_like(bits)]
+        references += map(weakref.ref, arrays)
+        link.pipe.send(b"head", create_condenser(arrays[0]))
+        link.pipe.send(*cipher.seal(b"head", create_condenser(arrays[1])))
+        cipher.seal(b"never sent", create_condenser(arrays[2]))
+        condensed = kernels.native.Condensed(arrays[3], bits.nbytes)
+        link.poller.defer_writes(kernels.native.copy, arrays[4], 0, condensed)
+        assert condensed[:8] == bits[:8].tobytes()
+    del arrays, condensed
+    if is_flushed:
+        link.poller.flush()
+    link.poller.close()
+    link.close()
+    assert [reference() for reference in references] == [None] * 60
+    assert count_allocated_bytes() < before + 6 * bits.nbytes
 
 
 def test_no_message_follows_one_that_could_not_be_sent(link):
