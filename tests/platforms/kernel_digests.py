@@ -2,10 +2,15 @@
 
 import hashlib
 import json
+import sys
 from collections import defaultdict
+from pathlib import Path
 
 import _native
 import numpy as np
+
+sys.path.append(str(Path(__file__).parents[1] / "kernels"))  # the package tests needs pytest
+from gradients import draw_case, draw_payload
 
 FORMATS = [("u4", 23, 255), ("u2", 7, 255), ("u2", 10, 31)]  # by type code
 rng, digests = np.random.default_rng(0), defaultdict(hashlib.sha256)
@@ -31,8 +36,25 @@ for case in range(20_000):
         added += 1
     _native.divide(out := bytearray(4 * size), 0, b, code, divisor)
     digests[f"divide {code}"].update(out)
-    _native.copy(sparse := bytearray(len(b) + 20_000), int(rng.integers(20_000)), b)
-    packed = _native.pack_blocks(sparse, 1e9)
-    assert _native.unpack_blocks(out := bytearray(len(sparse)), packed) and out == sparse
-    digests["pack"].update(packed)
+    _native.copy(out := bytearray(len(b) + 100), int(rng.integers(100)), b)
+    digests["copy"].update(out)
+
+for case in range(6_000):
+    code, width = [(0, 4), (0, 4), (0, 4), (1, 2), (2, 2), (0, 0)][case % 6]
+    size = 2 if code else 4
+    bits, divisor = draw_case(rng, width, 40 if case > 5 else 40_000, size)
+    bits = np.append(np.zeros(1024, "u1"), bits)  # so that it shrinks
+    body = bytes(_native.Condenser(bits, width, divisor, bits.nbytes - 1))
+    digests[f"condense {width}"].update(body)
+    if len(body) == bits.nbytes:
+        continue
+    condensed = _native.Condensed(body, bits.nbytes)
+    _native.copy(out := bytearray(bits.nbytes), 0, condensed)
+    assert out == bits.tobytes()
+    _native.divide(out := bytearray(4 * bits.nbytes // size), 0, condensed, code, case % 7 + 1)
+    digests[f"divide condensed {code}"].update(out)
+    a = draw_payload(rng, len(out), 4, "constant" if case % 5 == 0 else "autocast")
+    if _native.add(out, 0, a, 0, condensed, code, 1):
+        digests[f"add condensed {code}"].update(out)
+        added += 1
 print(json.dumps([_native.INSTRUCTIONS, added, {k: v.hexdigest() for k, v in digests.items()}]))
