@@ -1,4 +1,4 @@
-"""Warns once if the servers' placement loads some link more than a ring all-reduce would."""
+"""Warns once if the servers' placement loads some link more than a ring of the same bytes."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def _describe(workers: Sequence[str], servers: Sequence[str]) -> str:
     if len(homes) < 2 or not hosts or (speed := compare_with_ring(workers, servers)) > 0.995:
         return ""
     return (
-        f"this layout is slower than a ring all-reduce: with servers on {len(homes & hosts)} of "
-        f"{len(homes)} training machines and on {len(hosts - homes)} more, it reaches {speed:.2f} "
-        "of a ring's speed on equal links. Start a server on each training machine: use "
-        "gradsum run or gradsum launch --serve"
+        "this layout is slower than a ring all-reduce of the same bytes: with servers on "
+        f"{len(homes & hosts)} of {len(homes)} training machines and on {len(hosts - homes)} more, "
+        f"it reaches {speed:.2f} of a ring's speed on equal links, apart from what condensing "
+        "saves. Start a server on each training machine: use gradsum run or gradsum launch --serve"
     )
