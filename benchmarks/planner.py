@@ -20,6 +20,7 @@ from gradsum.deploy.plan.costs import read_costs
 from gradsum.deploy.plan.run import GOODPUT, LATENCY_US
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.fluid_model import fifo, optimum
+from gradsum.scheduler.estimator.link_bytes import Encoding
 from gradsum.scheduler.estimator.profiles import Layer, Profile, parse
 from gradsum.scheduler.estimator.run import simulate
 
@@ -51,7 +52,13 @@ def compute_best_gain(plain: Timing) -> float:
     """Return the speedup of ideal priorities over ideal FIFO, for a job's measured layers."""
     spec = plain.spec
     job = _read_layers(plain), spec.workers, spec.servers, spec.mbit * 1e6 / 8 * GOODPUT
-    return fifo(*job) / optimum(*job)
+    ratios = _find_encoding(spec).compute_ratios(spec.workers)
+    return fifo(*job, ratios) / optimum(*job, ratios)
+
+
+def _find_encoding(spec: Spec) -> Encoding:
+    condense = dict(spec.settings).get("CONDENSE") not in ("0", "false")
+    return Encoding(dict(spec.options).get("precision", "fp32"), condense=condense)
 
 
 def _read_layers(job: Timing) -> Profile:
@@ -73,7 +80,7 @@ def plan_step(spec: Spec, model: str, compute: float, tree: Path) -> tuple[float
 
 
 def fit_costs(timings: Sequence[Timing]) -> dict[str, float]:
-    """Fit lines to the CPU times of jobs with different slice sizes.
+    """Fit lines to the CPU times of jobs with different slice sizes, which must not condense.
 
     Returns the costs by their paths in the planner's file, such as ``worker.io.s_per_gb``.
     """
@@ -103,4 +110,5 @@ def _model_lab(spec: Spec, costs: Path) -> Cluster:
         latency=LATENCY_US / 1e6,
         per_machine=spec.per_machine,
         processors=cpu,
+        encoding=_find_encoding(spec),
     )

@@ -11,7 +11,7 @@ from typing import Final
 
 from gradsum.deploy.commands.status import columns
 from gradsum.errors import ConfigError
-from gradsum.scheduler.estimator.costs import Cost, ProcessCosts, Processors
+from gradsum.scheduler.estimator.costs import CONDENSING, Cost, ProcessCosts, Processors
 from gradsum.system import textfile
 
 MEASURED: Final = Path(__file__).with_suffix(".json")
@@ -45,7 +45,7 @@ def read_costs(path: Path = MEASURED, *, encrypted: bool = False) -> Processors:
             f"cannot read costs from {path}: {reason}",
             hint="create the file with: python -m benchmarks costs --out FILE",
         ) from None
-    return Processors(worker, server)
+    return Processors(worker, server, condensing=CONDENSING)
 
 
 def _parse_cost(entry: Mapping[str, float]) -> Cost:
@@ -56,7 +56,7 @@ def _parse_cost(entry: Mapping[str, float]) -> Cost:
 
 
 def count_cores(
-    costs: Mapping[bool, Processors], rate: float, size: int
+    costs: Mapping[bool, Processors], rate: float, size: float
 ) -> tuple[CoreRequirement, ...]:
     """Return the cores that each role needs for ``rate`` bytes/s in slices of ``size`` bytes.
 

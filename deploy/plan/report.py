@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from gradsum.deploy.commands.status import columns
 from gradsum.deploy.plan.costs import CoreRequirement, describe_needs
 from gradsum.scheduler.estimator.cluster import Cluster
 from gradsum.scheduler.estimator.costs import Processors
+from gradsum.scheduler.estimator.link_bytes import PLAIN, PRECISIONS, Encoding
 from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.estimator.run import simulate
 
@@ -100,6 +102,8 @@ class PlanReport:
         adds: the summation throughput of one core.
         ahead: asynchronous and local SGD estimates for ``knee`` servers.
         needs: the cores needed to saturate a link with slices of ``slice_bytes``.
+        push_bytes: what one worker's or relay's push of all gradients would occupy on a link.
+        sum_bytes: the same for their sum.
     """
 
     model: str
@@ -121,6 +125,9 @@ class PlanReport:
     processors: Processors
     slice_bytes: int
     needs: tuple[CoreRequirement, ...]
+    encoding: Encoding
+    push_bytes: float
+    sum_bytes: float
 
 
 def describe(found: PlanReport) -> Iterator[str]:
@@ -135,12 +142,17 @@ def describe(found: PlanReport) -> Iterator[str]:
         f"{found.model}: {found.nbytes / 1e6:.1f} MB of gradients, {members}, links "
         f"with {found.rate / 1e6:.0f} MB/s of payload"
     )
-    how = "assumed equal to communication, see --step-ms" if found.assumed else "given"
+    yield from _describe_encoding(found)
+    how = "assumed equal to plain communication, see --step-ms" if found.assumed else "given"
     yield f"computation: {found.compute * 1e3:.1f} ms per step ({how})"
     yield f"all-reduce over a perfect ring: {ring}"
     yield ""
     yield from _table(found, several)
     yield "all-reduce and the two lower bounds count only the links; the step includes CPU time"
+    if found.sum_bytes > found.push_bytes and any(
+        more.fifo_seconds > fewer.fifo_seconds * 1.001 for fewer, more in pairwise(found.rows)
+    ):
+        yield "more CPU servers can be slower here: they send sums, which shrink less than pushes"
     yield ""
     yield from _describe_ahead(found.ahead, found.knee)
     yield ""
@@ -148,6 +160,26 @@ def describe(found: PlanReport) -> Iterator[str]:
     yield ""
     yield from _describe_processors(found)
     yield from _assumptions(found, several)
+
+
+def _describe_encoding(found: PlanReport) -> Iterator[str]:
+    encoding = found.encoding
+    forms = [PRECISIONS[encoding.precision]]
+    if encoding.compression != "none":
+        forms.append(f"compressed to {encoding.compression}")
+    if not encoding.condense:
+        forms.append("not condensed")
+    push, sum_ = (
+        f"{nbytes / 1e6:.1f} MB ({nbytes / found.nbytes:.0%})"
+        for nbytes in (found.push_bytes, found.sum_bytes)
+    )
+    yield f"gradients: {', '.join(forms)}"
+    yield f"on the link: {push} for a push, {sum_} for a sum"
+    if encoding == Encoding():
+        yield "if you train under autocast, pass --precision amp: such gradients shrink much more"
+    ranks = found.workers * found.workers_per_machine
+    if encoding.compute_ratios(ranks).sum > encoding.compute_ratios(1 << ranks.bit_length()).sum:
+        yield f"sums shrink little: DDP first divides by the ranks, and {ranks} is no power of two"
 
 
 def _describe_processors(found: PlanReport) -> Iterator[str]:
@@ -161,6 +193,10 @@ def _describe_processors(found: PlanReport) -> Iterator[str]:
         f"a {role} {cost.frame * 1e6:.0f} us + {cost.byte * 1e9:.2f} s/GB"
         for role, cost in (("worker", cpu.worker.total), ("server", cpu.server.total))
     )
+    if cpu.condensing and found.encoding.compute_ratios(found.workers) != PLAIN:
+        yield f"condensing costs each end {cpu.condensing * 1e9:.2f} s per GB of gradients"
+    if found.encoding.compression != "none":
+        yield "the CPU time of compression is not included"
 
 
 def _table(found: PlanReport, several: bool) -> Iterator[str]:

@@ -26,6 +26,7 @@ from gradsum.errors import ConfigError, UsageError
 from gradsum.scheduler.estimator.cluster import ADDS, Cluster
 from gradsum.scheduler.estimator.costs import Processors
 from gradsum.scheduler.estimator.fluid_model import all_reduce, fifo, optimum, service_cost
+from gradsum.scheduler.estimator.link_bytes import COMPRESSIONS, PRECISIONS, UNCONDENSED, Encoding
 from gradsum.scheduler.estimator.profiles import MODELS, Profile, parse, profile
 from gradsum.scheduler.estimator.run import simulate
 from gradsum.system import textfile
@@ -105,7 +106,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_positive,
         metavar="MS",
         help="compute time per step "
-        "in ms (default: the seconds in --profile, or as long as communication takes with one "
+        "in ms (default: the seconds in --profile, or as long as plain gradients take with one "
         "server per worker)",
     )
     parser.add_argument(
@@ -131,6 +132,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="CPU costs measured on your machines, or none to charge only --frame-us "
         "(default: built-in measurements)",
+    )
+    parser.add_argument(
+        "--precision",
+        choices=list(PRECISIONS),
+        default="fp32",
+        help="what the gradients hold: float32 (default), bfloat16 or float16 values in float32 as "
+        "under autocast, or bfloat16",
+    )
+    parser.add_argument(
+        "--compression",
+        choices=["none", *COMPRESSIONS],
+        default="none",
+        help="the job's compression (default %(default)s)",
+    )
+    parser.add_argument(
+        "--no-condense", action="store_true", help="the job turns the setting condense off"
     )
     parser.add_argument("--encrypted", action="store_true", help="the job uses keys and encrypts")
     parser.add_argument(
@@ -164,7 +181,7 @@ class PlanInputs:
     """The inputs shared by all simulations, in seconds and bytes per second.
 
     Attributes:
-        shape: the model's layer sizes and compute times.
+        shape: the model's compute times, and its layers' sizes after compression.
         all_reduce: the step time with an ideal ring all-reduce.
     """
 
@@ -175,19 +192,21 @@ class PlanInputs:
     processors: Processors
     all_reduce: float
     per_machine: int
+    encoding: Encoding
 
     def row(self, servers: int) -> StepEstimate:
         """Estimate the step times for the given number of servers."""
         shape, workers, rate = self.shape, self.workers, self.rate
+        ratios = self.cluster(servers).ratios
         seconds = self._step(servers, relays=True)
         flat = self._step(servers, relays=False) if self.per_machine > 1 else seconds
         return StepEstimate(
             servers,
             seconds,
-            optimum(shape, workers, servers, rate),
-            fifo(shape, workers, servers, rate),
+            optimum(shape, workers, servers, rate, ratios),
+            fifo(shape, workers, servers, rate, ratios),
             self.all_reduce / seconds,
-            shape.nbytes * service_cost(workers, servers, rate) / seconds,
+            shape.nbytes * service_cost(workers, servers, rate, ratios) / seconds,
             flat,
         )
 
@@ -204,6 +223,7 @@ class PlanInputs:
             processors=self.processors,
             per_machine=self.per_machine,
             relays=relays,
+            encoding=self.encoding,
         )
 
 
@@ -218,17 +238,21 @@ def answer(
     per_machine: int = 1,
     *,
     encrypted: bool = False,
+    encoding: Encoding = UNCONDENSED,
 ) -> PlanReport:
     """Simulate each server count and recommend one.
 
     Args:
-        step: the compute time in seconds; None assumes the communication time with one server per
-            worker.
+        step: the compute time in seconds; None assumes the time that plain gradients take with one
+            server per worker.
         costs: CPU costs, keyed by whether data is encrypted; None uses the built-in ones.
+        encoding: the form in which gradsum sends the gradients. The ring sends them as they are.
     """
     costs = costs or {each: read_costs(encrypted=each) for each in (False, True)}
     processors = costs[encrypted]
     rate = gbps * 1e9 / 8 * GOODPUT
+    payloads = _resize(shape, encoding.payload_bits)
+    shape = _resize(shape, encoding.gradient_bits)
     compute = step
     if compute is None:
         compute = shape.nbytes * service_cost(workers, workers, rate)
@@ -236,11 +260,15 @@ def answer(
     ring = all_reduce(paced, workers, 0, rate)
     # A ring enters and leaves each machine once, whatever the number of its workers.
     flat_ring = all_reduce(paced, workers * per_machine if workers > 1 else 1, 0, rate)
-    inputs = PlanInputs(paced, workers, rate, latency, processors, ring, per_machine)
+    inputs = PlanInputs(
+        payloads.paced(compute), workers, rate, latency, processors, ring, per_machine, encoding
+    )
     rows = list(counted(_rows(inputs, servers), len(servers), "simulated"))
     best = min(row.seconds for row in rows)
     knee = min(row.servers for row in rows if row.seconds <= KNEE_TOLERANCE * best)
-    size = inputs.cluster(knee).slice_bytes(shape.nbytes)
+    cluster = inputs.cluster(knee)
+    size, ratios = cluster.slice_bytes(payloads.nbytes), cluster.ratios
+    costs = {key: each.include_condensing(ratios, cluster.senders) for key, each in costs.items()}
     return PlanReport(
         shape.name,
         shape.nbytes,
@@ -256,12 +284,20 @@ def answer(
         per_machine,
         flat_ring,
         ADDS,
-        ahead(paced, inputs.cluster(knee)),
+        ahead(inputs.shape, cluster),
         encrypted,
         processors,
         size,
-        count_cores(costs, rate, size),
+        count_cores(costs, rate, size * ratios.mean),
+        encoding,
+        payloads.nbytes * ratios.push,
+        payloads.nbytes * ratios.sum,
     )
+
+
+def _resize(shape: Profile, bits: float) -> Profile:
+    """Return the profile with as many bytes as its numbers have at ``bits`` each."""
+    return shape if bits == 32 else shape.shrunk(round(shape.nbytes * bits / 32))
 
 
 def spread(workers: int) -> tuple[int, ...]:
@@ -312,6 +348,7 @@ def run(args: argparse.Namespace) -> int:
         {each: _choose_processors(args, encrypted=each) for each in (False, True)},
         args.workers_per_machine,
         encrypted=args.encrypted,
+        encoding=Encoding(args.precision, args.compression, not args.no_condense),
     )
     if args.plot:
         _plot(figure, found, args.plot)
@@ -328,7 +365,9 @@ def _choose_processors(args: argparse.Namespace, *, encrypted: bool) -> Processo
     roles = [found.worker, found.server]
     if args.frame_given:
         roles = [replace(role, protocol=replace(role.protocol, frame=frame)) for role in roles]
-    return Processors(roles[0], roles[1], args.shards, args.io_threads, args.cores)
+    return Processors(
+        roles[0], roles[1], args.shards, args.io_threads, args.cores, condensing=found.condensing
+    )
 
 
 def _read(path: Path) -> Profile:

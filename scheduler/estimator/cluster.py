@@ -14,6 +14,7 @@ from typing import Final
 
 from gradsum.errors import ConfigError
 from gradsum.scheduler.estimator.costs import Processors
+from gradsum.scheduler.estimator.link_bytes import PLAIN, UNCONDENSED, Encoding, Ratios
 from gradsum.scheduler.plan.placement import shares
 from gradsum.scheduler.transfer.slice_size import BUSY, LOCAL, compute_slice_size, round_slice_size
 
@@ -48,6 +49,7 @@ class Cluster:
         per_machine: Number of workers on each worker machine.
         relays: Whether a relay sums each machine's workers before pushing to the servers.
         processors: Detailed CPU costs, which override ``frame``.
+        encoding: How payloads shrink between machines.
     """
 
     workers: tuple[float, ...]
@@ -57,6 +59,7 @@ class Cluster:
     per_machine: int = 1
     relays: bool = True
     processors: Processors | None = None
+    encoding: Encoding = UNCONDENSED
 
     @classmethod
     def equal(
@@ -70,16 +73,30 @@ class Cluster:
         per_machine: int = 1,
         relays: bool = True,
         processors: Processors | None = None,
+        encoding: Encoding = UNCONDENSED,
     ) -> Cluster:
         """Return a simulated cluster in which all links have the same rate, in bytes/s."""
-        return cls(
-            (rate,) * workers, (rate,) * servers, latency, frame, per_machine, relays, processors
-        )
+        links = (rate,) * workers, (rate,) * servers
+        return cls(*links, latency, frame, per_machine, relays, processors, encoding)
 
     @property
     def cpu(self) -> Processors:
         """The CPU cost model of the simulation."""
-        return self.processors or Processors.per_frame(self.frame)
+        given = self.processors or Processors.per_frame(self.frame)
+        return given.include_condensing(self.ratios, self.senders)
+
+    @property
+    def senders(self) -> int:
+        """The number of workers or relays that push to the servers."""
+        return len(self.workers) * (1 if self.relayed else self.per_machine)
+
+    @property
+    def ratios(self) -> Ratios:
+        """How pushes and sums shrink between machines. A relay's push is itself a sum."""
+        if len(self.workers) + len(self.servers) == 1:  # everything is in shared memory
+            return PLAIN
+        ranks = len(self.workers) * self.per_machine
+        return self.encoding.compute_ratios(ranks, ranks // self.senders)
 
     @property
     def alone(self) -> bool:
@@ -99,16 +116,17 @@ class Cluster:
         if self.alone:
             return LOCAL
         copies = 1 if self.relayed else self.per_machine
-        rate, senders = min(self.workers), len(self.workers) * copies
-        rate /= copies
+        rate, ratio = min(self.workers) / copies, self.ratios.push
         servers = sum(part > 0 for parts in shares(self.workers, self.servers) for part in parts)
-        choose = partial(compute_slice_size, senders=senders, nbytes=nbytes, servers=servers)
+        choose = partial(
+            compute_slice_size, senders=self.senders, nbytes=nbytes, servers=servers, ratio=ratio
+        )
         size = choose(rate)
-        if (load := self._estimate_load(rate, round_slice_size(size))) >= BUSY:
+        if (load := self._estimate_load(rate, round_slice_size(size) * self.ratios.mean)) >= BUSY:
             size = choose(rate / max(load, 1), busy=True)
         return round_slice_size(size)
 
-    def _estimate_load(self, rate: float, size: int) -> float:
+    def _estimate_load(self, rate: float, size: float) -> float:
         """Estimate the simulated CPU load: cores needed to saturate the links per available
         core.
         """

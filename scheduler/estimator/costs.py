@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
+
+from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
+
+CONDENSING: Final = 0.2e-9
+"""CPU seconds to condense a plain byte, and also to restore it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """The modeled CPU seconds per network frame and per byte, averaged over send and receive."""
+    """The modeled CPU seconds per frame and byte on the link, averaged over send and receive."""
 
     frame: float = 0.0
     byte: float = 0.0
@@ -18,7 +24,7 @@ class Cost:
         """
         return frames * self.frame + nbytes * self.byte
 
-    def cores(self, rate: float, slice_bytes: int) -> float:
+    def cores(self, rate: float, slice_bytes: float) -> float:
         """Return the number of cores needed to send and receive ``rate`` bytes/s."""
         return 2 * self.seconds(rate / slice_bytes, rate)
 
@@ -44,6 +50,7 @@ class Processors:
         shards: Processes per server or relay.
         io_threads: I/O threads per process.
         cores: Cores per machine, or in total if ``shared``. None gives every thread its own core.
+        condensing: CPU seconds for each plain byte of a condensed payload, on each end.
     """
 
     worker: ProcessCosts
@@ -52,11 +59,27 @@ class Processors:
     io_threads: int = 1
     cores: float | None = None
     shared: bool = False
+    condensing: float = 0.0
 
     @classmethod
     def per_frame(cls, seconds: float) -> Processors:
         """Return a cost model with ``seconds`` of CPU time per frame and no per-byte cost."""
         return cls(ProcessCosts(Cost(seconds)), ProcessCosts(Cost(seconds)))
+
+    def include_condensing(self, ratios: Ratios, senders: int) -> Processors:
+        """Return the costs with condensing as a part of the cost of each byte on the link.
+
+        A server restores the pushes of all ``senders``, but condenses their sum only once.
+        """
+        if ratios == PLAIN:
+            return self
+
+        def add(role: ProcessCosts, part: float) -> ProcessCosts:
+            byte = role.protocol.byte + part * self.condensing / ratios.mean
+            return replace(role, protocol=replace(role.protocol, byte=byte))
+
+        worker, server = add(self.worker, 1), add(self.server, (senders + 1) / (2 * senders))
+        return replace(self, worker=worker, server=server, condensing=0.0)
 
     @property
     def frame(self) -> float:

@@ -2,7 +2,7 @@
 
 ``gradsum plan`` and the benchmarks compare steps with it. Identical workers with equal links do the
 same at the same time, so one of them stands for all. Its link carries a tensor of m bytes in
-m * cost seconds, where cost is a closed formula of workers and servers. Sums leave as their bytes
+m * cost seconds, where cost follows from the load on the busiest link. Sums leave as their bytes
 arrive. In ``optimum`` the link always carries the most urgent bytes that exist: no scheduler that
 needs sums in forward order can be faster.
 """
@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
+from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
 from gradsum.scheduler.estimator.profiles import Profile
+from gradsum.scheduler.plan.placement import shares
 
 BUCKET: Final = 25 << 20  # bytes of a bucket of DistributedDataParallel
 FIRST_BUCKET: Final = 1 << 20  # bytes of its first bucket
@@ -23,15 +25,17 @@ WARMUP: Final = 4  # simulated steps until the state is steady
 TIMED: Final = 4  # steps after that, whose mean is the result
 
 
-def service_cost(workers: int, servers: int, rate: float) -> float:
+def service_cost(workers: int, servers: int, rate: float, ratios: Ratios = PLAIN) -> float:
     """Return the ideal seconds per gradient byte when summing through the servers.
 
-    Links carry ``rate`` bytes/s. The formula is from section 3 of the BytePS paper.
+    Links carry ``rate`` bytes/s. The servers have the shares that gradsum gives them. Without
+    condensing, the result is the formula in section 3 of the BytePS paper.
     """
-    n, k = workers, min(servers, workers)
-    if n == 1:
-        return 1 / rate if servers else 0.0
-    return 2 * n * (n - 1) / (n * n + k * n - 2 * k) / rate
+    (own, *_), extra = shares([1.0] * workers, [1.0] * servers)
+    as_worker, as_server = 1 - own, (workers - 1) * own  # copies on the link of a worker's machine
+    up = as_worker * ratios.push + as_server * ratios.sum
+    down = as_worker * ratios.sum + as_server * ratios.push
+    return max(up, down, workers * max(extra, default=0.0) * max(ratios)) / rate
 
 
 def ring_cost(workers: int, rate: float) -> float:
@@ -125,16 +129,22 @@ def _carry(
     return arrived, now
 
 
-def optimum(profile: Profile, workers: int, servers: int, rate: float) -> float:
+def optimum(
+    profile: Profile, workers: int, servers: int, rate: float, ratios: Ratios = PLAIN
+) -> float:
     """Estimate the seconds per step with priority scheduling, instant preemption and no
     overhead.
     """
-    return iteration(profile, service_cost(workers, servers, rate), urgent=True, barrier=False)
+    cost = service_cost(workers, servers, rate, ratios)
+    return iteration(profile, cost, urgent=True, barrier=False)
 
 
-def fifo(profile: Profile, workers: int, servers: int, rate: float) -> float:
+def fifo(
+    profile: Profile, workers: int, servers: int, rate: float, ratios: Ratios = PLAIN
+) -> float:
     """Estimate the seconds per step with FIFO transfers to servers and a barrier between steps."""
-    return iteration(profile, service_cost(workers, servers, rate), urgent=False, barrier=True)
+    cost = service_cost(workers, servers, rate, ratios)
+    return iteration(profile, cost, urgent=False, barrier=True)
 
 
 def all_reduce(profile: Profile, workers: int, servers: int, rate: float) -> float:

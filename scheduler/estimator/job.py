@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from gradsum.scheduler.estimator.link_bytes import PLAIN, Ratios
 from gradsum.scheduler.estimator.profiles import Profile
 from gradsum.scheduler.plan.policy import Policy
 from gradsum.scheduler.plan.slicing import Layout, Slice, Unit
@@ -30,6 +31,7 @@ class SimulatedJob:
         units_of: The units of each layer.
         weights: Each server's share of the bytes.
         trip: The round trip of a small message, in seconds.
+        ratios: How pushes and sums shrink between machines.
     """
 
     profile: Profile
@@ -42,6 +44,7 @@ class SimulatedJob:
     units_of: tuple[tuple[int, ...], ...]
     weights: tuple[float, ...]
     trip: float = 0.0
+    ratios: Ratios = PLAIN
 
     def priority(self, unit: int) -> int:
         """Return a simulated tensor's or buffer's send priority: the index of its earliest
@@ -69,6 +72,7 @@ def build_job(
     pack_bytes: int,
     weights: tuple[float, ...],
     trip: float = 0.0,
+    ratios: Ratios = PLAIN,
 ) -> SimulatedJob:
     """Build the simulated job for a model, packing its tensors in backward order."""
     table, layer_of = Table(), []
@@ -106,4 +110,5 @@ def build_job(
         units_of,
         weights,
         trip,
+        ratios,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import Frame, new_header
@@ -31,6 +31,16 @@ class Route(NamedTuple):
     added: float = 0
 
 
+class _Condensed(NamedTuple):
+    """Stands for a condensed payload, of which ``Links`` reads only the size."""
+
+    size: int
+
+
+def _count_link_bytes(frame: Frame) -> int:
+    return frame.header.length if frame.condensed is None else frame.condensed.size
+
+
 class Port:
     """The connections of a simulated process, which its peers know as ``number``.
 
@@ -53,6 +63,7 @@ class Port:
         self.machine = machine
         self.links = Links(self._build_frame, Bounds(), job.schedule, is_server=is_server)
         self._kind = data.SUM if is_server else data.PUSH
+        self._ratio = job.ratios.sum if is_server else job.ratios.push
         self._clock = clock
         self._network = network
         self._job = job
@@ -89,7 +100,10 @@ class Port:
         self._queued.remove((number, piece))
         name = piece.unit, piece.slice.number, piece.version
         header = new_header((self._kind, 0, *name, 0, 0, 0, piece.slice.length, 0, 0, b""))
-        return Frame(number, header, None, origin=piece, awaits_sum=self._kind == data.PUSH)
+        frame = Frame(number, header, None, origin=piece, awaits_sum=self._kind == data.PUSH)
+        if self._ratio < 1 and not self.links.by_peer[number].local:
+            frame.condensed = cast("Any", _Condensed(math.ceil(header.length * self._ratio)))
+        return frame
 
     def _wake_at(self, when: float) -> None:
         if when < self._alarm:
@@ -101,9 +115,9 @@ class Port:
         if now < self._alarm:  # an earlier wake-up has replaced this one
             return
         for frame in self.links.transmit(now):
-            route, nbytes = self._routes[frame.peer], frame.header.length + FRAME_COST
+            route, nbytes = self._routes[frame.peer], _count_link_bytes(frame) + FRAME_COST
             other, frame.peer = route.other, self.number
-            sent = self._thread.charge(self._count_traffic(route, frame.origin))
+            sent = self._thread.charge(self._count_traffic(route, frame))
             loads = nbytes * route.out, nbytes * route.into
             arrive = partial(other._arrive, frame, sent)
             self._network.send(self.machine, other.machine, *loads, arrive)
@@ -113,15 +127,16 @@ class Port:
         self._alarm = math.inf
         self._wake_at(self.links.due)
 
-    def _count_traffic(self, route: Route, piece: SliceVersion) -> Traffic:
+    def _count_traffic(self, route: Route, frame: Frame) -> Traffic:
         """Return the real frames of a slice, and their bytes that do not use shared memory."""
         remote = 1 - 1 / self.machine.count if route.other.machine is self.machine else 1
-        return self._job.frames(piece, route.frames), remote * route.frames * piece.slice.length
+        nbytes = remote * route.frames * _count_link_bytes(frame)
+        return self._job.frames(frame.origin, route.frames), nbytes
 
     def _arrive(self, frame: Frame, sent: float) -> None:
         """Receive a frame, but not before its sender has done the work for it at ``sent``."""
         route = self._routes[frame.peer]
-        traffic, added = self._count_traffic(route, frame.origin), route.added * frame.header.length
+        traffic, added = self._count_traffic(route, frame), route.added * frame.header.length
         received = max(self._thread.charge(traffic, added), sent)
         self._clock.at(received, partial(self._receive_frame, frame))
 

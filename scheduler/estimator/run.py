@@ -38,7 +38,7 @@ class Simulated:
     Attributes:
         seconds: Step time of the slowest worker.
         waited: Seconds per step spent waiting for sums.
-        carried: Bytes sent and received per step by each machine, worker machines first.
+        carried: Bytes on the link of each machine per step, out and in, worker machines first.
         slice_bytes: The slice size used.
     """
 
@@ -74,6 +74,7 @@ def simulate(
         frame_bytes=size,
         weights=tuple(group.part * group.count for group in (*workers, *extras)),
         trip=2 * cluster.latency,
+        ratios=cluster.ratios,
     )
     clock = VirtualClock()
     machines = [SimulatedMachine(group.rate, group.count) for group in (*workers, *extras)]

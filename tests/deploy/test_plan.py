@@ -30,7 +30,7 @@ def plan(capsys: pytest.CaptureFixture[str], *more: str) -> Any:
 
 
 def test_the_rows_are_the_models(capsys: pytest.CaptureFixture[str]) -> None:
-    found = plan(capsys, "--step-ms", "500", "--servers", "0,2..4")
+    found = plan(capsys, "--step-ms", "500", "--servers", "0,2..4", "--no-condense")
     assert [row["servers"] for row in found["rows"]] == [0, 2, 3, 4]
     rate = 10e9 / 8 * GOODPUT
     shape = profile("resnet50").paced(0.5)
@@ -89,7 +89,8 @@ def test_the_text_table(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_steps_that_wait_less(capsys: pytest.CaptureFixture[str]) -> None:
     """On this link one sum takes longer than ten steps, and less than a hundred."""
-    found = plan(capsys, "--gbps", "2", "--step-ms", "15", "--servers", "4")["ahead"]
+    more = "--gbps", "2", "--step-ms", "15", "--servers", "4", "--no-condense"
+    found = plan(capsys, *more)["ahead"]
     slack, *others = ((row["waiting"], row["overlapped"]) for row in found)
     assert slack[0] is None and 0.42 < slack[1] < 0.5
     for steps, (waiting, overlapped) in zip((10, 50, 500), others, strict=True):
@@ -139,6 +140,8 @@ def test_a_profile_of_the_users(tmp_path: Path, capsys: pytest.CaptureFixture[st
         (["--servers", "a"], "such as"),
         (["--step-ms", "nan"], "above 0"),
         (["--model", "x"], "vgg16"),
+        (["--precision", "fp16"], "amp-fp16"),
+        (["--compression", "topk:0.01"], "int8"),
         (["--workers-per-machine", "0"], "from 1 to 64"),
         (["--workers-per-machine", "two"], "from 1 to 64"),
         (["--workers-per-machine", "65"], "from 1 to 64"),

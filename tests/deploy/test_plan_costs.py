@@ -42,7 +42,9 @@ def test_the_scarcest_processor_sets_the_time_on_fast_links(processors, seconds)
 
 def test_costs_from_a_file_with_and_without_encryption(tmp_path, capsys):
     def plan(*more):
-        assert cli.main([*WORDS, "--costs", str(file), "--step-ms", "1", *more]) == 0
+        assert (
+            cli.main([*WORDS, "--costs", str(file), "--step-ms", "1", "--no-condense", *more]) == 0
+        )
         return capsys.readouterr().out
 
     file = tmp_path / "costs.json"
