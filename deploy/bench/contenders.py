@@ -2,7 +2,7 @@
 
 - ``reduce`` is timed. It contains everything that a training step would wait for.
 - Results are written to the input tensors.
-- Gloo and DDP's buckets always sum in float32, whatever gradsum's ``wire`` is.
+- Gloo and DDP's buckets always sum in the tensors' dtype, whatever gradsum's ``wire`` is.
 - gradsum computes a mean in the form "gradients", as its optimizer does; all others compute sums.
 """
 
@@ -59,8 +59,10 @@ class TensorSet(Protocol):
 class PlainTensors:
     """Plain tensors, summed in place by one ``push_pull`` of the list."""
 
-    def __init__(self, counts: Sequence[int], compression: Compressor) -> None:
-        self._tensors = [torch.empty(count) for count in counts]
+    def __init__(
+        self, counts: Sequence[int], compression: Compressor, dtype: torch.dtype = torch.float32
+    ) -> None:
+        self._tensors = [torch.empty(count, dtype=dtype) for count in counts]
         self._compression = compression
         self.contender = Contender(self._reduce, after=api.mark_step)
 
@@ -80,8 +82,10 @@ class Gradients:
     GRADSUM_SHARE_GRADIENTS the optimizer replaces them at the first push. The learning rate is 0.
     """
 
-    def __init__(self, counts: Sequence[int], compression: Compressor) -> None:
-        self._module = torch.nn.ParameterList(torch.zeros(count) for count in counts)
+    def __init__(
+        self, counts: Sequence[int], compression: Compressor, dtype: torch.dtype = torch.float32
+    ) -> None:
+        self._module = torch.nn.ParameterList(torch.zeros(count, dtype=dtype) for count in counts)
         for parameter in self._module:
             parameter.grad = torch.zeros_like(parameter)
         self._optimizer = wrappers.DistributedOptimizer(
@@ -101,8 +105,8 @@ class Gradients:
             self._optimizer.step()
 
 
-FORMS: Final[Mapping[str, Callable[[Sequence[int], Compressor], TensorSet]]] = MappingProxyType(
-    {"tensors": PlainTensors, "gradients": Gradients}
+FORMS: Final[Mapping[str, Callable[[Sequence[int], Compressor, torch.dtype], TensorSet]]] = (
+    MappingProxyType({"tensors": PlainTensors, "gradients": Gradients})
 )
 
 
@@ -118,13 +122,13 @@ class GlooBuckets:
     while the next one is filled.
     """
 
-    def __init__(self, counts: Sequence[int]) -> None:
+    def __init__(self, counts: Sequence[int], dtype: torch.dtype = torch.float32) -> None:
         groups: list[list[int]] = [[]]
         for index in reversed(range(len(counts))):
-            if 4 * sum(counts[i] for i in groups[-1]) >= _BUCKET:
+            if dtype.itemsize * sum(counts[i] for i in groups[-1]) >= _BUCKET:
                 groups.append([])
             groups[-1].append(index)
-        self._flats = [torch.zeros(sum(counts[i] for i in group)) for group in groups]
+        self._flats = [torch.zeros(sum(counts[i] for i in group), dtype=dtype) for group in groups]
         self._parts = [
             list(zip(group, flat.split([counts[i] for i in group]), strict=True))
             for group, flat in zip(groups, self._flats, strict=True)

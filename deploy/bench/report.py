@@ -1,10 +1,9 @@
 """The report of ``gradsum bench``, as JSON and as a table.
 
-- Goodput: the bytes of one rank's float32 tensors, divided by the median time.
-- Share of the link: the rate at which one rank's link carries data in each direction, divided by
-  the probed rate. That is the rate of a memory copy if all links are shared memory, else of a TCP
-  stream. gradsum's link carries each byte once in each direction (half of them with a 16-bit wire
-  type), that of a ring 2 (n - 1) / n times.
+- Goodput: the bytes of one rank's tensors, divided by the median time.
+- Share of the link: the rate at which one rank's link carries data in its busier direction, divided
+  by the probed rate. That is the rate of a memory copy if all links are shared memory, else of a
+  TCP stream. gradsum's bytes are counted; a ring carries each byte 2 (n - 1) / n times.
 """
 
 from __future__ import annotations
@@ -14,6 +13,8 @@ import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
+
+from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 
 TITLES: Final = {"gloo": "Gloo", "ddp": "DDP's buckets over Gloo"}
 _HEAD: Final = ("", "median", "p99", "goodput", "of link", "idle CPU", "own CPU", "faults")
@@ -40,6 +41,7 @@ class BenchConfig(NamedTuple):
     transport: str  # the setting
     warmup: int
     rounds: int  # without the warm-up
+    precision: str = "fp32"
 
 
 class TimingStats(NamedTuple):
@@ -65,10 +67,10 @@ def figures(seconds: Sequence[float], total_bytes: int) -> TimingStats:
 
 
 def link_bytes(name: str, job: BenchConfig) -> float:
-    """Return the bytes that one rank sends, and also receives, per benchmark iteration."""
+    """Return the bytes that one rank sends, and also receives, in a round without condensing."""
     if name in TITLES:
         return 2 * (job.workers - 1) / job.workers * job.total_bytes
-    return job.total_bytes * (1.0 if job.wire == "fp32" else 0.5)
+    return job.total_bytes * (1.0 if job.wire == "fp32" or job.precision == "bf16" else 0.5)
 
 
 def report(
@@ -87,6 +89,7 @@ def report(
         "tensors": job.tensors,
         "form": job.form,
         "wire": job.wire,
+        "precision": job.precision,
         "transport": job.transport,
         "links": links,
         "warmup": job.warmup,
@@ -95,9 +98,13 @@ def report(
     }
     if probe is not None:
         found["probe"] = dict(probe)
+    carried_bytes = {name: link_bytes(name, job) for name in contenders}
+    if traffic := measured.get("traffic"):
+        found["traffic"] = dict(traffic)
+        carried_bytes["gradsum"] = max(traffic["pushed"], traffic["pulled"])
     for name, each in contenders.items():
         timed = figures(each["seconds"][job.warmup :], job.total_bytes)
-        carried = link_bytes(name, job) / timed.median / 1e9
+        carried = carried_bytes[name] / timed.median / 1e9
         found[name] = {
             "median_seconds": timed.median,
             "p50_seconds": timed.p50,
@@ -124,16 +131,18 @@ def table(found: Mapping[str, Any]) -> str:
     used = Counter(found["links"].values())
     over = ", ".join(f"{kind} x {n}" for kind, n in sorted(used.items())) or found["transport"]
     rows = [_HEAD, *(_row(name, found[name]) for name in found["wrong_elements"])]
-    size = f"{found['bytes'] / 1e6:g} MB" if found["bytes"] >= 1e5 else f"{found['bytes']} bytes"
+    size = _format_size(found["bytes"])
     machines = [_pluralize(found["workers"], "worker")]
     machines += [_pluralize(found["servers"], "server")] if found["servers"] else []
     lines = [
-        f"push-pull: {', '.join(machines)}, {size} of float32 in "
+        f"push-pull: {', '.join(machines)}, {size} of {PRECISIONS[found['precision']]} in "
         + _pluralize(found["tensors"], "tensor"),
         f"form {found['form']}, wire {found['wire']}, transport {over}; "
         f"{found['rounds']} rounds after {found['warmup']} of warm-up",
         *(f"{row[0]:8}" + "".join(f"{cell:>12}" for cell in row[1:]) for row in rows),
     ]
+    if "traffic" in found:
+        lines.append(_describe_traffic(found["traffic"], found["bytes"]))
     if "probe" in found:
         probes = [f"{name} {rate(found['probe'][key])}" for key, name in _PROBES.items()]
         lines.append("probed: " + ", ".join(probes))
@@ -145,6 +154,22 @@ def table(found: Mapping[str, Any]) -> str:
     if not any(found["wrong_elements"].values()):
         lines.append("every element of every round is correct")
     return "\n".join(lines)
+
+
+def _describe_traffic(traffic: Mapping[str, float], total_bytes: int) -> str:
+    pushed, pulled = (
+        f"{_format_size(traffic[name], '.2f')} {name} ({traffic[name] / total_bytes:.0%})"
+        for name in ("pushed", "pulled")
+    )
+    text = f"link: {pushed} and {pulled} for {_format_size(total_bytes)} of gradients"
+    if shared := traffic["pushed_shared"] + traffic["pulled_shared"]:
+        part = shared / (traffic["pushed"] + traffic["pulled"])
+        text += f"\n{part:.0%} of that went through shared memory, where nothing is condensed"
+    return text
+
+
+def _format_size(nbytes: float, digits: str = "g") -> str:
+    return f"{nbytes / 1e6:{digits}} MB" if nbytes >= 1e5 else f"{nbytes:.0f} bytes"
 
 
 def _row(name: str, row: Mapping[str, Any]) -> tuple[str, ...]:

@@ -16,13 +16,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from gradsum.deploy.bench.pattern import MAX_RANKS
+from gradsum.deploy.bench.pattern import MAX_RANKS, find_conflict, get_itemsize, sum_type
 from gradsum.deploy.bench.probe import probe
 from gradsum.deploy.bench.report import BenchConfig, report, table
 from gradsum.deploy.launch.logged_run import run_logged
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.progress import Progress
 from gradsum.errors import UsageError
+from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 
 _MAX_MB: Final = 1_000_000
 _AGAINST: Final = {"gloo": ("--gloo",), "ddp": ("--ddp",), "both": ("--gloo", "--ddp")}
@@ -30,11 +31,12 @@ _TRANSPORT: Final = "GRADSUM_TRANSPORT"
 
 _EPILOG: Final = """\
 figures:
-  goodput   bytes of one rank's float32 tensors, divided by the median time of a round
-  of link   rate of one rank's link in each direction, divided by the measured rate of a TCP stream
-            over loopback, or of a memory copy if all of gradsum's links are shared memory; a link
-            of gradsum carries each byte once in each direction (half of them with --wire fp16 or
-            bf16), that of a ring 2 (n - 1) / n times
+  goodput   bytes of one rank's tensors, divided by the median time of a round
+  of link   rate of one rank's link in its busier direction, divided by the measured rate of a TCP
+            stream over loopback, or of a memory copy if all of gradsum's links are shared memory;
+            gradsum's bytes are counted, and a ring carries each byte 2 (n - 1) / n times
+  link      bytes that rank 0 pushes and pulls in a round; only TCP condenses them, so use
+            --transport tcp to see the effect of --precision
   idle CPU  idle fraction of all CPUs of rank 0's machine during the rounds
   own CPU   CPU time of one rank per round; faults: its minor page faults; both are medians
             over the rounds, of the rank with the highest value
@@ -66,7 +68,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--mb",
         type=_megabytes,
         default=100.0,
-        help="float32 data per worker and round, in 10^6 bytes (default 100)",
+        help="data per worker and round, in 10^6 bytes (default 100)",
     )
     add(
         "--tensors",
@@ -83,6 +85,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="push_pull of plain tensors, or synchronize() of a DistributedOptimizer",
     )
     add("--wire", choices=list(MAX_RANKS), default="fp32", help="dtype used for transfers")
+    add(
+        "--precision",
+        choices=list(PRECISIONS),
+        default="fp32",
+        help="what the gradients hold: float32 (default), bfloat16 or float16 values in float32 as "
+        "under autocast, or bfloat16",
+    )
     add(
         "--transport",
         choices=["auto", "tcp", "shm"],
@@ -130,13 +139,16 @@ def _megabytes(text: str) -> float:
 def run(args: argparse.Namespace) -> int:
     """Run the benchmark. Return 0 if all sums are correct, 1 if not, or a failed launcher's
     code."""
-    if args.workers > MAX_RANKS[args.wire]:
+    if conflict := find_conflict(args.wire, args.precision):
+        raise UsageError(conflict, hint="leave out --wire")
+    added_in, itemsize = sum_type(args.wire, args.precision), get_itemsize(args.precision)
+    if args.workers > MAX_RANKS[added_in]:
         raise UsageError(
-            f"--workers {args.workers}: sums of {args.wire} can be checked for "
-            f"{MAX_RANKS[args.wire]} workers at most",
-            hint="use fewer workers, or --wire fp32",
+            f"--workers {args.workers}: sums of {added_in} can be checked for "
+            f"{MAX_RANKS[added_in]} workers at most",
+            hint="use fewer workers, or --wire fp32 and a --precision other than bf16",
         )
-    total_bytes = max(round(args.mb * 1e6) // 4, args.tensors) * 4  # at least one element each
+    total_bytes = max(round(args.mb * 1e6) // itemsize, args.tensors) * itemsize  # none is empty
     about = f"measuring {args.rounds} rounds with {args.workers} workers"
     with Progress(about), scratch("gradsum-bench-") as folder:
         probed = probe()
@@ -168,6 +180,7 @@ def _job(args: argparse.Namespace, total_bytes: int) -> BenchConfig:
         transport=args.transport or os.environ.get(_TRANSPORT, "auto"),
         warmup=args.warmup,
         rounds=args.rounds,
+        precision=args.precision,
     )
 
 
@@ -177,6 +190,7 @@ def command(args: argparse.Namespace, total_bytes: int, result: Path) -> list[st
     worker += ["--bytes", str(total_bytes), "--tensors", str(args.tensors)]
     worker += ["--rounds", str(args.warmup + args.rounds), "--warmup", str(args.warmup)]
     worker += ["--form", args.form, "--wire", args.wire, "--result", str(result)]
+    worker += ["--precision", args.precision]
     worker += _AGAINST.get(args.against, ())
     launcher = [sys.executable, "-m", "gradsum", "launch", "--standalone"]
     launcher += ["--nproc-per-node", str(args.workers), "--servers", str(args.servers)]

@@ -7,12 +7,15 @@
 With ``--result FILE`` rank 0 writes JSON, lists over ranks being in their order::
 
     {"contenders": {NAME: {"seconds": [every round, warm-up included], "wrong": elements}},
+     "traffic": {"pushed": bytes, "pulled": ..., "pushed_shared": ..., "pulled_shared": ...},
      "links": {SERVER: "shm" or "tcp"},
      "usage": {"minor_faults": {NAME: [of each rank]}, "cpu_seconds": ..., "idle": ...}}
 
 minor_faults and cpu_seconds are a process's own in one round, the median of the rounds after the
-warm-up; idle is the idle fraction of all CPUs of the machine over these rounds. Without
-``--result`` rank 0 prints the report, and the exit code is 1 if an element was wrong.
+warm-up; idle is the idle fraction of all CPUs of the machine over these rounds. traffic is
+what gradsum transferred for rank 0 in one of them, and the part of it in shared memory; a job
+without servers has none. Without ``--result`` rank 0 prints the report, and the exit code is 1 if
+an element was wrong.
 """
 
 from __future__ import annotations
@@ -32,12 +35,16 @@ import torch
 import torch.distributed as dist
 
 from gradsum.deploy.bench.contenders import FORMS, WIRES, Contender, GlooBuckets, TensorSet, gloo
+from gradsum.deploy.bench.pattern import find_conflict, get_itemsize
 from gradsum.deploy.bench.payload import Mismatch, Payload, shapes
 from gradsum.deploy.bench.report import BenchConfig, report, table
+from gradsum.scheduler.estimator.link_bytes import PRECISIONS
 from gradsum.worker.public import api
 from gradsum.worker.session.global_session import default
+from gradsum.worker.session.session import Session
 
 _GLOO_TIMEOUT: Final = timedelta(seconds=120)  # for Gloo's collectives
+_COUNTERS: Final = ("pushed", "pulled", "pushed_shared", "pulled_shared")
 
 
 class CpuUsage(NamedTuple):
@@ -71,6 +78,7 @@ class RankResults(NamedTuple):
     seconds: torch.Tensor  # float64 [contenders, rounds]
     usage: torch.Tensor  # float64 [contenders, rounds, len(Usage)]
     wrong: torch.Tensor  # int64 [contenders]
+    traffic: torch.Tensor  # float64 [rounds, len(_COUNTERS)]: of gradsum
 
 
 class JobResults(NamedTuple):
@@ -79,6 +87,7 @@ class JobResults(NamedTuple):
     seconds: torch.Tensor  # float64 [contenders, rounds]: the slowest rank's
     usage: Mapping[str, torch.Tensor]  # float64 [contenders, ranks]
     wrong: torch.Tensor  # int64 [contenders]: of all ranks together
+    traffic: Mapping[str, float]  # this rank's bytes in a round, by counter
 
 
 def measure(
@@ -91,22 +100,33 @@ def measure(
     seconds = torch.zeros(len(contenders), rounds, dtype=torch.float64)
     usage = torch.zeros(len(contenders), rounds, len(CpuUsage._fields), dtype=torch.float64)
     wrong = torch.zeros(len(contenders), dtype=torch.int64)
+    traffic = torch.zeros(rounds, len(_COUNTERS), dtype=torch.float64)
     for n in range(rounds):
         for row, (name, contender) in enumerate(contenders.items()):
             held = tensors()
             payload.fill(held, n)
             api.barrier()
+            counted = _read_counters()
             before = CpuUsage.now()
             start = time.perf_counter()
             contender.reduce(held)
             seconds[row, n] = time.perf_counter() - start
             usage[row, n] = torch.tensor(CpuUsage.now().since(before), dtype=torch.float64)
+            traffic[n] += _read_counters() - counted
             result = payload.check(tensors(), n, contender.divisor)
             if result.elements and not wrong[row]:
                 _report_mismatch(name, n, result)
             wrong[row] += result.elements
             contender.after()
-    return RankResults(seconds, usage, wrong)
+    return RankResults(seconds, usage, wrong, traffic)
+
+
+def _read_counters() -> torch.Tensor:
+    """Return the payload bytes that this rank has transferred so far."""
+    session = default.get().session
+    core = session.io_thread.core if isinstance(session, Session) else None
+    counters = {} if core is None else core.counters
+    return torch.tensor([counters.get(name, 0) for name in _COUNTERS], dtype=torch.float64)
 
 
 def _report_mismatch(name: str, n: int, wrong: Mismatch) -> None:
@@ -130,7 +150,8 @@ def combine(mine: RankResults, warmup: int = 0) -> JobResults:
     }
     usage = {name: _rows(f"bench.{name}", values).T for name, values in own.items()}
     wrong = api.push_pull(mine.wrong, average=False, name="bench.wrong")
-    return JobResults(seconds, usage, wrong)
+    traffic = dict(zip(_COUNTERS, mine.traffic[warmup:].mean(dim=0).tolist(), strict=True))
+    return JobResults(seconds, usage, wrong, traffic)
 
 
 def _rows(name: str, mine: torch.Tensor) -> torch.Tensor:
@@ -153,6 +174,7 @@ def results(names: Sequence[str], total: JobResults) -> dict[str, Any]:
             name: {"seconds": total.seconds[row].tolist(), "wrong": int(total.wrong[row])}
             for row, name in enumerate(names)
         },
+        **({"traffic": dict(total.traffic)} if total.traffic["pushed"] else {}),
         "links": links(),
         "usage": {
             what: dict(zip(names, values.tolist(), strict=True))
@@ -164,12 +186,13 @@ def results(names: Sequence[str], total: JobResults) -> dict[str, Any]:
 def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m gradsum.deploy.bench.worker")
     add = parser.add_argument
-    add("--bytes", type=int, required=True, help="bytes of float32 data per rank")
+    add("--bytes", type=int, required=True, help="bytes of data per rank")
     add("--tensors", type=int, required=True, help="number of equal tensors")
     add("--rounds", type=int, required=True, help="number of rounds, including the warm-up")
     add("--warmup", type=int, default=0, help="rounds that are not timed")
     add("--form", choices=list(FORMS), default="tensors", help="plain tensors or gradients")
     add("--wire", choices=list(WIRES), default="fp32", help="dtype used for transfers")
+    add("--precision", choices=list(PRECISIONS), default="fp32", help="what the gradients hold")
     add("--gloo", action="store_true", help="compare with all-reduce of torch.distributed")
     add("--ddp", action="store_true", help="compare with buckets of 25 MiB over Gloo, as in DDP")
     add("--result", type=Path, metavar="FILE", help="write the measurements to FILE, not a report")
@@ -177,8 +200,10 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if not 0 <= args.warmup < args.rounds:
         parser.error("--warmup must be less than --rounds")
-    if args.tensors < 1 or args.bytes < 4 * args.tensors:
+    if args.tensors < 1 or args.bytes < get_itemsize(args.precision) * args.tensors:
         parser.error("--bytes is less than one element per tensor")
+    if conflict := find_conflict(args.wire, args.precision):
+        parser.error(conflict)
     return args
 
 
@@ -189,7 +214,7 @@ def _contenders(
     if args.gloo:
         found["gloo"] = Contender(gloo)
     if args.ddp:
-        found["ddp"] = Contender(GlooBuckets(counts).reduce)
+        found["ddp"] = Contender(GlooBuckets(counts, form.tensors()[0].dtype).reduce)
     return found
 
 
@@ -199,7 +224,16 @@ def _publish(args: argparse.Namespace, measured: dict[str, Any]) -> None:
         return
     rounds, asked = args.rounds - args.warmup, default.get().session.settings.transport
     job = BenchConfig(
-        api.size(), 0, args.bytes, args.tensors, args.form, args.wire, asked, args.warmup, rounds
+        api.size(),
+        0,
+        args.bytes,
+        args.tensors,
+        args.form,
+        args.wire,
+        asked,
+        args.warmup,
+        rounds,
+        args.precision,
     )
     found = report(job, measured)
     print(json.dumps(found) if args.json else table(found), flush=True)
@@ -211,9 +245,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     api.init()
     if args.gloo or args.ddp:
         dist.init_process_group("gloo", timeout=_GLOO_TIMEOUT)
-    counts = shapes(args.bytes, args.tensors)
-    payload = Payload(counts, api.rank(), api.size(), args.wire)
-    form = FORMS[args.form](counts, WIRES[args.wire])
+    counts = shapes(args.bytes, args.tensors, get_itemsize(args.precision))
+    payload = Payload(counts, api.rank(), api.size(), args.wire, args.precision)
+    dtype = torch.bfloat16 if args.precision == "bf16" else torch.float32
+    form = FORMS[args.form](counts, WIRES[args.wire], dtype)
     contenders = _contenders(args, form, counts)
     total = combine(measure(contenders, form.tensors, payload, args.rounds), args.warmup)
     if api.rank() == 0:

@@ -36,6 +36,7 @@ def arguments(*words: str) -> argparse.Namespace:
         ["--against", "mpi"],
         ["--form", "lists"],
         ["--wire", "fp8"],
+        ["--precision", "fp16"],
         ["--transport", "ipc"],
     ],
 )
@@ -88,6 +89,15 @@ def test_the_transport_of_the_flag_reaches_all_processes_else_the_environment_st
 def test_more_workers_than_a_wire_has_exact_sums_for_are_refused() -> None:
     with pytest.raises(UsageError, match="bf16 can be checked for 10 workers"):
         run.run(arguments("--workers", "11", "--wire", "bf16"))
+
+
+def test_the_precision_reaches_the_ranks_and_bfloat16_has_its_limits() -> None:
+    for words, precision in ((), "fp32"), (("--precision", "amp"), "amp"):
+        assert option(run.command(arguments(*words), 4000, Path("r")), "--precision") == precision
+    with pytest.raises(UsageError, match="bf16 can be checked for 10 workers"):
+        run.run(arguments("--workers", "11", "--precision", "bf16"))
+    with pytest.raises(UsageError, match="--wire fp16 cannot shorten"):
+        run.run(arguments("--wire", "fp16", "--precision", "bf16"))
 
 
 WRITE = "import sys, json; json.dump({}, open(sys.argv[1], 'w'))"
@@ -146,6 +156,19 @@ def for_real(*words: str) -> subprocess.CompletedProcess[str]:
         timeout=45,
         check=False,
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("transport", "pushed", "pulled"), [("tcp", 11.4, 15.5), ("shm", 32, 32)])
+def test_the_bytes_on_the_link_are_counted_for_real(
+    transport: str, pushed: float, pulled: float
+) -> None:
+    done = for_real("--precision", "amp", "--transport", transport, "--json")
+    assert done.returncode == 0, done.stderr
+    traffic = json.loads(done.stdout)["traffic"]
+    bits = [traffic[name] * 8 / 1e6 for name in ("pushed", "pulled")]
+    assert bits == pytest.approx([pushed, pulled], rel=0.05)
+    assert traffic["pushed_shared"] == (4e6 if transport == "shm" else 0)
 
 
 @pytest.mark.long

@@ -94,6 +94,19 @@ def test_the_table_shows_the_probes_and_claims_nothing_when_an_element_was_wrong
     assert "is correct" not in text
 
 
+def test_counted_bytes_stand_beside_the_gradients_and_set_the_share_of_the_link() -> None:
+    traffic = {"pushed": 3.6e8, "pulled": 5.6e8, "pushed_shared": 0, "pulled_shared": 0}
+    result = measured("tcp", gradsum=[9.0, 1.0, 1.0], gloo=[9.0, 1.0, 1.0]) | {"traffic": traffic}
+    found = report(JOB._replace(precision="amp"), result, PROBE)
+    assert (found["gradsum"]["link_share"], found["gloo"]["link_share"]) == (0.28, 0.75)
+    assert (found["precision"], found["traffic"]) == ("amp", traffic)
+    text = table(found)
+    assert "1000 MB of bfloat16 values in float32" in text and "shared memory" not in text
+    assert "link: 360.00 MB pushed (36%) and 560.00 MB pulled (56%) for 1000 MB of" in text
+    traffic |= {"pushed_shared": 2.3e8, "pulled_shared": 2.3e8}
+    assert "50% of that went through shared memory" in table(report(JOB, result))
+
+
 def test_units() -> None:
     shown = [duration(s) for s in (1.25e-5, 9.994e-4, 1e-3, 0.9994, 1.0, 61.0)]
     assert shown == ["12.5 us", "999.4 us", "1.00 ms", "999.40 ms", "1.000 s", "61.000 s"]

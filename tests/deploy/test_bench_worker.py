@@ -144,6 +144,8 @@ def test_buckets_hold_every_tensor_and_sum_it_in_place(
     [
         ["--form", "buckets"],
         ["--wire", "int8"],
+        ["--precision", "fp16"],
+        ["--precision", "bf16", "--wire", "fp16"],
         ["--warmup", "3"],
         ["--warmup", "-1"],
         ["--bytes", "7"],
@@ -165,6 +167,16 @@ def test_alone_it_prints_the_report(capsys: pytest.CaptureFixture[str]) -> None:
     assert (report["workers"], report["rounds"], report["wire"]) == (1, 3, "fp32")
 
 
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("precision", ["amp", "amp-fp16", "bf16"])
+def test_every_precision_is_checked_in_every_form(
+    precision: str, form: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*REQUIRED, "--precision", precision, "--form", form, "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert (report["precision"], report["bytes"]) == (precision, 4096)
+
+
 def test_with_a_result_it_prints_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -180,8 +192,8 @@ from gradsum.deploy.bench import contenders as contenders, worker as worker
 
 class Planted(contenders.Gradients):
     rounds = 0
-    def __init__(self, counts, compression):
-        super().__init__(counts, compression)
+    def __init__(self, *args):
+        super().__init__(*args)
         self.contender = self.contender._replace(reduce=self.reduce)
     def reduce(self, tensors):
         self._optimizer.synchronize()
