@@ -466,7 +466,7 @@ def broadcast_object(obj: Any, root_rank: int = 0, name: str | None = None) -> A
 
 
 def get_pushpull_speed() -> tuple[int, float]:
-    """Return this rank's send throughput since the last call.
+    """Return this rank's send throughput since the last call, before condensing.
 
     Returns:
         The Unix time in milliseconds, and the rate in MB/s (10^6 bytes).

@@ -634,7 +634,7 @@ class Session:
 
     def speed(self) -> tuple[int, float]:
         core = self.io_thread.core
-        return self._speed.since(0 if core is None else core.counters["pushed"])
+        return self._speed.since(0 if core is None else core.links.plain_bytes_sent)
 
     @property
     def sharing(self) -> bool:

@@ -99,7 +99,7 @@ class StepCounter(Resource):
 
     def _report(self) -> Totals:
         core = self._session.io_thread.core
-        served = 0 if core is None else core.links.bytes_sent
+        served = 0 if core is None else core.links.plain_bytes_sent
         forwarded = traffic.forwarded - self._forwarded
         totals = Totals(self._steps, self._first, self._last, served, forwarded)
         self._file.write(totals)

@@ -18,7 +18,7 @@ class Totals(NamedTuple):
     Attributes:
         first: When its first step ended, in monotonic seconds.
         last: When its last step ended.
-        served: The bytes that it has sent to the service.
+        served: The bytes that it has sent to the service, before condensing.
         forwarded: The bytes of the collectives that it has passed on to Gloo or NCCL.
     """
 
