@@ -35,20 +35,24 @@ def train(front_end: str, count: int, steps: int) -> None:
     import gradsum
     import gradsum.horovod as hvd
     import gradsum.torch
+    from benchmarks.workloads.gradients import count_wrong, draw_gradient, sum_gradients
+
+    initial = draw_gradient(2, 4 * count)
 
     class Model(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.weights = torch.nn.ParameterList(torch.ones(4) for _ in range(count))
+            self.weights = torch.nn.ParameterList(row.clone() for row in initial.view(count, 4))
 
-        def forward(self, scale: float) -> torch.Tensor:
-            return torch.cat(list(self.parameters())).sum() * scale
+        def forward(self, gradient: torch.Tensor) -> torch.Tensor:
+            return torch.cat(list(self.parameters())).dot(gradient)
 
     stack = contextlib.ExitStack()
     model: Any = Model()
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.125)
     gradsum.init()
     rank = gradsum.rank()
+    gradient = draw_gradient(rank, 4 * count)
     launcher = next(p for p in psutil.Process().parents() if "launch" in p.cmdline())
     service = [p for p in launcher.children(True) if {"server", "coordinator"} & {*p.cmdline()}]
     if uses_ddp := front_end in ("attach", "backend", "gloo"):
@@ -79,7 +83,7 @@ def train(front_end: str, count: int, steps: int) -> None:
 
     def step() -> None:
         optimizer.zero_grad()
-        model(rank + 1.0).backward()
+        model(gradient).backward()
         optimizer.step()
 
     phases = {}
@@ -89,7 +93,8 @@ def train(front_end: str, count: int, steps: int) -> None:
     phases["steps 2-3"] = measure(lambda: list(map(operator.call, (step, step))))  # packing begins
     later = [measure(step) for _ in range(steps)]
     phases["step"] = [statistics.mean(clock) for clock in zip(*later, strict=True)]
-    if not (torch.cat(list(model.parameters())) == 1 - 0.1875 * (steps + 3)).all():
+    expected = initial - 0.0625 * (steps + 3) * sum_gradients(2, 4 * count)
+    if count_wrong(torch.cat(list(model.parameters())), expected, 1e-5 * (steps + 3)):
         sys.exit("the weights are wrong")
     stack.close()
     service.clear()  # it ends with the job

@@ -17,6 +17,7 @@ import numpy as np
 
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import draw_gradient, sum_gradients
 from gradsum.worker.session.global_session import default
 from gradsum.worker.session.session import Session
 from tests.chaos import proxied_job
@@ -39,7 +40,8 @@ class _DisturbedSums(Workload):
         self._member = Plain(cast(Session, default.get().session))
         self._service = Daemons(self.folder)
         self._service.address = os.environ["GRADSUM_COORDINATOR"]
-        self._values = np.full(ELEMENTS, 4.0**self.rank, np.float32)
+        self._values = draw_gradient(self.rank, ELEMENTS).numpy()
+        self._expected = sum_gradients(2, ELEMENTS).numpy()
         self._wrong = 0
         self._details: dict[str, float] = {}
 
@@ -47,7 +49,7 @@ class _DisturbedSums(Workload):
         start = time.perf_counter()
         for _ in range(count):
             total = self._member.push("timed", self._values, **policy).wait()
-            self._wrong += int(np.count_nonzero(total != 5))
+            self._wrong += int(np.count_nonzero(total != self._expected))
         return time.perf_counter() - start
 
     def check_round(self) -> int:

@@ -14,6 +14,7 @@ import torch
 
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import draw_gradient
 from examples.char_transformer import CharTransformer
 from gradsum.worker.public import api, wrappers
 
@@ -45,6 +46,7 @@ class LocalSteps(Workload):
     def time_round(self) -> float:
         torch.manual_seed(0)
         self._model = model = CharTransformer(CONTEXT)
+        self._gradients = {p: draw_gradient(self.rank, *p.shape) for p in model.parameters()}
         inner = torch.optim.SGD(model.parameters(), lr=1e-3)
         optimizer, block = distribute_steps(
             model, inner, self.sync_every, fragments=self.fragments, overlap=self.overlap
@@ -61,8 +63,8 @@ class LocalSteps(Workload):
         for _ in range(steps):
             optimizer.zero_grad()
             time.sleep(COMPUTE)
-            for parameter in self._model.parameters():
-                parameter.grad = torch.full_like(parameter, 1e-3 * (self.rank + 1))
+            for parameter, gradient in self._gradients.items():
+                parameter.grad = gradient.clone()
             optimizer.step()
 
     def check_round(self) -> int:

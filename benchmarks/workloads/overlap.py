@@ -23,10 +23,12 @@ from torch import nn
 from benchmarks.harness.cores import choose_cores
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import count_wrong, draw_gradient, sum_gradients
 from gradsum.worker.public import api
 
 ALONE: Final = 0.1  # seconds for which the thread's speed is measured without a sum
 IDLE_SUMS: Final = 20  # blocking sums before the first round, in which the slice size adapts
+TOLERANCES: Final = {"none": 1e-5, "int8": 0.1}  # of an element, by compression
 
 
 def measure_speed(work: Callable[[], object], is_done: Callable[[], bool]) -> float:
@@ -56,8 +58,9 @@ class BusySum(Workload):
 
     def set_up(self) -> None:
         self.nbytes = self.spec.nbytes
-        self._pattern = (torch.arange(self.nbytes // 4) % 255 - 127).float()  # exact in int8
-        self._tensor = torch.zeros_like(self._pattern)
+        self._own = draw_gradient(self.rank, self.nbytes // 4)
+        self._total = sum_gradients(self.spec.workers, self.nbytes // 4)
+        self._tensor = self._own.clone()
         self._work = _create_work(self.beside)
         self._alone, self._beside = 1.0, 0.0
 
@@ -67,14 +70,14 @@ class BusySum(Workload):
                 api.push_pull_inplace(
                     self._tensor, average=False, name="bench", compression=self.spec.compression
                 )
-        torch.mul(self._pattern, self._choose_factor(self.rank), out=self._tensor)
+        torch.mul(self._own, self._choose_factor(), out=self._tensor)
         if self.rank == 0:
             self._pin_threads()
             end = time.perf_counter() + ALONE
             self._alone = measure_speed(self._work, lambda: time.perf_counter() > end)
 
-    def _choose_factor(self, rank: int) -> int:
-        return 1 + rank + self.round % 7
+    def _choose_factor(self) -> int:
+        return 1 + self.round % 7
 
     def _pin_threads(self) -> None:
         """Give this thread its own core, and move away the threads that have inherited it."""
@@ -102,8 +105,8 @@ class BusySum(Workload):
         return partial(api.poll, handle), partial(api.synchronize, handle)
 
     def check_round(self) -> int:
-        expected = self._pattern * sum(map(self._choose_factor, range(self.spec.workers)))
-        return int((~self._tensor.isclose(expected)).sum())
+        tolerance = TOLERANCES[self.spec.compression]
+        return count_wrong(self._tensor / self._choose_factor(), self._total, tolerance)
 
     def read_details(self) -> dict[str, float]:
         return {"kept": self._beside / self._alone}

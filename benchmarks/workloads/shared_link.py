@@ -11,6 +11,7 @@ import torch
 
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import count_wrong, draw_gradient, sum_gradients
 from gradsum.worker.public import api
 
 TENSORS: Final = 16
@@ -24,8 +25,11 @@ class CompetingSums(Workload):
 
     seconds: float = 30.0
 
+    def set_up(self) -> None:
+        self._shape = TENSORS, self.spec.nbytes // TENSORS // 4
+
     def time_round(self) -> float:
-        tensors = [torch.ones(self.spec.nbytes // TENSORS // 4) for _ in range(TENSORS)]
+        tensors = [row.clone() for row in draw_gradient(self.rank, *self._shape)]
         ends, is_over, start = [], False, time.perf_counter()
         while not is_over:
             is_late = torch.tensor([float(time.perf_counter() - start > self.seconds)])
@@ -37,7 +41,7 @@ class CompetingSums(Workload):
         return self._period
 
     def check_round(self) -> int:
-        return sum(int((total != api.size()).sum()) for total in self._sums)
+        return count_wrong(torch.stack(self._sums), sum_gradients(api.size(), *self._shape))
 
     def read_summary(self) -> dict[str, float]:
         """Return the bytes per second that this rank's job sends to the server."""

@@ -3,9 +3,9 @@
 - Computation is replaced by sleeping, for the times in the layer profile of a real model. Real
   computation would occupy the processors, which sum gradients and simulate all machines.
 - If a sleep was too long, the next one is shorter, so that the average time is right.
-- Gradients, hooks, optimizer steps and transfers are real. Gradients are integers that depend
-  on the rank, the step and the index, and the final weights are checked element by element. So one
-  wrong sum in any step is found.
+- Gradients, hooks, optimizer steps and transfers are real. Gradients are random numbers times a
+  factor that depends on the rank and the step, and the final weights are checked element by
+  element. So one wrong sum in any step is found.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from torch import nn
 
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads.front_ends import distribute_model
+from benchmarks.workloads.gradients import draw_gradient
 from gradsum.scheduler.estimator.profiles import Layer, profile
 
 STEPS: Final = 4  # consecutive steps in a round
+ROUNDING: Final = 2e-5  # the relative error of a weight after hundreds of steps
 
 
 class Pace:
@@ -79,7 +81,7 @@ class SleepingLayer(nn.Module):
             self.register_parameter(f"w{number}", nn.Parameter(torch.zeros(count)))
         self.shape = shape
         self.pace = pace
-        self.places = [torch.arange(count, dtype=torch.float32) % 7 for count in shape.tensors]
+        self.places = [draw_gradient(count, count) for count in shape.tensors]
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         out: torch.Tensor = _Busy.apply(x, self, *self.parameters())  # type: ignore[no-untyped-call]
@@ -88,7 +90,7 @@ class SleepingLayer(nn.Module):
     def count_wrong(self, total: float) -> int:
         """Count the wrong elements of the weights, given the result of ``Pace.sum_factors``."""
         return sum(
-            int((weight != -total * place).sum())
+            int((~weight.isclose(-total * place, rtol=ROUNDING)).sum())
             for weight, place in zip(self.parameters(), self.places, strict=True)
         )
 

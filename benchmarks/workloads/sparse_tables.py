@@ -4,26 +4,32 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import Final
 
 import psutil
 import torch
 from torch import nn
 
 from benchmarks.harness.workload import Workload, read_peak_memory
+from benchmarks.workloads.gradients import count_wrong, draw_gradient
 from benchmarks.workloads.ids import ROW_BYTES, WIDTH, draw_ids
 from gradsum.torch import attach
 from gradsum.worker.public import hosted_tables, wrappers
 
+ROUNDING: Final = 0.02  # of an element, after the thousands of additions to a frequent row
+
 
 @dataclass
 class TableStep(Workload):
-    """Trains the table for one step. Each use of a row lowers all its elements by exactly 1."""
+    """Trains the table for one step. Each use of a row subtracts a random gradient from it."""
 
     ids: int = 4096  # that each rank looks up in a step
     zipf: float = 0.0  # the exponent of their distribution; 0 is uniform
 
     def set_up(self) -> None:
         self._memory_before = psutil.Process().memory_info().rss
+        ranks = range(self.spec.workers)
+        self._gradients = torch.stack([draw_gradient(rank, self.ids, WIDTH) for rank in ranks])
         self._build()
 
     def _draw_ids(self, rank: int, step: int) -> torch.Tensor:
@@ -47,9 +53,10 @@ class TableStep(Workload):
     def prepare_round(self) -> None:
         batches = [self._draw_ids(rank, self.round) for rank in range(self.spec.workers)]
         self._ids = batches[self.rank]
-        self._upstream = torch.ones(self.ids, WIDTH)
-        self._used, uses = torch.cat(batches).unique(return_counts=True)
-        self._expected = self._read_rows() - uses[:, None]
+        self._upstream = self._gradients[self.rank].clone()
+        self._used, places = torch.cat(batches).unique(return_inverse=True)
+        gradients = self._gradients.flatten(0, 1)
+        self._expected = self._read_rows().index_add(0, places, gradients, alpha=-1)
         self._evict()
 
     def _read_rows(self) -> torch.Tensor:
@@ -68,7 +75,7 @@ class TableStep(Workload):
         return time.perf_counter() - start
 
     def check_round(self) -> int:
-        return int((self._read_rows() != self._expected).sum())
+        return count_wrong(self._read_rows(), self._expected, ROUNDING)
 
     def read_summary(self) -> dict[str, float]:
         """Return the peak memory in tables, and the rows that rank 0 receives in each way."""

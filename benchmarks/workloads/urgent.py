@@ -20,6 +20,7 @@ import torch
 
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
+from benchmarks.workloads.gradients import count_wrong, draw_gradient, sum_gradients
 from gradsum.worker.public import api
 
 LOADS = 6  # times that the load is summed in a round
@@ -39,7 +40,8 @@ class Backlog(threading.Thread):
         self._steps = steps
         self._rounds = rounds
         self._tensors = [torch.zeros(nbytes // TENSORS // 4) for _ in range(TENSORS)]
-        self._whole = torch.arange(nbytes // TENSORS // 4, dtype=torch.float32) % 7
+        self._own = draw_gradient(api.rank(), nbytes // TENSORS // 4)
+        self._total = sum_gradients(api.size(), nbytes // TENSORS // 4)
         self.wrong = 0
         self.done = False
         self.error: BaseException | None = None
@@ -57,8 +59,7 @@ class Backlog(threading.Thread):
         for number in range(self._rounds):
             for place, tensor in enumerate(self._tensors):
                 api.synchronize(handles[place])
-                ranks = api.size() * (api.size() + 1) / 2
-                self.wrong += int((tensor != ranks * self._whole).sum())
+                self.wrong += count_wrong(tensor, self._total)
                 if number + 1 < self._rounds and not self._steps:
                     handles[place] = self._push(place)
             if self._steps and number + 1 < self._rounds:
@@ -66,7 +67,7 @@ class Backlog(threading.Thread):
                 handles = [self._push(place) for place in range(TENSORS)]
 
     def _push(self, place: int) -> Any:
-        torch.mul(self._whole, api.rank() + 1, out=self._tensors[place])
+        self._tensors[place].copy_(self._own)
         return api.push_pull_async_inplace(
             self._tensors[place], average=False, name=f"backlog.{place}", priority=-place
         )
@@ -75,18 +76,18 @@ class Backlog(threading.Thread):
 def measure_delays(backlog: Backlog) -> tuple[list[float], int]:
     """Return the latencies of high-priority sums under load, and the number of wrong elements."""
     delays, wrong, number, over = [], 0, 0, False
+    own = draw_gradient(api.rank(), ELEMENTS).double()
+    expected = sum_gradients(api.size(), ELEMENTS)[1 + api.size() :].double()
     while not over:
         time.sleep(PAUSE)
-        mine = torch.full((ELEMENTS,), float(api.rank() + number % 5), dtype=torch.float64)
+        mine = own + number % 5
         mine[: 1 + api.size()] = 0.0
         mine[0] = float(backlog.done)
         mine[1 + api.rank()] = time.perf_counter()
         handle = api.push_pull_async(mine, average=False, name="urgent", priority=URGENT)
         total = api.synchronize(handle)
         delays.append(time.perf_counter() - float(total[1 : 1 + api.size()].max()))
-        ranks = range(api.size())
-        rest = total[1 + api.size() :]
-        wrong += int((rest != float(sum(rank + number % 5 for rank in ranks))).sum())
+        wrong += count_wrong(total[1 + api.size() :], expected + api.size() * (number % 5))
         over, number = total[0] == api.size(), number + 1
     return delays, wrong
 
