@@ -34,6 +34,7 @@ from benchmarks.harness.results import (
     Result,
     describe_run,
     drop_samples,
+    merge_results,
     read_results,
     write_results,
 )
@@ -80,7 +81,8 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     add = commands.add_parser("show", help="print a result file again").add_argument
     add("results", type=Path, metavar="FILE")
     add("--out", type=Path, metavar="DIRECTORY", help="also draw its plots")
-    add = commands.add_parser("publish", help="write a result file into the manual").add_argument
+    summary = "write the rows of a result file into the manual, and keep its other rows"
+    add = commands.add_parser("publish", help=summary).add_argument
     add("results", type=Path, metavar="FILE", nargs="?", default=manual.RESULTS)
     commands.add_parser("clean", help="remove network namespaces that killed runs have left")
     return parser.parse_args(words)
@@ -144,13 +146,23 @@ def _draw_plots(rows: Sequence[Result], folder: Path) -> None:
 
 
 def _publish(results: dict[str, Any]) -> None:
-    """Replace the manual's result file, tables and plots, unless a row of theirs is missing."""
-    rows = [row for row in results["rows"] if row["name"] in _CITED and "seconds" in row]
-    if missing := _CITED - {row["name"] for row in rows}:
+    """Write a run's rows into the manual's result file, tables and plots. Its other rows stay.
+
+    Raises Failed, and changes nothing, if a cited row has failed or is in neither file.
+    """
+    cited, new = manual.list_cited_rows(), {row["name"] for row in results["rows"]}
+    if not new & cited:
+        raise Failed("no table or plot of the manual names a row of this file")
+    names = [row.name for row in ROWS if row.name in cited]
+    merged = merge_results(read_results(manual.RESULTS), results, names)
+    rows = [row for row in merged["rows"] if "seconds" in row]
+    if missing := cited - {row["name"] for row in rows}:
         raise Failed(f"not measured: {', '.join(sorted(missing))}; run make paper ARGS=--resume")
-    pages = {page: manual.fill_page(page.read_text("utf-8"), results) for page in manual.PAGES}
-    _draw_plots(rows, manual.PLOTS)
-    write_results(manual.RESULTS, results, [drop_samples(row) for row in rows])
+    pages = {page: manual.fill_page(page.read_text("utf-8"), merged) for page in manual.PAGES}
+    outdated = {n for plot in manual.list_plots().values() if new & set(plot) for n in plot}
+    if outdated:
+        _draw_plots([row for row in rows if row["name"] in outdated], manual.PLOTS)
+    write_results(manual.RESULTS, merged, [drop_samples(row) for row in rows])
     for page, text in pages.items():
         page.write_text(text, "utf-8")
 

@@ -5,13 +5,13 @@ A comment above a table selects its rows by patterns, and may give the template 
     <!-- ours gpt2-*-attach | {case} | {speedup:.2f} | -->
 
 ``ours`` makes a line for each of gradsum's contenders, and ``all`` for the peers too. The table's
-header is written by hand. The paragraph after ``<!-- run -->`` describes the machine and commit.
+header is written by hand. The paragraph after ``<!-- run -->`` names the machines and commits.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatch
 from typing import Any, Final
 
@@ -64,7 +64,7 @@ def fill_page(text: str, results: Mapping[str, Any]) -> str:
         )
         return table["head"] + "".join(f"{line}\n" for line in lines)
 
-    text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_run(results)}\n", text)
+    text = _RUN.sub(lambda _: f"<!-- run -->\n\n{_describe_runs(results)}\n", text)
     return _TABLE.sub(fill_table, text)
 
 
@@ -112,15 +112,42 @@ def _format_time(row: Result, label: str) -> str:
     return f"{text} ±{(spread['q3'] - spread['q1']) / 2 / seconds:.0%}"
 
 
-def _describe_run(results: Mapping[str, Any]) -> str:
+def _describe_runs(results: Mapping[str, Any]) -> str:
+    """Return a sentence on the file's run, and on the rows that come from other runs."""
+    names = [row["name"] for row in results["rows"]]
+    others: dict[tuple[str, ...], list[str]] = {}
+    for row in results["rows"]:
+        if "run" in row:
+            others.setdefault(_describe_run(row["run"]), []).append(row["name"])
+    main = _describe_run(results) if any("run" not in row for row in results["rows"]) else ()
+    clauses = [", ".join(main)] if main else []
+    for (commit, *setup), own in others.items():
+        differences = [part for part in setup if part not in main]
+        rows = f"the row{'s' * (len(own) > 1)} {_abbreviate_names(own, names)}"
+        clauses.append(", ".join([f"{rows} {commit}", *differences]))
+    return f"Measured {'; '.join(clauses)}."
+
+
+def _abbreviate_names(own: Sequence[str], names: Sequence[str]) -> str:
+    """Return a list of rows, with a pattern for each family that it has completely."""
+    words = []
+    for name in own:
+        pattern = f"{name.partition('-')[0]}-*"
+        family = {other for other in names if fnmatch(other, pattern)}
+        words.append(pattern if {name} < family <= set(own) else name)
+    return ", ".join(f"`{word}`" for word in dict.fromkeys(words))
+
+
+def _describe_run(results: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the date with the commit, and the machine with its software."""
     machine = results["machine"]
     versions = ", ".join(f"{name} {machine[name]}" for name in PACKAGES if name in machine)
     runs = results, *results.get("resumed", ())
-    commits = dict.fromkeys(run["commit"][:8] for run in runs)
+    commits = dict.fromkeys(run["commit"][:8] + run["commit"][40:] for run in runs)  # "-dirty"
     dates = " and ".join(dict.fromkeys(run["date"][:10] for run in runs))
     pythons = " and ".join(dict.fromkeys(run["machine"]["python"] for run in runs))
     return (
-        f"Measured on {dates} at commit {', '.join(commits)}, on "
-        f"{machine['cores']} cores ({machine['processor']}) without a GPU, with Python "
-        f"{pythons}, {versions}."
+        f"on {dates} at commit {', '.join(commits)}",
+        f"on {machine['cores']} cores ({machine['processor']}) without a GPU, with Python "
+        f"{pythons}, {versions}",
     )

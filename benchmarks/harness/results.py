@@ -2,6 +2,7 @@
 
 It is a JSON object with the ``machine``, ``commit``, ``command`` and ``date``, and ``rows``, a list
 of ``Result``. ``resumed`` lists the first four again for each continuation. Times are in seconds.
+In the manual's file, a row that comes from another run has these fields of its own, as ``run``.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class Result(TypedDict, total=False):
     values: dict[str, float]  # further figures
     contenders: dict[str, list[JobResult]]  # the variants of each, fastest first
     missing: list[str]  # contenders that are not installed
+    run: dict[str, Any]  # what has measured it, if not the file's run
 
 
 def describe_job(timing: Timing) -> JobResult:
@@ -124,6 +126,20 @@ def write_results(path: Path, run: Mapping[str, Any], rows: Sequence[Result]) ->
 def read_results(path: Path) -> dict[str, Any]:
     """Return the content of a result file."""
     return dict(json.loads(path.read_text("utf-8")))
+
+
+def merge_results(
+    earlier: Mapping[str, Any], later: Mapping[str, Any], names: Sequence[str]
+) -> dict[str, Any]:
+    """Return the named rows of both files, preferring ``later``. Each row keeps its run."""
+    run = {key: value for key, value in later.items() if key != "rows"}
+    new = {row["name"]: row for row in later["rows"] if row["name"] in names}
+    kept = {row["name"]: row for row in earlier["rows"] if row["name"] not in new}
+    if any(name in kept for name in names):
+        new = {name: {"run": run} | row for name, row in new.items()}
+        run = dict(earlier)
+    rows = kept | new
+    return run | {"rows": [rows[name] for name in names if name in rows]}
 
 
 def drop_samples(row: Result) -> Result:

@@ -1,5 +1,7 @@
 """The README, docs/performance.md and the plots show the figures of one result file."""
 
+import re
+
 import pytest
 
 from benchmarks import manual
@@ -21,6 +23,16 @@ PAGE = """\
 
 The end.
 """
+SMALL_MANUAL = """\
+<!-- run -->
+
+Outdated.
+
+<!-- ours 1g sum-* | {name} | {speedup:.0f} | -->
+| row | speedup |
+|---|---|
+"""
+SETUP = "cores (Xeon) without a GPU, with Python 3.11.2, torch 2.13.0"
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +63,8 @@ def test_the_plots_are_those_of_the_result_file(repository, published):
 
 def test_the_result_file_has_the_cited_rows_of_clean_commits(published):
     assert {row["name"] for row in published["rows"]} == manual.list_cited_rows()
-    assert all(len(run["commit"]) == 40 for run in (published, *published.get("resumed", ())))
+    for first in (row.get("run", published) for row in published["rows"]):
+        assert all(len(run["commit"]) == 40 for run in (first, *first.get("resumed", ())))
     assert '"/' not in manual.RESULTS.read_text("utf-8"), "it names no path of a machine"
 
 
@@ -74,9 +87,94 @@ def test_a_table_needs_known_and_measured_rows():
         manual.fill_page(PAGE.replace("byteps-10g", "unknown"), {"rows": []})
 
 
-def test_a_partial_run_is_not_published(tmp_path, capsys):
-    before = [path.read_bytes() for path in (manual.RESULTS, *manual.PAGES)]
-    write_results(tmp_path / "results.json", {}, [measure("byteps-10g", [1.0, 1.0, 1.0])])
-    assert main(["publish", str(tmp_path / "results.json")]) == 1
-    assert "not measured: 1g, " in capsys.readouterr().err
-    assert [path.read_bytes() for path in (manual.RESULTS, *manual.PAGES)] == before
+@pytest.fixture
+def copied_manual(tmp_path, monkeypatch):
+    """A manual of one table and no plot, with the rows of one run. Returns its page."""
+    page = tmp_path / "page.md"
+    page.write_text(SMALL_MANUAL)
+    monkeypatch.setattr(manual, "PAGES", (page,))
+    monkeypatch.setattr(manual, "RESULTS", tmp_path / "results.json")
+    monkeypatch.setattr(manual, "list_plots", dict)
+    write_results(manual.RESULTS, {}, [])
+    assert publish(tmp_path, make_run("a", 1), measure_all(["1g", "sum-int8", "sum-topk"], 2)) == 0
+    return page
+
+
+def make_run(letter, day, cores=2):
+    machine = {"processor": "Xeon", "cores": cores, "python": "3.11.2", "torch": "2.13.0"}
+    return {"machine": machine, "commit": 40 * letter, "date": f"2030-01-0{day}T12:00:00+00:00"}
+
+
+def measure_all(names, speedup):
+    return [measure(name, [1.0, speedup]) for name in names]
+
+
+def publish(folder, run, rows):
+    write_results(folder / "run.json", run, rows)
+    return main(["publish", str(folder / "run.json")])
+
+
+def read_figures(page):
+    """Return the sentence about the runs, and each row's speedup."""
+    text = page.read_text()
+    assert manual.fill_page(text, read_results(manual.RESULTS)) == text
+    return text.splitlines()[2], dict(re.findall(r"\| (\S+) \| (\d) \|", text))
+
+
+def test_a_run_of_some_rows_replaces_and_joins_the_published_ones(copied_manual, tmp_path):
+    first = f"Measured on 2030-01-01 at commit aaaaaaaa, on 2 {SETUP}"
+    assert read_figures(copied_manual)[0] == f"{first}."
+    kept = read_results(manual.RESULTS)["rows"][0]
+    assert publish(tmp_path, make_run("b", 2), measure_all(["sum-int8", "sum-topk", "shm"], 3)) == 0
+    assert read_figures(copied_manual) == (
+        f"{first}; the rows `sum-*` on 2030-01-02 at commit bbbbbbbb.",
+        {"1g": "2", "sum-int8": "3", "sum-topk": "3"},
+    )
+    copied_manual.write_text(copied_manual.read_text().replace("ours 1g", "ours 1g 1g-keys"))
+    assert publish(tmp_path, make_run("c", 3, 8), measure_all(["1g-keys", "sum-topk"], 4)) == 0
+    expected = (
+        f"{first}; the rows `1g-keys`, `sum-topk` on 2030-01-03 at commit cccccccc, on 8 {SETUP}; "
+        "the row `sum-int8` on 2030-01-02 at commit bbbbbbbb.",
+        {"1g": "2", "1g-keys": "4", "sum-int8": "3", "sum-topk": "4"},
+    )
+    assert read_figures(copied_manual) == expected
+    assert read_results(manual.RESULTS)["rows"][0] == kept
+    assert main(["publish"]) == 0 and read_figures(copied_manual) == expected
+    assert publish(tmp_path, make_run("d", 4), measure_all(expected[1], 5)) == 0
+    assert (
+        read_figures(copied_manual)[0]
+        == f"Measured on 2030-01-04 at commit dddddddd, on 2 {SETUP}."
+    )
+
+
+def test_a_run_whose_rows_are_all_replaced_is_not_named(copied_manual, tmp_path):
+    assert publish(tmp_path, make_run("b", 2), measure_all(["1g"], 3)) == 0
+    assert publish(tmp_path, make_run("c", 3), measure_all(["sum-int8", "sum-topk"], 3)) == 0
+    sentence, _ = read_figures(copied_manual)
+    assert re.findall(r"commit (\w)", sentence) == ["b", "c"]
+
+
+def test_a_plot_is_redrawn_with_the_rows_of_both_runs(copied_manual, tmp_path, monkeypatch):
+    drawn = []
+    plots = {"a.png": ["1g"], "b.png": ["sum-int8", "sum-topk"]}
+    monkeypatch.setattr(manual, "list_plots", lambda: plots)
+    monkeypatch.setattr("benchmarks.__main__._draw_plots", lambda rows, _: drawn.extend(rows))
+    assert publish(tmp_path, make_run("b", 2), measure_all(["sum-topk"], 3)) == 0
+    assert {row["name"]: row["figure"] for row in drawn} == {"sum-int8": 2, "sum-topk": 3}
+
+
+@pytest.mark.parametrize(
+    ("cited", "names", "failed", "message"),
+    [
+        ("1g 1g-keys", ["1g"], [], "not measured: 1g-keys;"),
+        ("1g", ["1g"], ["sum-topk"], "not measured: sum-topk;"),
+        ("1g", ["shm"], [], "no table or plot of the manual names a row"),
+    ],
+)
+def test_an_unusable_run_is_not_published(copied_manual, capsys, cited, names, failed, message):
+    copied_manual.write_text(copied_manual.read_text().replace("ours 1g", f"ours {cited}"))
+    before = [path.read_bytes() for path in (manual.RESULTS, copied_manual)]
+    rows = measure_all(names, 3) + [{"name": name, "failed": "1 wrong element"} for name in failed]
+    assert publish(copied_manual.parent, make_run("b", 2), rows) == 1
+    assert message in capsys.readouterr().err
+    assert [path.read_bytes() for path in (manual.RESULTS, copied_manual)] == before
