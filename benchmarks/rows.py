@@ -63,6 +63,8 @@ def _gloo(
         TIME: "time / Gloo's",
         measures.CPU_PER_GB: "CPU time per GB / Gloo's",
         measures.WORKER_CPU: "a worker's CPU time / a Gloo rank's",
+        measures.CPU_PER_RANK: "CPU time per GB / Gloo's",
+        measures.BUSIEST_THREAD: "busiest thread / Gloo's busiest",
         SPEEDUP: "speedup",
         measures.PLANNED_SPEEDUP: "speedup",
         measures.KEPT_SPEED: "speed that the thread keeps",
@@ -259,6 +261,53 @@ def _list_ddp_rows() -> Iterator[Row]:
         yield from _group(4 if mbit < 1000 else 8, *rows)
 
 
+def _list_condensing_rows() -> Iterator[Row]:
+    """Yield the rows of mixed precision. "amp" only rounds the matrices' gradients to bfloat16."""
+    tcp = Tcp("cubic", 10, small_buffers=False)
+    machines = replace(in_lab(200), servers=0, colocated=True, tcp=tcp, front_end="backend")
+    machines = machines.with_keys().with_settings(TRANSPORT="auto")
+    fp32 = replace(machines, nbytes=_GPT2.nbytes, workload=_GPT2.workload, needs=_GPT2.needs)
+    amp, title = fp32.with_options(precision="amp"), "4 + 0, 200 Mbit/s"
+
+    def compare(name: str, title: str, ours: Spec, target: float, turns: int = 4) -> Row:
+        return replace(_gloo(f"amp-{name}", title, ours, target), turns=turns)
+
+    yield compare("2+0", "2 + 0, 200 Mbit/s", replace(amp, workers=2), 2.1)
+    yield compare("3+0", "3 + 0, 200 Mbit/s", replace(amp, workers=3), 1.5)
+    hooked = amp.with_options(fp16_hook=True)
+    jobs = {
+        "gradsum": amp,
+        "gradsum, fp16 hook": hooked,
+        "Gloo": amp.with_gloo(),
+        "Gloo, fp16 hook": hooked.with_gloo(),
+    }
+    yield from _group(
+        4,
+        compare("4+0", title, amp, 1.9),
+        compare("4+4", "4 + 4, 200 Mbit/s", replace(amp, servers=4, colocated=False), 2.25),
+        _speedup("amp-hook", f"{title}, against a lossy hook", jobs, 4),
+    )
+    yield compare("4+0-accum", f"{title}, 4 micro-batches", amp.with_options(accumulate=4), 1.45)
+    yield compare("4+0-fp32", f"{title}, plain float32", fp32, 1.1)
+    buckets = replace(machines, workload="sums.Buckets")
+    bf16 = replace(buckets, nbytes=25 * MB).with_options(precision="bf16")
+    yield compare("4+0-bf16", f"{title}, a sum of 25 MB in bfloat16", bf16, 1.25, 5)
+    for mbit, target in {1000: 1.55, 10_000: 0.8}.items():
+        name, rate = _name_rate(mbit)
+        yield compare(f"4+0-{name}", f"4 + 0, {rate}", replace(amp, mbit=mbit), target, 8)
+    fast, title = replace(buckets, nbytes=200 * MB, mbit=40_000), "4 + 0, 40 Gbit/s"
+    fast = replace(fast, busiest_thread=True).with_options(precision="amp")
+    yield from _group(
+        10,
+        _gloo("amp-cpu", title, fast, 1.3, measures.CPU_PER_RANK),
+        _gloo("amp-thread", title, fast, 0.7, measures.BUSIEST_THREAD),
+    )
+    rounded = in_one_process("bits.GradientBits", needs=TRANSFORMERS)
+    jobs = {"rounded": rounded, "autocast": rounded.with_options(autocast=True)}
+    title = "distilgpt2: bits of a push, rounded / under autocast"
+    yield Row("amp-bits", title, jobs, measures.PUSH_BITS, 0.05, turns=1)
+
+
 def _list_other_rows() -> Iterator[Row]:
     ours = Spec(16 * MB, workers=8, per_machine=4, servers=2, relays=True, mbit=50)
     title, jobs = "16 MB, 2 machines of 4, 50 Mbit/s", {"gradsum": ours, "Gloo": ours.with_gloo()}
@@ -293,7 +342,8 @@ def _list_disturbance_rows() -> Iterator[Row]:
     title = "a flood of invalid frames: small sums per s"
     yield Row("junk-flood", title, jobs, count("sums"), 10, turns=1)
     stalled = Spec(workload="disturbances.StalledReader", workers=4, slice_bytes=256 * KIB)
-    jobs = {"gradsum": stalled.with_settings(PACK_BYTES="0")}
+    # The stalled sum is one of constants, which would shrink.
+    jobs = {"gradsum": stalled.with_settings(PACK_BYTES="0", CONDENSE="false")}
     title = "sums of 4 MiB beside a stalled reader: time / undisturbed"
     yield Row("stalled-reader", title, jobs, slowdown, 1.15, turns=15)
     intact = in_one_process("disturbances.BrokenConnections", needs=("uvloop",))
@@ -597,6 +647,7 @@ def _list_slice_rows() -> Iterator[Row]:
 
 
 _SECTIONS: Final[dict[str, Iterable[Row]]] = {
+    "Mixed precision": _list_condensing_rows(),
     "Unedited DDP": _list_ddp_rows(),
     "Throughput": (
         *_list_loopback_rows(),

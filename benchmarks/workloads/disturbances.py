@@ -151,7 +151,11 @@ class BrokenConnections(Workload):
     versions: int = proxied_job.VERSIONS  # of each tensor
 
     def time_round(self) -> float:
-        with closing(Proxy(3)) as proxy, closing(proxied_job.behind(proxy, self.folder)) as daemons:
+        with (
+            closing(Proxy(3)) as proxy,
+            # The job sums constants, which would shrink.
+            closing(proxied_job.behind(proxy, self.folder, GRADSUM_CONDENSE="false")) as daemons,
+        ):
             proxy.rules(Rule(Fault(breaks=self.breaks)))
             seconds = proxied_job.seconds(daemons, self.versions)
             self._broken = proxy.counts().get("broken", 0)

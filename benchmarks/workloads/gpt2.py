@@ -6,16 +6,18 @@ import math
 import time
 from dataclasses import dataclass
 from statistics import mean
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import torch
 import transformers
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
 from benchmarks.harness.agreement import count_differences
 from benchmarks.harness.spec import Traits
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads.front_ends import distribute_model
+from benchmarks.workloads.gradients import round_like_autocast
 from benchmarks.workloads.stopwatch import Stopwatch
 
 STEPS: Final = 5  # consecutive steps in a round
@@ -53,6 +55,9 @@ class Gpt2Steps(Workload):
 
     batch: int = 1  # sequences of each rank in a step
     lora: int = 0  # the rank of LoRA's adapters; 0 trains all weights
+    precision: Literal["fp32", "amp"] = "fp32"  # amp only rounds the matrices' gradients
+    accumulate: int = 1  # micro-batches in a step; more than one needs DDP
+    fp16_hook: bool = False  # whether DDP has torch's lossy communication hook
 
     def set_up(self) -> None:
         spec, model = self.spec, _build_model()
@@ -64,12 +69,18 @@ class Gpt2Steps(Workload):
         self._weights: list[nn.Parameter] = [p for p in model.parameters() if p.requires_grad]
         self._initial = [weight.detach().clone() for weight in self._weights]
         self.nbytes = STEPS * sum(weight.nbytes for weight in self._weights)
-        self._model, self._optimizer = distribute_model(spec, model, 0.01)
+        if self.precision == "amp":
+            round_like_autocast(model)
+        self._model: Any
+        self._model, self._optimizer = distribute_model(spec, model, 0.01 / self.accumulate)
+        if self.fp16_hook:
+            self._model.register_comm_hook(None, fp16_compress_hook)
         self._overlaps = spec.front_end == "cross_barrier"
         is_timed = not self._overlaps and not self.lora  # it would count waits, and frozen layers
-        self._watch = Stopwatch(model) if is_timed else None
+        self._watch = Stopwatch(model) if is_timed and self.accumulate == 1 else None
         random = torch.Generator().manual_seed(self.rank)
-        self._batches = torch.randint(VOCABULARY, (STEPS, self.batch, CONTEXT), generator=random)
+        shape = STEPS, self.accumulate, self.batch, CONTEXT
+        self._batches = torch.randint(VOCABULARY, shape, generator=random)
         self._first: list[float] = []
 
     @torch.no_grad()
@@ -78,16 +89,22 @@ class Gpt2Steps(Workload):
             weight.copy_(initial)
 
     def time_round(self) -> float:
-        steps = [self._time_step(batch) for batch in self._batches]
+        steps = [self._time_step(*batches) for batches in self._batches]
         if self._overlaps:
             self._optimizer.flush()
             del steps[0]  # it has waited for no earlier sums
         return mean(steps)
 
-    def _time_step(self, batch: torch.Tensor) -> float:
+    def _time_step(self, batch: torch.Tensor, *earlier: torch.Tensor) -> float:
         start = time.perf_counter()
+        if earlier:
+            self._optimizer.zero_grad()
+            with self._model.no_sync():
+                for part in earlier:
+                    self._model(part, labels=part).loss.backward()
         loss = self._model(batch, labels=batch).loss
-        self._optimizer.zero_grad()
+        if not earlier:
+            self._optimizer.zero_grad()
         turned = time.perf_counter()
         loss.backward()
         if self._watch is not None:

@@ -1,12 +1,14 @@
-"""The sum of one large tensor, of which every element is verified."""
+"""Sums of large tensors, of which every element is verified."""
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 import numpy as np
 import torch
@@ -14,8 +16,10 @@ import torch
 from benchmarks.harness.workload import Workload
 from benchmarks.workloads import floor
 from gradsum.deploy.bench.contenders import WIRES, Contender, Gradients, gloo
-from gradsum.deploy.bench.payload import Payload
+from gradsum.deploy.bench.payload import Payload, shapes
 from gradsum.worker.public import api
+
+BUCKET: Final = 25_000_000  # bytes
 
 
 @dataclass
@@ -64,3 +68,30 @@ class Sum(Workload):
         wrong = self._payload.check(self._tensors(), self.round, self._contender.divisor)
         self._contender.after()
         return wrong.elements
+
+
+@dataclass
+class Buckets(Workload):
+    """All-reduces buckets of 25 MB through a process group, as DDP does, without computation."""
+
+    precision: str = "fp32"  # see Payload
+
+    def set_up(self) -> None:
+        spec, dtype = self.spec, torch.bfloat16 if self.precision == "bf16" else torch.float32
+        counts = shapes(spec.nbytes, math.ceil(spec.nbytes / BUCKET), dtype.itemsize)
+        self.nbytes = spec.nbytes
+        self._buckets = [torch.empty(count, dtype=dtype) for count in counts]
+        self._payload = Payload(counts, self.rank, spec.workers, precision=self.precision)
+        self._optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))])
+
+    def prepare_round(self) -> None:
+        self._payload.fill(self._buckets, self.round)
+
+    def time_round(self) -> float:
+        start = time.perf_counter()
+        gloo(self._buckets)  # on the job's backend
+        return time.perf_counter() - start
+
+    def check_round(self) -> int:
+        self._optimizer.step()  # the backend counts steps by it
+        return self._payload.check(self._buckets, self.round).elements

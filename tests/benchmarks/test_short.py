@@ -59,6 +59,26 @@ def test_the_gain_is_a_share_of_the_predicted_one(monkeypatch, predicted, expect
     assert format_verdict("gpt2-gain", [1.0, 1.2]).endswith(expected)
 
 
+@pytest.mark.parametrize(
+    ("name", "figure", "values"),
+    [("amp-cpu", 1.0, [2.5, 2.5]), ("amp-thread", 0.5, [0.5, 1.0])],
+)
+def test_processor_time_counts_per_gb_of_one_rank(name, figure, values):
+    row = find_row(name)  # 4 ranks of 0.2 GB
+    timings = {
+        spec: timing._replace(summary={"busiest_thread": 0.1 * timing.seconds})
+        for spec, timing in make_timings(row, [1.0, 2.0]).items()
+    }
+    result = compute_result(row, timings, Options())
+    assert [result["figure"], *result["values"].values()] == pytest.approx([figure, *values])
+
+
+def test_the_rows_of_mixed_precision_share_their_jobs():
+    rows = list(map(find_row, ["amp-4+0", "amp-4+4", "amp-hook"]))
+    assert len({(row.contenders["Gloo"], row.group) for row in rows}) == 1
+    assert len({spec for row in rows for spec in row.contenders.values()}) == 5
+
+
 def test_a_row_prints_its_fastest_floor_and_the_earlier_commit():
     row, before = find_row("default"), Path("/before")
     timings = make_timings(row, [1.2, 3.0, 1.0, 2.0, 4.0])

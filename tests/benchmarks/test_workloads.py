@@ -13,6 +13,7 @@ from benchmarks.rows import ROWS
 from tests.benchmarks.timings import find_row
 
 TINY = {
+    "bits.GradientBits": {"tokens": 2},
     "trainer_nodes.TrainerNodes": {"steps": 16},
     "convergence.Convergence": {"steps": 2},
     "diloco_loss.DilocoLoss": {"steps": 4, "sync_every": 2},
@@ -48,9 +49,9 @@ NAMES = """
     experts-256 pipeline-small pipeline-slow pipeline-mixed waves-2 stale-slack freeze-emulated
     parallax table-dense table-load share-weighted nodes-samples nodes-join gpt2-lora
     junk junk-flood stalled-reader broken link-min schedule ddp-3+0-200m-c10
-    trainer-steady trainer-kills
+    trainer-steady trainer-kills amp-hook amp-4+0-accum amp-4+0-bf16 amp-thread python-int8
 """.split()
-DOWNLOADING = ["finetune-384", "freeze-cache"]
+DOWNLOADING = ["finetune-384", "freeze-cache", "amp-bits"]
 
 
 def shrink_job(spec):
