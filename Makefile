@@ -82,7 +82,7 @@ test-long: $(VENV)/.installed-frameworks
 	$(BIN)/python -m pytest -q -m "long and not download"
 
 test-finetune: $(VENV)/.installed-frameworks
-	$(BIN)/python -m pytest -q -m download tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py
+	$(BIN)/python -m pytest -q -m download tests/e2e/test_autocast.py tests/e2e/test_finetune.py tests/nodes/test_trainer_kills.py
 
 test-torch: .venv-torch-oldest .venv-torch-newest .venv-torch-libraries
 
