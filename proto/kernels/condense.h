@@ -21,6 +21,11 @@ static size_t directory_room(size_t nbytes) {
     return 4 * (rows + 2) + 4 * (rows / 2 + 1) * (1 + MAX_PLANES);
 }
 
+INLINE void prefetch_ahead(const char *from, size_t nbytes) {
+    UNROLLED for (size_t at = 0; at < nbytes; at += LINE)
+        __builtin_prefetch((const void *)((uintptr_t)from + READ_AHEAD + at));
+}
+
 INLINE bool is_zero_row(const char *row) {
     Bits any = load(row);
     if (!is_zero(any)) return false;
@@ -40,6 +45,21 @@ INLINE void end_run(Runs *runs) {
     write_word(&runs->writer, runs->skipped | runs->stored << 16);
     runs->skipped = runs->stored = 0;
     runs->count++;
+}
+
+/* Add a row to the runs, and return whether it is stored. */
+INLINE bool count_row(Runs *runs, bool is_skipped) {
+    if (runs->stored == MAX_RUN || (is_skipped && (runs->stored || runs->skipped == MAX_RUN)))
+        end_run(runs);
+    if (is_skipped) runs->skipped++;
+    else runs->stored++;
+    return !is_skipped;
+}
+
+INLINE bool all_rows_start_nonzero(const char *from, size_t count) {
+    for (size_t i = 0; i < count; i++)
+        if (is_zero(load(from + i * ROW))) return false;
+    return true;
 }
 
 INLINE void write_scaled_block(Writer *writer, const char *const *rows, uint32_t divisor,
@@ -65,23 +85,25 @@ INLINE size_t condense_rows(char *out, size_t most, char *directory, const char 
     const char *rows[4] = {0};
     int waiting = 0;
     unsigned usual = MULTIPLIED;
-    for (size_t i = 0; i < row_count; i++, from += ROW) {
-        for (int at = 0; at < ROW; at += LINE)
-            __builtin_prefetch((const void *)((uintptr_t)from + READ_AHEAD + at));
-        if (is_zero_row(from)) {
-            if (runs.stored || runs.skipped == MAX_RUN) end_run(&runs);
-            runs.skipped++;
-            continue;
+    for (const char *end = from + row_count * ROW; from < end;) {
+        size_t step = width ? width : 1;
+        prefetch_ahead(from, step * ROW);
+        if (!waiting && from + step * ROW <= end && runs.stored + step <= MAX_RUN &&
+            all_rows_start_nonzero(from, step)) { /* the usual case */
+            for (size_t i = 0; i < step; i++, from += ROW) rows[i] = from;
+            runs.stored += step;
+        } else {
+            const char *row = from;
+            from += ROW;
+            if (!count_row(&runs, is_zero_row(row))) continue;
+            rows[waiting++] = row;
+            if (waiting < width) continue;
         }
-        if (runs.stored == MAX_RUN) end_run(&runs);
-        runs.stored++;
-        rows[waiting++] = from;
-        if (waiting < width) continue;
         if ((size_t)(writer.data - out) > most) return 0;
         waiting = 0;
         if (width == 4) write_scaled_block(&writer, rows, divisor, &usual);
         else if (width == 2) write_block(&writer, rows, 2, UNSCALED);
-        else writer.data = (char *)memcpy(writer.data, from, ROW) + ROW;
+        else writer.data = (char *)memcpy(writer.data, rows[0], ROW) + ROW;
     }
     if (runs.stored) end_run(&runs);
     for (int i = 0; i < waiting; i++) writer.data = (char *)memcpy(writer.data, rows[i], ROW) + ROW;
@@ -175,14 +197,15 @@ KERNEL bool can_add_condensed(const Layout *layout) {
 
 /* -- expansion --------------------------------------------------------------------------------- */
 
-/* What to do with the numbers, which saves a pass over memory. QUOTIENT writes float32. */
+/* What to do with the numbers, which saves a pass over memory. QUOTIENT writes float32.
+ *
+ * Nothing is written past the cache: decoding hides the time to fetch the destination. */
 typedef struct {
     enum { COPY, QUOTIENT, SUM } operation;
     char *out;
     const char *addend; /* SUM: float32 numbers, which may be `out` */
     Type type;
     size_t divisor;
-    bool streaming;
 } Target;
 
 typedef struct {
@@ -196,23 +219,20 @@ INLINE void emit_row(const Expansion *state, size_t offset, const char *row) {
     const Target *target = &state->target;
     char *to = target->out + offset;
     if (target->operation == COPY) {
-        UNROLLED for (int at = 0; at < ROW; at += VECTOR)
-            put(to + at, load(row + at), target->streaming);
+        UNROLLED for (int at = 0; at < ROW; at += VECTOR) store(to + at, load(row + at));
     } else if (target->operation == SUM) {
         const char *addend = target->addend + offset;
-        for (int at = 0; at < ROW; at += LINE)
-            __builtin_prefetch((const void *)((uintptr_t)addend + READ_AHEAD + at));
+        if (addend != to) prefetch_ahead(addend, ROW);
         UNROLLED for (int at = 0; at < ROW; at += VECTOR)
             store(to + at, (Bits)((Floats)load(addend + at) + (Floats)load(row + at)));
     } else if (target->type == FLOAT32) {
         UNROLLED for (int at = 0; at < ROW; at += 2 * VECTOR)
             store_floats(to + at, apply_scale(load_pair(row + at, FLOAT32, false), state->scale),
-                         target->streaming);
+                         false);
     } else {
         for (int at = 0; at < ROW; at += VECTOR)
             store_floats(to + offset + 2 * at,
-                         apply_scale(load_pair(row + at, target->type, false), state->scale),
-                         target->streaming);
+                         apply_scale(load_pair(row + at, target->type, false), state->scale), false);
     }
 }
 
@@ -236,7 +256,8 @@ INLINE size_t find_row(Expansion *state) {
 
 INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
     _Alignas(COLUMNS) char block[4 * ROW];
-    bool is_direct = state->target.operation == COPY && !state->target.streaming;
+    bool is_direct = state->target.operation == COPY;
+    size_t growth = state->target.operation == QUOTIENT ? 4 / SIZE(state->target.type) : 1;
     Reader reader = layout->blocks;
     for (size_t i = 0; i < layout->block_count; i++) {
         size_t offsets[4];
@@ -245,8 +266,8 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
             offsets[row] = find_row(state);
             rows[row] = is_direct ? state->target.out + offsets[row] : block + row * ROW;
         }
-        for (int at = 0; at < width * ROW * 3 / 4; at += LINE)
-            __builtin_prefetch((const void *)((uintptr_t)reader.data + READ_AHEAD + at));
+        prefetch_ahead(reader.data, width * ROW / 2);
+        prefetch_ahead(state->target.out + offsets[0] * growth, width * ROW);
         read_block(&reader, rows, width, layout->divisor);
         for (int row = 0; !is_direct && row < width; row++) emit_row(state, offsets[row], rows[row]);
     }
@@ -254,7 +275,6 @@ INLINE void expand_blocks(Expansion *state, const Layout *layout, int width) {
 
 /* Expand a payload into a target, which has room for it. SUM requires can_add_condensed. */
 KERNEL void expand_payload(const Layout *layout, Target target) {
-    target.streaming = target.streaming && (uintptr_t)target.out % LINE == 0;
     Expansion state = {.target = target, .runs = layout->runs};
     if (target.operation == QUOTIENT) state.scale = scale_for(target.divisor);
     if (layout->width == 4) expand_blocks(&state, layout, 4);
@@ -264,7 +284,6 @@ KERNEL void expand_payload(const Layout *layout, Target target) {
         emit_row(&state, find_row(&state), from);
     size_t rest = layout->nbytes % ROW, end = layout->nbytes - rest;
     emit_zeros(&state, end);
-    if (target.streaming) end_streaming();
     if (!rest) return;
     if (target.operation == COPY)
         memcpy(target.out + end, from, rest);

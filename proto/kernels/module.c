@@ -158,8 +158,7 @@ static void run_write(const Write *write) {
     if (source->condensed)
         expand_payload(&source->condensed->layout,
                        (Target){.operation = write->divides ? QUOTIENT : COPY, .out = to,
-                                .type = write->type, .divisor = write->divisor,
-                                .streaming = streaming});
+                                .type = write->type, .divisor = write->divisor});
     else if (write->divides)
         divide_elements(to, source->buffer.buf, write->type, source->nbytes / SIZE(write->type),
                         write->divisor, streaming);

@@ -12,6 +12,7 @@
 
 #define EACH_VECTOR(at) for (int at = 0; at < COLUMNS; at += VECTOR)
 #define UNROLLED _Pragma("GCC unroll 16")
+#define ROLLED _Pragma("GCC unroll 1")
 
 enum { UNSCALED, MULTIPLIED, DIVIDED };
 
@@ -72,23 +73,7 @@ static void fill_shuffle_tables(void) {
     }
 }
 
-/* -- rearrangements, each of which is its own inverse ------------------------------------------ */
-
-/* Exchange the upper half of each lane of `a` with the lower half of `b`. */
-INLINE void swap_halves(Bits *a, Bits *b) {
-    Bits lower = (*a & 0xFFFF) | *b << 16;
-    *b = *a >> 16 | (*b & 0xFFFF0000);
-    *a = lower;
-}
-
-/* The same for the bytes of 16-bit lanes. */
-INLINE void swap_bytes(Bits *a, Bits *b) {
-    Halves x = (Halves)*a, y = (Halves)*b;
-    *a = (Bits)((x & 0xFF) | y << 8);
-    *b = (Bits)(x >> 8 | (y & 0xFF00));
-}
-
-/* Exchange bit j of each byte of v[i] with bit i of v[j]. */
+/* Exchange bit j of each byte of v[i] with bit i of v[j]. Doing it twice restores them. */
 INLINE void transpose_bits(Bits *v) {
     UNROLLED for (int step = 4; step; step /= 2) {
         uint32_t mask = step == 4 ? 0x0F0F0F0F : step == 2 ? 0x33333333 : 0x55555555;
@@ -141,36 +126,45 @@ INLINE bool looks_scaled(const char *row) {
     return !is_zero(any & 7);
 }
 
-/* Append `count` planes without their zeros, and their masks. May write a plane too much. */
-INLINE Depth write_planes(Writer *writer, const Plane *planes, int count) {
-    uint32_t masks[16], dense = 1, used = 1;
-    UNROLLED for (int p = 0; p < count; p++) {
+/* Return the OR of all lanes. */
+INLINE uint32_t merge_lanes(Bits bits) {
+    uint64_t words[VECTOR / 8], any = 0;
+    memcpy(words, &bits, VECTOR);
+    UNROLLED for (int i = 0; i < VECTOR / 8; i++) any |= words[i];
+    return (uint32_t)(any | any >> 32);
+}
+
+/* Store a plane's vector, and store it again where it belongs if the plane is whole. */
+INLINE void put_plane(const Writer *writer, Plane *planes, int index, int at, Bits bits) {
+    store(planes[index].bytes + at, bits);
+    store(writer->data + index * COLUMNS + at, bits);
+}
+
+/* Append the first `used` planes that put_plane has stored. May write a plane too much. */
+INLINE Depth write_planes(Writer *writer, const Plane *planes, unsigned used) {
+    uint32_t masks[16];
+    unsigned whole = used;
+    for (; whole; whole--) {
         uint32_t mask = 0;
-        EACH_VECTOR(at) {
-            Bits bits = load(planes[p].bytes + at);
-            mask |= nonzero_bytes((Bytes)bits) << at;
-            store(writer->data + p * COLUMNS + at, bits);
-        }
-        masks[p] = mask;
-        dense = __builtin_popcount(mask) >= DENSE_BYTES ? 2u << p : dense;
-        used = mask ? 2u << p : used;
+        EACH_VECTOR(at) mask |= nonzero_bytes((Bytes)load(planes[whole - 1].bytes + at)) << at;
+        if (__builtin_popcount(mask) >= DENSE_BYTES) break;
+        masks[whole - 1] = mask;
     }
-    unsigned whole = __builtin_ctz(dense), end = __builtin_ctz(used);
     char *to = writer->data + whole * COLUMNS;
-    for (unsigned p = whole; p < end; p++) {
+    for (unsigned p = whole; p < used; p++) {
         write_word(writer, masks[p]);
-        UNROLLED for (int at = 0; at < COLUMNS; at += 8) {
-            uint8_t mask = masks[p] >> at;
-            shuffle8(to, planes[p].bytes + at, gather_indices[mask]);
-            to += __builtin_popcount(mask);
+        UNROLLED for (int i = 0; i < 4; i++) {
+            size_t mask = ((const uint8_t *)&masks[p])[i];
+            shuffle8(to, planes[p].bytes + 8 * i, gather_indices[mask]);
+            to += __builtin_popcountl(mask);
         }
     }
     writer->data = to;
-    return (Depth){whole, end - whole};
+    return (Depth){whole, used - whole};
 }
 
-/* Append the lower 16 bits of float32 numbers, the highest bit first. */
-INLINE Depth write_tails(Writer *writer, const char *const *rows) {
+/* Append the first `used` of the lower 16 bits of float32 numbers, the highest bit first. */
+INLINE Depth write_tails(Writer *writer, const char *const *rows, unsigned used) {
     Plane planes[16];
     EACH_VECTOR(at) {
         Bits lower[8], upper[8];
@@ -181,11 +175,12 @@ INLINE Depth write_tails(Writer *writer, const char *const *rows) {
             lower[line] = a, upper[line] = b;
         }
         transpose_bits(upper);
-        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[7 - bit].bytes + at, upper[bit]);
+        UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, 7 - bit, at, upper[bit]);
+        if (used <= 8) continue;
         transpose_bits(lower);
-        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[15 - bit].bytes + at, lower[bit]);
+        UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, 15 - bit, at, lower[bit]);
     }
-    return write_planes(writer, planes, 16);
+    return write_planes(writer, planes, used);
 }
 
 /* Append a block of `width` rows, whose numbers have `width` bytes. */
@@ -211,19 +206,21 @@ INLINE void write_block(Writer *writer, const char *const *rows, int width, unsi
     Descriptor descriptor = {.scaling = scaling, .top = largest_byte(most)};
     descriptor.has_zeros = !is_zero((Bits)(least == 0));
     uint8_t first = descriptor.top + descriptor.has_zeros;
+    Writer before = *writer;
+    writer->data += HEAD_BYTES, writer->words -= 4;
+    Bits any_code = {0};
     EACH_VECTOR(at) {
         Bits codes[8];
         UNROLLED for (int line = 0; line < 8; line++) {
             Bytes exponents = (Bytes)load(planes[line].bytes + at);
-            codes[line] = (Bits)((first - exponents) & ~(Bytes)(exponents == 0));
+            any_code |= codes[line] = (Bits)((first - exponents) & ~(Bytes)(exponents == 0));
         }
         transpose_bits(codes);
-        UNROLLED for (int bit = 0; bit < 8; bit++) store(planes[bit].bytes + at, codes[bit]);
+        UNROLLED for (int bit = 0; bit < 8; bit++) put_plane(writer, planes, bit, at, codes[bit]);
     }
-    Writer before = *writer;
-    writer->data += HEAD_BYTES, writer->words -= 4;
-    descriptor.codes = write_planes(writer, planes, 8);
-    if (!is_zero(any & 0xFFFF)) descriptor.tails = write_tails(writer, rows);
+    unsigned largest = largest_byte((Bytes)any_code), tail = merge_lanes(any) & 0xFFFF;
+    descriptor.codes = write_planes(writer, planes, 31 - __builtin_clz(2 * largest + 1));
+    if (tail) descriptor.tails = write_tails(writer, rows, 16 - __builtin_ctz(tail));
     write_word(&before, encode_descriptor(descriptor));
 }
 
@@ -231,19 +228,19 @@ INLINE void write_block(Writer *writer, const char *const *rows, int width, unsi
 
 /* Restore `count` planes. May read up to 8 bytes beyond their data. */
 INLINE void read_planes(Reader *reader, Plane *planes, int count, Depth depth) {
-    static const Plane zeros;
     const char *from = reader->data;
-    UNROLLED for (int p = 0; p < count; p++) {
-        const char *source = (unsigned)p < depth.whole ? from + p * COLUMNS : zeros.bytes;
-        EACH_VECTOR(at) store(planes[p].bytes + at, load(source + at));
+    unsigned p = 0;
+    UNROLLED for (int i = 0; i < count; i++) EACH_VECTOR(at) store(planes[i].bytes + at, (Bits){0});
+    ROLLED for (; p < depth.whole; p++, from += COLUMNS) {
+        EACH_VECTOR(at) store(planes[p].bytes + at, load(from + at));
+        __asm__(""); /* keeps the loop from becoming a slow call of memcpy */
     }
-    from += depth.whole * COLUMNS;
-    for (unsigned p = depth.whole; p < depth.whole + depth.masked; p++) {
-        uint32_t masks = read_word(reader);
-        UNROLLED for (int at = 0; at < COLUMNS; at += 8) {
-            uint8_t mask = masks >> at;
-            shuffle8(planes[p].bytes + at, from, scatter_indices[mask]);
-            from += __builtin_popcount(mask);
+    ROLLED for (; p < depth.whole + depth.masked; p++) {
+        const uint8_t *masks = (const uint8_t *)(reader->words -= 4);
+        UNROLLED for (int i = 0; i < 4; i++) {
+            size_t mask = masks[i];
+            shuffle8(planes[p].bytes + 8 * i, from, scatter_indices[mask]);
+            from += __builtin_popcountl(mask);
         }
     }
     reader->data = from;

@@ -41,7 +41,9 @@ INLINE void store(char *to, Bits bits) { memcpy(to, &bits, VECTOR); }
 
 /* load_float16 and load_bfloat16 read VECTOR / 2 bytes. upper_halves packs the upper 16 bits of
  * each lane. stream stores past the cache, to an aligned address. subtract8 stops at zero.
- * nonzero_bytes has a bit for each byte. shuffle8 moves 8 bytes; an index of 0x80 gives zero. */
+ * nonzero_bytes has a bit for each byte. shuffle8 moves 8 bytes; an index of 0x80 gives zero.
+ * swap_halves exchanges the upper half of each 32-bit lane of `a` with the lower half of `b`, and
+ * swap_bytes does the same in 16-bit lanes. */
 #if defined(__x86_64__)
 
 static inline int processor_supported(void) {
@@ -77,6 +79,16 @@ INLINE uint8_t largest_byte(Bytes a) {
     most = _mm_max_epu8(most, _mm_slli_epi16(most, 8));
     return ~_mm_cvtsi128_si32(_mm_minpos_epu16(~most)) >> 8;
 }
+INLINE void swap_halves(Bits *a, Bits *b) {
+    Bits lower = (Bits)_mm256_blend_epi16((__m256i)*a, (__m256i)(*b << 16), 0xAA);
+    *b = (Bits)_mm256_blend_epi16((__m256i)(*a >> 16), (__m256i)*b, 0xAA);
+    *a = lower;
+}
+INLINE void swap_bytes(Bits *a, Bits *b) {
+    Halves x = (Halves)*a, y = (Halves)*b;
+    *a = (Bits)((x & 0xFF) | y << 8);
+    *b = (Bits)(x >> 8 | (y & 0xFF00));
+}
 INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
     _mm_storel_epi64((void *)to, _mm_shuffle_epi8(_mm_loadl_epi64((const void *)from),
                                                   _mm_loadl_epi64((const void *)indices)));
@@ -110,6 +122,14 @@ INLINE uint32_t nonzero_bytes(Bytes a) {
     return vaddv_u8(vget_low_u8(bits)) | vaddv_u8(vget_high_u8(bits)) << 8;
 }
 INLINE uint8_t largest_byte(Bytes a) { return vmaxvq_u8((uint8x16_t)a); }
+INLINE void swap_halves(Bits *a, Bits *b) {
+    uint16x8x2_t swapped = vtrnq_u16((uint16x8_t)*a, (uint16x8_t)*b);
+    *a = (Bits)swapped.val[0], *b = (Bits)swapped.val[1];
+}
+INLINE void swap_bytes(Bits *a, Bits *b) {
+    uint8x16x2_t swapped = vtrnq_u8((uint8x16_t)*a, (uint8x16_t)*b);
+    *a = (Bits)swapped.val[0], *b = (Bits)swapped.val[1];
+}
 INLINE void shuffle8(char *to, const char *from, const uint8_t *indices) {
     vst1_u8((uint8_t *)to, vtbl1_u8(vld1_u8((const uint8_t *)from), vld1_u8(indices)));
 }
