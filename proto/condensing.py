@@ -72,7 +72,8 @@ def condense(payload: Any, encoding: int, ranks: int, level: int) -> Body | None
     if kernels.native is None:
         return _remove_zero_rows(view, most)
     odd_part = ranks // (ranks & -ranks)  # a power of two changes only the exponents
-    return kernels.native.Condenser(view, width, odd_part, most)
+    body: Body = kernels.native.Condenser(view, width, odd_part, most)
+    return body
 
 
 def open_body(body: memoryview, length: int) -> Any:

@@ -45,7 +45,7 @@ class SliceController:
         """Return a better slice size than ``current``, or None. The tensors have ``nbytes``."""
         sustained = max(sender.uplink for sender in senders)
         self.rate = sustained or max(sender.send_rate for sender in senders)
-        pushed = sum(sender.pushed for sender in senders) // len(senders)
+        pushed = sum(sender.pushed_plain for sender in senders) // len(senders)
         is_loaded = max(member.load for member in (*senders, *servers)) >= BUSY
         self._pushed = min(self._pushed, pushed) if is_loaded else math.inf
         self._was_busy |= pushed - self._pushed >= BUSY_BYTES

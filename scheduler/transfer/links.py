@@ -371,7 +371,7 @@ class Links(Generic[T]):
                 frame.releases = b"".join(link.releases[:RELEASES_PER_FRAME])
                 del link.releases[:RELEASES_PER_FRAME]
             frames.append(frame)
-        if queue.idle:
+        if self.queue.idle:
             savings.forget_sums()
         if frames:
             self._pending |= served

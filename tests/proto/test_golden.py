@@ -15,6 +15,7 @@ import pytest
 from gradsum.errors import ProtocolError
 from gradsum.proto import data, peer
 from gradsum.proto.codec import pack, unpack
+from gradsum.proto.condensing import EVERYTHING, condense
 from gradsum.proto.control import CONTROL, Hello, Refusal
 from gradsum.proto.handshake import create_endpoints
 from gradsum.proto.limits import PROTOCOL, UPGRADE
@@ -118,7 +119,9 @@ def test_golden_data_frames_keep_their_meaning_and_their_bytes() -> None:
         assert create_endpoints(make_permit(), accepts=False)[0].proof == proof
         (frame,) = receiver.decode(0, head, body and memoryview(body))
         assert f"{option} {describe(frame)}" == text
-        assert sender.encode(frame, PLACE if option == "local" else None) == (0, head, body)
+        frame.condensed = condense(frame.payload or b"", frame.header.encoding, 3, EVERYTHING)
+        index, again, sent = sender.encode(frame, PLACE if option == "local" else None)
+        assert (index, again, sent and bytes(sent)) == (0, head, body)
         kinds.add(frame.header.kind)
     assert kinds == set(data.KINDS)
 
