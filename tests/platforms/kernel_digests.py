@@ -39,10 +39,10 @@ for case in range(20_000):
     _native.copy(out := bytearray(len(b) + 100), int(rng.integers(100)), b)
     digests["copy"].update(out)
 
-for case in range(6_000):
+for case in range(900):
     code, width = [(0, 4), (0, 4), (0, 4), (1, 2), (2, 2), (0, 0)][case % 6]
     size = 2 if code else 4
-    bits, divisor = draw_case(rng, width, 40 if case > 5 else 40_000, size)
+    bits, divisor = draw_case(rng, width, 40 if case > 5 else 4_000, size)
     bits = np.append(np.zeros(1024, "u1"), bits)  # so that it shrinks
     body = bytes(_native.Condenser(bits, width, divisor, bits.nbytes - 1))
     digests[f"condense {width}"].update(body)

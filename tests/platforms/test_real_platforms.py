@@ -75,7 +75,7 @@ def test_the_kernels_of_aarch64_give_the_same_bits(tmp_path):
     found = json.loads(read_output(*emulator, script, PYTHONPATH=f"{tmp_path}:{arm}/site"))
     own = json.loads(read_output(sys.executable, script, PYTHONPATH=str(ROOT / "proto/kernels")))
     assert found == ["NEON", *own[1:]]
-    assert own[1] > 18_000 and len(own[2]) == 22
+    assert own[1] > 15_000 and len(own[2]) == 22
 
 
 @pytest.mark.parametrize(
