@@ -28,4 +28,4 @@ def round_like_autocast(model: nn.Module) -> None:
     """
     for weight in model.parameters():
         if weight.dim() == 2 and weight.requires_grad:
-            weight.register_hook(lambda grad: grad.bfloat16().float())  # type: ignore[no-untyped-call]
+            weight.register_hook(lambda grad: grad.bfloat16().float())
