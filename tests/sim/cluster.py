@@ -15,6 +15,7 @@ from gradsum.server.protocol.engine import Engine
 from gradsum.server.reduce.adder import Adder
 from gradsum.worker.protocol.core import Core
 from tests.sim import report
+from tests.sim.condensed import draw_process
 from tests.sim.confirming_core import ConfirmingCore
 from tests.sim.coordinator import Coordinator
 from tests.sim.machines import Machines
@@ -55,6 +56,8 @@ class Cluster:
         self.network.sealed |= job.faults == "mangles" and self.rng.random() < 0.5
         if job.strangers:
             self.network.sealed, self.network.stranger = True, Stranger(self.network, job.seed)
+        if job.levels:
+            self.network.draw_process = partial(draw_process, job)
         self.oracle = Oracle(job.workers)
         self.coordinator = Coordinator(job, self.clock, self.rng)
         self.healed = False

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from gradsum.proto.condensing import EVERYTHING
 from gradsum.settings.table import Settings
 
 
@@ -93,6 +94,9 @@ class Network:
         self.histories = {}  # by route: the faults of its generation
         self.on_send = lambda port, head: None
         self.carried = 0
+        self.condensed = Counter()  # received frames, by kind and by their connection's level
+        self.draw_process = lambda incarnation: (EVERYTHING, True)
+        """Return a process's level of condensing, and whether it can share memory."""
 
     @property
     def settings(self) -> Settings:

@@ -14,11 +14,15 @@ from typing import Any
 import numpy as np
 
 from gradsum.proto.codings.names import form_of
+from gradsum.proto.condensing import is_condensed
 from gradsum.scheduler.plan.table import TensorSpec
+from gradsum.server.reduce.buffers import expand_payload, no_shared_memory
 from gradsum.worker.protocol.rounds import Op
 
 Array = np.ndarray[Any, Any]
 PLACES = 61
+VARIED = "varied "
+"""Begins the names of tensors whose numbers fill all fields of a condensed payload."""
 
 
 class Violation(AssertionError):
@@ -31,11 +35,34 @@ def payload(spec: TensorSpec, key: int, rank: int, version: int) -> Array:
     values = np.where(
         place % 2 == 0, 4**rank, np.where(place % 4 == 1, version, (7 * place + key) % PLACES)
     )
+    if spec.name.startswith(VARIED):
+        values = _vary(values, spec, key, rank, version)
     return values.astype(spec.dtype)
+
+
+def _vary(values: Array, spec: TensorSpec, key: int, rank: int, version: int) -> Array:
+    """Scale the odd elements alike on all ranks, and clear rows. Sums of 4 ranks stay exact."""
+    rng, count = np.random.default_rng((key, version)), values.size // 2
+    factors = rng.choice((-1, 1), count)
+    if spec.wire != "bfloat16":
+        factors *= rng.integers(1, 1 << rng.choice((1, 8, 15)), count)
+    if "float" in spec.wire:
+        spread = rng.choice((1, 4, 60))
+        factors = np.ldexp(factors, rng.integers(-spread, spread, count))
+    values = values.astype(float)
+    values[1::2] *= factors
+    stretch = rng.choice((64, 200, 3_000))  # elements that are cleared together
+    on_all, on_one = ((0.0, 0.0), (0.5, 0.3), (0.9, 0.0))[(key + version) % 3]
+    draws = rng.random((rank + 2, values.size // stretch + 1))
+    is_zero = (draws[0] < on_all) | (draws[-1] < on_one)
+    values[is_zero.repeat(stretch)[: values.size]] = 0
+    return values
 
 
 def encoded(spec: TensorSpec, values: Array) -> bytearray:
     """The bytes to push. Codings used here lose nothing of so few numbers."""
+    if spec.wire == "bfloat16":
+        return bytearray(values.view("<u2")[1::2].tobytes())
     form = form_of(spec.wire)
     if form is None:
         return bytearray(values.tobytes())
@@ -46,6 +73,10 @@ def encoded(spec: TensorSpec, values: Array) -> bytearray:
 
 def decoded(spec: TensorSpec, offset: int, payload: memoryview) -> tuple[int, Array]:
     """The numbers of a sum, and the place of the first."""
+    if is_condensed(payload):  # as in a real sink, it stays condensed for recovery
+        payload = expand_payload(payload, no_shared_memory)
+    if spec.wire == "bfloat16":
+        return offset // 2, (np.frombuffer(payload, "<u2").astype("<u4") << 16).view("<f4")
     form = form_of(spec.wire)
     if form is None:
         numbers = np.frombuffer(payload, spec.wire) if payload.nbytes else np.empty(0)
@@ -149,9 +180,11 @@ class Oracle:
                 f"{where}: {wrong.size} of {seen.size} elements are no sum of {sure} and some of "
                 f"{maybe}, first [{at}] = {seen[at]}, digits {digits(seen[at], self.ranks)}"
             )
-        for at in range(0, spec.elements, 2) if spec.policy.kind == "sum" else ():
-            counted = sum(digits(seen[at], self.ranks)[r] for r in maybe)
-            if box.writes[at] and box.members[at] < alive + counted:
+        if spec.policy.kind == "sum":
+            counted = sum(seen[::2].astype(int) // 4**r % 4 for r in maybe)
+            too_few = (box.writes[::2] > 0) & (box.members[::2] < alive + counted)
+            if too_few.any():
+                at = 2 * int(too_few.argmax())
                 raise Violation(f"{where}: [{at}] = {seen[at]} divided by {box.members[at]}")
         self._same(where, rank, op, box)
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
+from gradsum.proto import kernels
+from gradsum.proto.condensing import NOTHING, ZERO_ROWS
 from gradsum.proto.control import Welcome
+from gradsum.proto.data import KINDS, Frame
 from gradsum.proto.handshake import read_terms
 from gradsum.server.network.workers import Workers
 from gradsum.server.protocol import events as serving
@@ -15,6 +19,15 @@ from tests.sim.sockets import Dialer, Memory, Router
 
 JOB = "sim"
 NO_PROGRESS = "no data has been acknowledged"
+
+
+@contextmanager
+def hide_extension():
+    native, kernels.native = kernels.native, None
+    try:
+        yield
+    finally:
+        kernels.native = native
 
 
 class Strict:
@@ -42,6 +55,26 @@ class Port:
         self._ready = []  # sockets that had events while it was busy
         self._flushing = False
         self._alarm = float("inf")
+
+    def configure(self, incarnation, shares):
+        """Return the settings of this process, whether it shares memory, and a context to run in.
+
+        At the level ZERO_ROWS it runs without the C extension.
+        """
+        level, can_share = self.network.draw_process(incarnation)
+        if level == ZERO_ROWS:
+            for name in ("poll", "step", "flush"):
+                setattr(self, name, hide_extension()(getattr(self, name)))
+        settings = replace(self.network.settings, condense=level != NOTHING)
+        context = hide_extension() if level == ZERO_ROWS else nullcontext()
+        return settings, shares and can_share, context
+
+    def receive(self, event, now):
+        """Count a frame that came condensed, and process any event of a connection."""
+        if isinstance(event, Frame) and event.saved:
+            level = self.links.by_peer[event.peer].condensing
+            self.network.condensed[KINDS[event.header.kind], level] += 1
+        self.step(event)
 
     def notify(self, socket):
         """Process the events of a socket, or leave them until the end of a pause."""
@@ -115,15 +148,12 @@ class ServerPort(Port):
         self.engine = engine
         self.incarnation = incarnation
         self.data, self.control = Router(self), Router(self)
+        settings, shares, context = self.configure(incarnation, shares)
         memory = Memory(self.network, shares, pool.locate)
-        self.workers = Workers(
-            self.data,
-            self.control,
-            memory,
-            engine,
-            lambda event, now: self.step(event),
-            terms=read_terms(self.network.settings),
-        )
+        with context:
+            self.workers = Workers(
+                self.data, self.control, memory, engine, self.receive, terms=read_terms(settings)
+            )
         self.workers._limited = Strict()
         self.workers.disconnect = self._disconnect
         self.doom = None  # is called once, when a sum is next sent
@@ -133,6 +163,10 @@ class ServerPort(Port):
     @property
     def table(self):
         return self.engine.table
+
+    @property
+    def links(self):
+        return self.engine.links
 
     def poll(self, router):
         """Process the messages of a socket."""
@@ -183,18 +217,24 @@ class WorkerPort(Port):
         self.core = core
         self.done = lambda op, error: None
         self._dialer = Dialer(self)
-        self.servers = ServerConnections(
-            core,
-            Welcome("c", core.rank, 0, incarnation, token, 0.5, 10.0),
-            replace(self.network.settings, connections=self.rng.choice((1, 1, 2, 3))),
-            self._dialer,
-            Memory(self.network, placed, lambda payload: payload.toreadonly),
-            lambda event, now: self.step(event),
-        )
+        settings, placed, context = self.configure(incarnation, placed)
+        with context:
+            self.servers = ServerConnections(
+                core,
+                Welcome("c", core.rank, 0, incarnation, token, 0.5, 10.0),
+                replace(settings, connections=self.rng.choice((1, 1, 2, 3))),
+                self._dialer,
+                Memory(self.network, placed, lambda payload: payload.toreadonly),
+                self.receive,
+            )
 
     @property
     def table(self):
         return self.core.table
+
+    @property
+    def links(self):
+        return self.core.links
 
     def poll(self, socket):
         """Process the messages of a socket."""

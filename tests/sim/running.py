@@ -105,8 +105,9 @@ class Answers:
         if not isinstance(box, Box) or (box.writes != 1).any() or op.members != 1:
             raise Violation(f"{where}: not written once")
         self.count += 1
-        for place, value in enumerate(box.values.tolist()):
-            counts = decode(self._job, value, f"{where} [{place}]")
+        followed = range(0, spec.elements, self._job.scale)  # all places, unless the job is large
+        for place in sorted({*followed, *np.unique(box.values, return_index=True)[1].tolist()}):
+            counts = decode(self._job, float(box.values[place]), f"{where} [{place}]")
             if counts[rank] != op.version or not counts[spec.policy.root]:
                 raise Violation(f"{where}: [{place}] holds {counts}")
             self._seen.setdefault((op.key, place), {}).setdefault(rank, set()).add(counts)

@@ -72,6 +72,7 @@ class Dealer(Inbox):
 
     def send(self, head, body=None):
         self.port.network.on_send(self.port, head)
+        len(body or b"")  # condenses it in this turn, as the pump does
         return self._up.send(head, body) and not self.broken
 
     def expect(self, state):

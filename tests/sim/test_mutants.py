@@ -7,11 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from gradsum.proto import kernels
 from tests.sim import cluster
 from tests.sim.cluster import run
+from tests.sim.condensed import draw_large
 from tests.sim.machines import settle
 from tests.sim.mutants import MUTANTS as REST
 from tests.sim.mutants import go_on_when_stored
+from tests.sim.mutants_condensing import CONDENSING
 from tests.sim.mutants_drain import DRAIN
 from tests.sim.mutants_recovery import RECOVERY
 from tests.sim.mutants_relay import RELAYS
@@ -20,7 +23,7 @@ from tests.sim.mutants_takeover import TAKEOVER
 from tests.sim.running import running as with_values
 from tests.sim.workload import Job, draw
 
-MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN
+MUTANTS = REST | TAKEOVER | RELAYS | RUNNING | RECOVERY | DRAIN | CONDENSING
 SEEDS = 1_000
 
 FIRST = {
@@ -51,8 +54,10 @@ FIRST = {
     "e3_parked_frames_of_ranks_that_are_gone_are_kept": 20,
     "e3_ranks_that_are_gone_are_still_owed_sums": 37,
     "e3_what_a_rank_has_added_is_forgotten_with_it": 20,
+    "e5_a_condensed_sum_is_not_kept": 6,
     "e5_a_root_keeps_no_copy_of_what_it_broadcasts": 21,
     "e8_plan_adopted_without_its_table": 12,
+    "f1_credit_returns_only_the_condensed_bytes": 3,
     "i5_sum_of_an_old_epoch_taken": 17,
     "l1_a_sum_is_acknowledged_when_the_relay_has_it": 48,
     "l1_stable_is_said_when_the_ranks_here_have_used_a_sum": 6,
@@ -63,8 +68,12 @@ FIRST = {
     "r3_memory_that_a_rank_reads_is_used_again": 101,
     "r3_nobody_keeps_what_only_a_lost_rank_has_read": 30,
     "r3_what_an_adopted_value_has_is_added_again": 9,
+    "s1_a_push_has_bit_planes_at_every_level": 8,
+    "s2_rows_of_zeros_are_not_written_to_the_accumulator": 3,
     "s3_one_buffer_for_two_rounds": 5,
+    "s3_the_condensed_form_of_an_older_sum_is_sent": 4,
     "s4_a_sum_goes_to_ranks_outside_of_its_domain": 2,
+    "s4_all_readers_get_the_level_of_the_first": 16,
     "s4_broadcast_goes_on_before_stable": 5,
     "s5_no_pull": 3,
     "s6_later_is_the_end": 6,
@@ -94,6 +103,7 @@ LATE = {"faults": "late", "aimed": True}
 EPOCHS = LATE | {"faults": "epochs"}
 ORDERED = {"deterministic": True, "park": 100_000}
 FOCUS = {
+    "e5_a_condensed": (LATE, "failures"),
     "s6_parked": (ORDERED, ""),
     "drain": ({}, "fences drains"),
     "i5_": (EPOCHS, ""),
@@ -130,7 +140,9 @@ def focus_of(name: str) -> tuple[dict, str]:
 
 def job_of(name: str, seed: int) -> Job:
     """Return the job of a seed, of the kind in which a planted bug can show."""
-    if name in RUNNING or "spare" in name or "running" in name:
+    if name in CONDENSING:
+        job = draw_large(seed)
+    elif name in RUNNING or "spare" in name or "running" in name:
         job = with_values(seed, losses=True)
     elif name in RELAYS:
         job = settle(draw(seed, losses=True), seed)
@@ -159,6 +171,8 @@ def find_bug(name: str, seeds: Iterable[int]) -> tuple[int, Exception] | None:
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name in CONDENSING and kernels.native is None:
+        pytest.skip("needs the C extension")
     monkeypatch.setattr(cluster, "LIMIT", 30.0)  # short: most bugs show as a hang
     found = find_bug(name, [FIRST.get(name, 0), *range(SEEDS)])
     assert found is not None, f"{name} lives through {SEEDS} seeds"

@@ -53,6 +53,8 @@ class Job:
     strangers: bool = False  # the job has keys, and an eavesdropper interferes with handshakes
     level: bool = False  # all priorities are equal
     pivot: str = ""  # a tensor whose sum each rank awaits before it submits the rest
+    scale: int = 1  # of the sizes that plans choose; see condensed.py
+    levels: tuple[int, ...] = ()  # of condensing, from which each process draws its own
 
     @property
     def windows(self) -> int:
