@@ -16,6 +16,7 @@ KINDS: Final = (
     "calls",
     "comparison",
     "compressed",
+    "condensed",
     "config",
     "crossing",
     "ddp",
