@@ -38,9 +38,12 @@ def deaf(plain: Plain) -> Iterator[None]:
 
 
 def push_large(plain: Plain, name: str, **policy: Any) -> Push:
-    """Push 16 MiB, and wait until they are sent: a deaf worker misses the credit on data frames."""
+    """Push 16 MiB, and wait until they are sent: a deaf worker misses the credit on data frames.
+
+    They are integers, which condensing does not shrink.
+    """
     counters = plain.session.io_thread.core.counters
-    wanted = counters["pushed"] + 16 * MIB
-    push = plain.push(name, np.full(4 * MIB, 4.0**plain.session.rank, np.float32), **policy)
-    until(lambda: counters["pushed"] >= wanted, 20.0, "the push is sent")
+    wanted = counters["pushed_plain"] + 16 * MIB
+    push = plain.push(name, np.full(4 * MIB, 4**plain.session.rank, np.int32), **policy)
+    until(lambda: counters["pushed_plain"] >= wanted, 20.0, "the push is sent")
     return push

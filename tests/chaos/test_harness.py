@@ -9,13 +9,17 @@ from operator import attrgetter
 import numpy as np
 import pytest
 
+from gradsum.proto.condensing import EVERYTHING, ZERO_ROWS, condense
+from gradsum.proto.dtypes import CODES
 from gradsum.server.protocol.takeover import Takeover
-from tests.chaos import failing
+from tests.chaos import failing, worker
+from tests.chaos.cluster import SETTINGS
 from tests.chaos.failing import POINTS
 from tests.chaos.faults import Fault, Rule, deliveries
 from tests.chaos.verdict import Life, Line, counted, judge
 from tests.chaos.zmtp import Message, Splitter
 from tests.e2e.plain_worker import spec
+from tests.kernels.payloads import needs_kernels
 from tests.sim.oracle import Box, Violation, payload
 
 
@@ -131,3 +135,15 @@ def test_an_order_that_another_process_fulfilled_does_not_remove_the_next(tmp_pa
         counts.append(len(failures))
     assert counts == [0, 1, 1]
     assert (tmp_path / "new").is_symlink()
+
+
+@needs_kernels
+@pytest.mark.parametrize("tensor", [worker.TENSORS[0], worker.ROOT], ids=attrgetter("name"))
+@pytest.mark.parametrize("version", [1, 1_001])
+def test_the_slices_of_the_workers_travel_as_bit_planes(tensor, version: int) -> None:
+    size, code = int(SETTINGS["GRADSUM_SLICE_BYTES"]), CODES[tensor.wire]
+    pushes = [payload(tensor, 0, rank, version) for rank in range(4)]
+    for values in (*pushes, sum(pushes)):
+        first = values.tobytes()[:size]
+        assert condense(first, code, 1, ZERO_ROWS) is None
+        assert len(condense(first, code, 1, EVERYTHING)) < 0.75 * size

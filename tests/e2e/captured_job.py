@@ -42,6 +42,8 @@ def work(folder):
 
     import gradsum
     import gradsum.moe
+    from gradsum.proto.condensing import condense, find_level
+    from gradsum.proto.dtypes import CODES
 
     def keep_secret(name, value):
         if gradsum.rank() == 0:
@@ -54,6 +56,12 @@ def work(folder):
     keep_secret("table name", "patient_ids")
     table = gradsum.HostedEmbedding("patient_ids", 1000, 8, optimizer="adagrad", lr=0.1)
     keep_secret("row", table(torch.arange(4)))
+
+    gradient = (torch.randn(4096) + gradsum.rank()).bfloat16().float()
+    payload = gradient.numpy().tobytes()
+    sent = bytes(condense(payload, CODES["float32"], 2, find_level(True)) or payload)
+    keep_secret("gradient as it is sent", torch.tensor(list(sent[:16]), dtype=torch.uint8))
+    gradsum.push_pull(gradient, name="gradient", average=False)
 
     model = torch.nn.Sequential(*(torch.nn.Linear(16, 16) for _ in range(3)))
     inputs = torch.randn(4, 16)

@@ -1,4 +1,4 @@
-"""A capture of all packets of a job with keys shows no name, weight or activation."""
+"""A capture of all packets of a job with keys shows no name, weight, gradient or activation."""
 
 import json
 import os
@@ -29,6 +29,6 @@ def test_only_a_job_without_keys_is_readable(tmp_path, has_keys):
     )
     report = json.loads(done.stdout or "{}")
     assert report.get("code") == 0, done.stderr
-    assert report["bytes"] > 10_000_000 and len(report["readable"]) == 7
+    assert report["bytes"] > 10_000_000 and len(report["readable"]) == 8
     assert report["readable"] == dict.fromkeys(report["readable"], not has_keys)
     assert "neither encrypt" not in done.stderr

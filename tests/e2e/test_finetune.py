@@ -25,7 +25,9 @@ def test_distilgpt2_gets_the_weights_of_ddp_over_gloo(precision, tmp_path):
         assert distances.pop("pretrained") > 1e-4, "training has moved the weights"
         assert distances == {"attach": 0.0, "optimizer": 0.0}
         assert list(member["info"]["links"].values()) == ["tcp", "tcp"]
-        assert member["info"]["pushed"] > result["bytes_per_style"], "both styles used the servers"
+        assert member["info"]["pushed_plain"] > result["bytes_per_style"], (
+            "both styles used the servers"
+        )
 
 
 @pytest.mark.long

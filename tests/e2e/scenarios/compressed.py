@@ -198,6 +198,9 @@ def zeros_do_not_travel(stage: Stage) -> None:
             given.append(table.clone())
         found = gradsum.push_pull(given[stage.rank], name="rows", average=False)
         equal(found, given[0] + given[1], f"step {step}")
+    counters = stage.counters()
+    for name, rows in {"pushed": 150, "pulled": 300}.items():
+        assert counters[name] < 1.1 * rows / 20_000 * counters[f"{name}_plain"], counters
 
 
 @scenario()

@@ -31,11 +31,11 @@ def check_bytes(stage, way):
     if way == "attach":
         gradsum.torch.attach(model)
     for _ in range(6):
-        before = stage.counters()["pushed"]
+        before = stage.counters()["pushed_plain"]
         optimizer.zero_grad()
         model(torch.randn(4, 512) + stage.rank).sum().backward()
         optimizer.step()
-        sent.append(stage.counters()["pushed"] - before)
+        sent.append(stage.counters()["pushed_plain"] - before)
     assert abs(sent[5] / sent[2] - 0.5) < 0.005, (way, sent)
     stage.same(*model.parameters())
 

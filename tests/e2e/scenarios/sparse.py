@@ -180,7 +180,7 @@ def sparse_gradients_with_attach(stage: Stage) -> None:
             model = Tables()
             ddp = gradsum.torch.attach(DistributedDataParallel(model), sparse_gradients=True)
             optimizers = make_optimizers(model, kind)
-            before = stage.counters()["pushed"]
+            before = stage.counters()["pushed_plain"]
             for step in range(4):
                 model.zero_grad()
                 with ddp.no_sync():
@@ -189,7 +189,7 @@ def sparse_gradients_with_attach(stage: Stage) -> None:
                 gradsum.clip_grad_norm_(model.parameters(), 0.1)
                 for optimizer in optimizers:
                     optimizer.step()
-            assert stage.counters()["pushed"] - before < 4 * model.words.weight.nbytes
+            assert stage.counters()["pushed_plain"] - before < 4 * model.words.weight.nbytes
             alone = train_alone(everybody(stage), kind, range(4), 2, max_norm=0.1, idle=False)
             compare(stage, model, alone, kind.__name__)
 
@@ -353,10 +353,10 @@ def sparse_sums_cost_the_lesser_of_rows_and_dense(stage: Stage) -> None:
     for share in (0.01, 0.03, 0.1, 0.3, 0.5, 0.7, 0.9, 0.97, 1.0):
         ids = [torch.randperm(rows, generator=dice(r))[: int(share * rows)] for r in range(2)]
         values = torch.ones(len(ids[0]), width)
-        before = stage.counters()["pulled"]
+        before = stage.counters()["pulled_plain"]
         sparse_sum(torch.sparse_coo_tensor(ids[stage.rank][None], values, (rows, width)), name="t")
         as_rows = len(torch.cat(ids).unique()) * (4 * width + 4)
-        pulled = stage.counters()["pulled"] - before
+        pulled = stage.counters()["pulled_plain"] - before
         assert pulled <= 1.02 * min(as_rows, rows * 4 * width), (share, pulled, as_rows)
 
 

@@ -284,12 +284,12 @@ ROW_BYTES = 64 * 4 + 4  # with its index
 
 @scenario(services=("keys",), long=True)
 def sparse_sums_push_and_pull_at_most_the_union(stage: Stage) -> None:
-    """Whether a push also omits the rows of other ranks depends on the speed of the link."""
     for count in (400, 2000, 10_000, 60_000):
         ids = [torch.randperm(200_000, generator=dice(rank))[:count] for rank in range(2)]
         before = stage.counters()
         sparse_sum(make_ones(ids[stage.rank]), name="table")
-        pushed, pulled = (stage.counters()[key] - before[key] for key in ("pushed", "pulled"))
+        keys = "pushed_plain", "pulled_plain"
+        pushed, pulled = (stage.counters()[key] - before[key] for key in keys)
         union = len(torch.cat(ids).unique()) * ROW_BYTES
         close(pulled / union, 1.0, 0.03)
         assert 0.97 * count * ROW_BYTES <= pushed <= 1.03 * union, (count, pushed, union)
@@ -302,7 +302,7 @@ def count_server_bytes(stage: Stage) -> int:
 
     def is_settled() -> bool:
         servers = ask(stage.place.coordinator, 10.0, keys)["servers"]
-        reports.append(sum(server["info"].get("bytes_in", 0) for server in servers))
+        reports.append(sum(server["info"].get("bytes_in_plain", 0) for server in servers))
         time.sleep(settings.heartbeat)
         return len(reports) > 2 and len(set(reports[-3:])) == 1
 
