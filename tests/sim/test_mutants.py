@@ -52,7 +52,7 @@ FIRST = {
     "e2_a_forced_epoch_begins_anew_at_the_servers": 1,
     "e2_a_worker_does_not_push_again_under_a_forced_plan": 6,
     "e3_parked_frames_of_ranks_that_are_gone_are_kept": 20,
-    "e3_ranks_that_are_gone_are_still_owed_sums": 37,
+    "e3_ranks_that_are_gone_are_still_owed_sums": 17,
     "e3_what_a_rank_has_added_is_forgotten_with_it": 20,
     "e5_a_condensed_sum_is_not_kept": 6,
     "e5_a_root_keeps_no_copy_of_what_it_broadcasts": 21,
