@@ -365,6 +365,7 @@ def _list_emulation_rows() -> Iterator[Row]:
 
 def _fit_costs(name: str, keys: bool) -> Row:
     ours = replace(in_lab(0), keys=keys, io_threads=True)
+    ours = ours.with_settings(CONDENSE="false")  # the planner adds its cost itself
     jobs = {f"{kib} KiB": replace(ours, slice_bytes=kib * KIB) for kib in (64, 1024)}
     title = f"4 + 4 on loopback{', keys' * keys}: a worker's us per frame"
     return Row(name, title, jobs, measures.COSTS, turns=5, section="CPU time")

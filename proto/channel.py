@@ -139,21 +139,21 @@ class Channel:
         ):
             raise ProtocolError(f"the peer sent an invalid data header: {header}")
         frame = Frame(self.peer, header, body, fields[11:14], head[end:])
-        if form != PLAIN or len(body or b"") != header.length:
-            self._expand(frame, form)
+        nbytes = len(body or b"")
+        if body and form == CONDENSED and self.condensing and nbytes <= header.length:
+            if nbytes < header.length:
+                frame.payload, frame.saved = open_body(body, header.length), header.length - nbytes
+        elif form != PLAIN or nbytes != header.length:
+            self._read_reference(frame, form)
         if seq != self._frames_in + 1 or self._overtaking:
             return self._reorder(index, seq, frame)
         self._frames_in = self._latest[index] = seq
         return [frame]
 
-    def _expand(self, frame: Frame, form: int) -> None:
-        """Replace a frame's body by the payload that it condenses or refers to."""
+    def _read_reference(self, frame: Frame, form: int) -> None:
+        """Replace a frame's body, which must refer to shared memory, by that payload."""
         header, body = frame.header, frame.payload
-        if body and form == CONDENSED and self.condensing and len(body) <= header.length:
-            frame.saved = header.length - len(body)
-            if frame.saved:
-                frame.payload = open_body(body, header.length)
-        elif body is not None and form == PLACED and self._read is not None:
+        if body is not None and form == PLACED and self._read is not None:
             try:
                 frame.payload = self._read(body, header.length)
             except ProtocolError as error:

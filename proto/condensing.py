@@ -92,11 +92,6 @@ def open_body(body: memoryview, length: int) -> Any:
         ) from None
 
 
-def is_condensed(payload: Any) -> bool:
-    """Return whether a payload came from ``open_body``, and the kernels can expand it."""
-    return kernels.native is not None and type(payload) is kernels.native.Condensed
-
-
 def _has_zero_row(view: memoryview) -> bool:
     """Return whether a sample of a payload's rows has one of zeros."""
     end = view.nbytes // ROW * ROW

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from gradsum.errors import ProtocolError
 from gradsum.proto import peer
-from gradsum.proto.condensing import NOTHING
+from gradsum.proto.condensing import NOTHING, condense
 from gradsum.proto.data import GIVEN, Frame, Grant
 from gradsum.scheduler.transfer.bandwidth import Uplink
 from gradsum.scheduler.transfer.batching import (
@@ -23,10 +23,9 @@ from gradsum.scheduler.transfer.batching import (
     Batch,
     Batcher,
 )
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import ACTIVE, FRAME_COST, Bounds, Inflow, Skew
 from gradsum.scheduler.transfer.queue_presets import Schedule
-from gradsum.scheduler.transfer.savings import SPARSE, Savings
+from gradsum.scheduler.transfer.savings import Savings
 from gradsum.scheduler.transfer.transfer_queue import Lane, TransferQueue
 from gradsum.scheduler.transfer.window import DEPTH, OVERDUE, compute_window
 
@@ -71,7 +70,7 @@ class Links(Generic[T]):
         schedule: Transfer queue preset.
         is_server: Whether the peers push to this process. Otherwise it pushes to them, and keeps a
             window of the frames that are marked ``awaits_sum``.
-        sent: Counts the payloads that are sent.
+        counters: Receive the bytes that are sent: a server's as "bytes_out", others as "pushed".
     """
 
     def __init__(
@@ -81,15 +80,15 @@ class Links(Generic[T]):
         schedule: Schedule,
         *,
         is_server: bool,
-        sent: ByteCounter | None = None,
+        counters: dict[str, int] | None = None,
     ) -> None:
         self.by_peer: dict[int, Link[T]] = {}
         urgent = schedule.urgent_replies if is_server else schedule.urgent_pushes
         self.queue: TransferQueue[T] = TransferQueue(urgent=urgent)
         self.uplink = Uplink()
-        self.savings = Savings(is_server=is_server)
-        self._sent = sent or ByteCounter({}, "sent")
-        self._estimated: list[tuple[Lane[T], int, Frame]] = []  # with the index in ``lane.frames``
+        name = "bytes_out" if is_server else "pushed"
+        self.savings = Savings({} if counters is None else counters, name)
+        self._estimated: dict[tuple[int, int], Frame] = {}  # by peer and index in ``lane.frames``
         self.is_remote = False
         """Whether any peer is reached over TCP. Shared memory alone needs no window."""
         self.is_clocked = False
@@ -120,12 +119,12 @@ class Links(Generic[T]):
     @property
     def bytes_sent(self) -> int:
         """The bytes of all payloads, as they were sent."""
-        return self._sent.transferred
+        return self.savings.totals[0]
 
     @property
     def plain_bytes_sent(self) -> int:
         """The bytes of the same payloads before condensing."""
-        return self._sent.plain
+        return self.savings.totals[1]
 
     def resize(self, slice_bytes: int, slices: int = 0) -> None:
         """Adapt to a new plan, whose credit window is ``slices`` slices, or as configured if 0."""
@@ -137,7 +136,8 @@ class Links(Generic[T]):
     def _fit_windows(self) -> None:
         """Size the window of unanswered pushes, and the credit for their sums."""
         uplink, batcher, links = self.uplink, self.batcher, self.by_peer.values()
-        self.is_remote = not all(link.local for link in links)
+        self._local = {link.lane.number for link in links if link.local}
+        self.is_remote = len(self._local) < len(links)
         self.is_clocked = self.is_remote and not self._is_server and self._schedule.slices is None
         self._fitted_rate = self._choose_rate()
         rate = uplink.rate or max(self._fitted_rate, ASSUMED_RATE)
@@ -341,20 +341,25 @@ class Links(Generic[T]):
         if paused or queue.idle:
             return []
         frames: list[Frame] = []
+        sized: list[Frame] = []  # those whose size on the link is known
         served: dict[int, Link[T]] = {}
-        plain = sent = 0
         for lane, priority, item in queue.departures(now):
             frame = self._build(lane.number, item)
             if frame is None:
                 continue
             link, length = self.by_peer[lane.number], frame.header.length
-            if link.condensing and frame.payload is not None:
-                savings.condense_frame(frame, link.condensing)
-            if size := length if frame.condensed is None else frame.condensed.size:
-                self._count_payload(link, frame, size)
-                plain, sent = plain + length, sent + size
-            elif length:  # the pump condenses it after this turn
-                self._estimated.append((lane, len(lane.frames), frame))
+            if (level := link.condensing) and frame.payload is not None:
+                if self._is_server:
+                    kept = savings.sums.get((id(frame.payload), level))
+                    frame.condensed = (kept or savings.condense_sum(frame, level))[1]
+                else:
+                    encoding = frame.header.encoding
+                    frame.condensed = condense(frame.payload, encoding, frame.ranks, level)
+            size = length if frame.condensed is None else frame.condensed.size
+            if length and not size:  # the pump condenses it after this turn
+                self._estimated[lane.number, len(lane.frames)] = frame
+            else:
+                sized.append(frame)
             if link.local or not size:  # a local lane must keep the pace of the others
                 size = round(savings.ratio * length)
             queue.charge(lane, priority, length + FRAME_COST, length - size)
@@ -372,41 +377,25 @@ class Links(Generic[T]):
                 del link.releases[:RELEASES_PER_FRAME]
             frames.append(frame)
         if self.queue.idle:
-            savings.forget_sums()
+            savings.sums.clear()
         if frames:
             self._pending |= served
             uplink.departed(now)
-            self._skip_sparse_sample(plain, sent)
+        if sized and savings.count_frames(sized, self._local):
+            uplink.interrupt()  # scanning zeros limits their rate, not the link
         return frames
-
-    def _count_payload(self, link: Link[T], frame: Frame, size: int) -> None:
-        """Count the payload of a frame, which takes ``size`` bytes on the link."""
-        length = frame.header.length
-        frame.saved = length - size
-        self._sent.add(length, frame.saved, link.local)
-        if not link.local:
-            self.savings.record_size(length, size)
-
-    def _skip_sparse_sample(self, plain: int, sent: int) -> None:
-        """Take no rate from payloads that were mostly zeros: scanning them limits it."""
-        if sent < SPARSE * plain:
-            self.uplink.interrupt()
 
     def _settle_estimates(self) -> None:
         """Replace the estimated sizes of the last turn's frames, before any is acknowledged."""
-        plain = sent = 0
-        for lane, index, frame in self._estimated:
-            header = frame.header
-            size = frame.condensed.size or header.length
-            self._count_payload(self.by_peer[lane.number], frame, size)
-            self.queue.correct_charge(lane, index, size + FRAME_COST)
-            lane.unanswered.resize(header[2:4], size + FRAME_COST)
-            plain, sent = plain + header.length, sent + size
-        self._estimated.clear()
-        self._skip_sparse_sample(plain, sent)
+        estimated, self._estimated = self._estimated, {}
+        if self.savings.count_frames(estimated.values(), self._local):
+            self.uplink.interrupt()
+        for (number, index), frame in estimated.items():
+            nbytes = frame.header.length - frame.saved + FRAME_COST
+            self.queue.correct_charge(number, index, frame.header[2:4], nbytes)
 
     def _forget_estimates(self, number: int) -> None:
-        self._estimated = [each for each in self._estimated if each[0].number != number]
+        self._estimated = {key: frame for key, frame in self._estimated.items() if key[0] != number}
 
     def drain(self, now: float) -> dict[int, list[Any]]:
         """Remove and return the control records to send now, by peer.

@@ -1,7 +1,8 @@
-"""Condenses the payloads of outgoing frames, and estimates how far they shrink. No I/O."""
+"""Counts the payloads that a process sends, and estimates how far they shrink. No I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from typing import Any, Final
 
 from gradsum.proto.condensing import condense
@@ -13,6 +14,15 @@ MEMORY: Final = 8  # slices over which the ratio is averaged
 KEPT_SUMS: Final = 16  # condensed sums that wait for readers without credit
 
 
+def name_counters(name: str) -> tuple[str, str, str]:
+    """Return the names of a heartbeat's three counters of payloads in one direction.
+
+    They count the bytes as they were transferred, the same payloads before condensing, and the part
+    of both that stayed within the machine.
+    """
+    return name, f"{name}_plain", f"{name}_shared"
+
+
 def read_ratio(info: dict[str, Any]) -> float:
     """Return the ``ratio`` in the counters of a heartbeat, or 1 if it is missing or invalid."""
     ratio = info.get("ratio")
@@ -20,40 +30,53 @@ def read_ratio(info: dict[str, Any]) -> float:
 
 
 class Savings:
-    """Prepares the payloads that one process sends over TCP.
-
-    A server condenses a sum at once, for all of its readers. A push is condensed when it is sent.
+    """Follows what condensing saves a sender, and adds its bytes to ``counters`` under ``name``.
 
     Attributes:
         ratio: The recent bytes on the link, divided by those of their payloads.
         slice_bytes: The slice size of the plan.
+        sums: A server's latest payloads and their bodies, by id and level.
     """
 
-    def __init__(self, *, is_server: bool) -> None:
+    def __init__(self, counters: dict[str, int], name: str) -> None:
         self.ratio = 1.0
         self.slice_bytes = 0
-        self._is_server = is_server
-        self._sums: dict[tuple[int, int], tuple[Any, Any]] = {}  # by id and level: payload, body
+        self.sums: dict[tuple[int, int], tuple[Any, Any]] = {}
+        self._counters, self._names = counters, name_counters(name)
+        for each in self._names:
+            counters.setdefault(each, 0)
 
-    def condense_frame(self, frame: Frame, level: int) -> None:
-        """Set ``frame.condensed`` for a connection of this level, unless it cannot shrink."""
-        payload, encoding = frame.payload, frame.header.encoding
-        if not self._is_server:
-            frame.condensed = condense(payload, encoding, frame.ranks, level)
-            return
-        sums, key = self._sums, (id(payload), level)
-        if key not in sums:
-            if len(sums) == KEPT_SUMS:
-                del sums[next(iter(sums))]
-            body: Any = condense(payload, encoding, 1, level)
-            sums[key] = payload, body if body and len(body) < frame.header.length else None
-        frame.condensed = sums[key][1]
+    @property
+    def totals(self) -> list[int]:
+        """The values of the three counters."""
+        return [self._counters[name] for name in self._names]
 
-    def forget_sums(self) -> None:
-        """Free the condensed sums, since no reader waits for them."""
-        self._sums.clear()
+    def condense_sum(self, frame: Frame, level: int) -> tuple[Any, Any]:
+        """Condense a sum at once, for all readers of this level. Return its entry in ``sums``."""
+        if len(self.sums) == KEPT_SUMS:
+            del self.sums[next(iter(self.sums))]
+        body: Any = condense(frame.payload, frame.header.encoding, 1, level)
+        has_shrunk = body is not None and len(body) < frame.header.length
+        entry = self.sums[id(frame.payload), level] = frame.payload, body if has_shrunk else None
+        return entry
 
-    def record_size(self, length: int, size: int) -> None:
-        """Record that a payload of ``length`` bytes took ``size`` on the link."""
-        if size >= SPARSE * length > 0:
-            self.ratio += (size - self.ratio * length) / (length + MEMORY * self.slice_bytes)
+    def count_frames(self, frames: Iterable[Frame], local: Container[int]) -> bool:
+        """Count sent frames and set their ``saved``. Return whether they were mostly zeros.
+
+        ``local`` has the peers that share memory with this process.
+        """
+        plain = saved = shared = 0
+        for frame in frames:
+            length = frame.header.length
+            plain += length
+            if frame.peer in local:
+                shared += length
+                continue
+            size = length if frame.condensed is None else frame.condensed.size or length
+            frame.saved = length - size
+            saved += frame.saved
+            if size >= SPARSE * length > 0:
+                self.ratio += (size - self.ratio * length) / (length + MEMORY * self.slice_bytes)
+        for name, nbytes in zip(self._names, (plain - saved, plain, shared), strict=True):
+            self._counters[name] += nbytes
+        return plain - saved < SPARSE * plain

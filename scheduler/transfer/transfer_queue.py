@@ -183,8 +183,10 @@ class TransferQueue(Generic[T]):
         lane.in_flight += nbytes - saved
         self.in_flight += nbytes - saved
 
-    def correct_charge(self, lane: Lane[T], index: int, nbytes: int) -> None:
-        """Replace the estimated size on the link of a lane's unacknowledged frame."""
+    def correct_charge(self, number: int, index: int, name: tuple[int, int], nbytes: int) -> None:
+        """Replace the estimated size on the link of a push of the slice ``name``."""
+        lane = self.lanes[number]
+        lane.unanswered.resize(name, nbytes)
         end, priority, estimate = lane.frames[index]
         lane.frames[index] = end, priority, nbytes
         lane.in_flight += nbytes - estimate

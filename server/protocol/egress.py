@@ -8,7 +8,6 @@ from __future__ import annotations
 from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.scheduler.plan.policy import SUM
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
@@ -31,13 +30,13 @@ class Egress:
         backlog: Backlog,
         bounds: Bounds,
         schedule: Schedule,
-        sent: ByteCounter,
+        counters: dict[str, int],
     ) -> None:
         self._state = state
         self._level = level
         self._backlog = backlog
         self.links: Links[Sum] = Links(
-            self._build_frame, bounds, schedule, is_server=True, sent=sent
+            self._build_frame, bounds, schedule, is_server=True, counters=counters
         )
 
     # -- sending -------------------------------------------------------------------------------

@@ -24,9 +24,9 @@ from gradsum.proto import peer
 from gradsum.proto.data import Frame
 from gradsum.scheduler.plan.plan import Plan
 from gradsum.scheduler.plan.table import Table
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
+from gradsum.scheduler.transfer.savings import name_counters
 from gradsum.server.protocol.backlog import Backlog
 from gradsum.server.protocol.egress import Egress
 from gradsum.server.protocol.events import (
@@ -55,8 +55,8 @@ COUNTERS: Final = (
     "pushes",
     "duplicates",
     "sums",
-    "bytes_in",
-    "bytes_out",
+    *name_counters("bytes_in"),
+    *name_counters("bytes_out"),
     "parked",
     "stale",
     "rejected",
@@ -99,8 +99,9 @@ class Engine:
         self._actions = level.actions
         self._parking = ByteBudget(self._park_bytes)
         self._backlog = Backlog(self._parking, self._fetch)
-        sent = ByteCounter(self.counters, "bytes_out")
-        self._egress = Egress(state, level, self._backlog, self._bounds, self._schedule, sent)
+        self._egress = Egress(
+            state, level, self._backlog, self._bounds, self._schedule, self.counters
+        )
         self.links = self._egress.links
         self._takeover = Takeover(state, level, self._egress)
         self._rounds = Rounds(

@@ -19,7 +19,6 @@ from gradsum.proto.codings.names import form_of
 from gradsum.proto.data import Frame, Header
 from gradsum.proto.dtypes import CODES, NAMES, dense, numbers_of
 from gradsum.scheduler.plan.policy import SUM
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import FRAME_COST
 from gradsum.scheduler.transfer.reminders import Reminders
 from gradsum.server.protocol.backlog import Backlog
@@ -55,7 +54,6 @@ class Rounds:
         self._backlog = backlog
         self._adder = adder
         self._counters = counters
-        self._received = ByteCounter(counters, "bytes_in")
         self.parking = parking
         self._reminders: dict[tuple[int, ...], Reminders[Slot]] = defaultdict(Reminders)  # by ranks
 
@@ -133,9 +131,12 @@ class Rounds:
         slot.wants_sum |= header.members <= 0
         if slot.contribute(rank, push, self._adder, self.parking, roster.order) is Verdict.LATER:
             return
-        self._counters["pushes"] += 1
-        link = self._links.by_peer[rank]
-        self._received.add(header.length, frame.saved, link.local)
+        counters, link = self._counters, self._links.by_peer[rank]
+        counters["pushes"] += 1
+        counters["bytes_in"] += header.length - frame.saved
+        counters["bytes_in_plain"] += header.length
+        if link.local:
+            counters["bytes_in_shared"] += header.length
         if roster.paced:  # ABSENT counts as a push
             link.inflow.progress += slot.length + FRAME_COST
         if policy.kind != SUM:

@@ -20,7 +20,6 @@ import numpy as np
 
 from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
-from gradsum.proto.condensing import is_condensed
 from gradsum.proto.dtypes import HALVES
 from gradsum.proto.kernels import FLOAT32
 from gradsum.server.reduce.buffers import (
@@ -31,7 +30,6 @@ from gradsum.server.reduce.buffers import (
     SumResult,
     as_array,
     ensure_owned,
-    expand_payload,
     make_result,
     no_shared_memory,
     wider,
@@ -74,8 +72,11 @@ class _SameDtypeSum:
         self._scratch = scratch
         self._added = False
         self._wide: Array | None = None  # the sum, once a _FloatMean has overflowed
-        if is_condensed(payload):
-            self._payload, self._added = expand_payload(payload, allocate), True
+        if (native := kernels.native) is not None and type(payload) is native.Condensed:
+            block = allocate(payload.nbytes)
+            if block is not None:
+                native.copy(block, 0, payload)
+            self._payload, self._added = memoryview(payload) if block is None else block.data, True
 
     def add(self, payload: Any, wide: bool = False) -> None:
         out = before = self._payload

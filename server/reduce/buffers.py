@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from gradsum.proto import kernels
 from gradsum.proto.dtypes import size_of
 
 Array = np.ndarray[Any, Any]
@@ -84,16 +83,6 @@ def allocate_output(nbytes: int, allocate: Allocator, used: Any = b"") -> Array:
     view = memoryview(used)
     writable = nbytes and not view.readonly
     return np.frombuffer(view, np.uint8) if writable else np.empty(nbytes, np.uint8)
-
-
-def expand_payload(payload: Any, allocate: Allocator) -> memoryview:
-    """Return a received payload in shared memory if there is any, or else in a new array."""
-    out = allocate_output(payload.nbytes, allocate)
-    if kernels.native is None:
-        np.copyto(out, np.frombuffer(payload, np.uint8))
-    else:
-        kernels.native.copy(out, 0, payload)
-    return out.data
 
 
 def ensure_owned(payload: Any, allocate: Allocator) -> Any:

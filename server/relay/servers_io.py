@@ -9,6 +9,8 @@ import math
 from collections.abc import Callable, Collection
 from typing import Any
 
+from gradsum.proto import kernels
+from gradsum.proto.condensing import EVERYTHING, NOTHING
 from gradsum.proto.control import Welcome
 from gradsum.proto.data import Frame
 from gradsum.proto.handshake import Terms
@@ -24,7 +26,6 @@ from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.protocol.events import Action, Event, FetchPlan, Reset
-from gradsum.server.reduce.buffers import expand_payload
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.relay import Relay
 from gradsum.settings.table import Settings
@@ -98,6 +99,8 @@ class ServersIO:
 
         A worker is admitted by a plan, which has created the connections.
         """
+        if terms.condensing != NOTHING:  # a worker without the C extension does not limit a relay
+            terms = terms._replace(condensing=EVERYTHING)
         return None if self._servers is None else self._servers.require_terms(terms, now)
 
     def _end_job(self) -> None:
@@ -110,8 +113,18 @@ class ServersIO:
         if self._relay is None:
             return
         if isinstance(event, Frame) and event.payload is not None:
-            event.payload = expand_payload(event.payload, self._memory.take)
+            event.payload = self._copy_to_shared(event.payload)
         self._carry_out(self._run_upstream_actions(self._relay.step_upstream(event, now), now), now)
+
+    def _copy_to_shared(self, payload: memoryview) -> memoryview:
+        block = self._memory.take(payload.nbytes) if payload.nbytes else None
+        if block is None:
+            return memoryview(payload)
+        if kernels.native is None:
+            block.data[:] = payload
+        else:
+            kernels.native.copy(block, 0, payload)  # it expands a condensed one on the way
+        return block.data
 
     def _run_upstream_actions(self, actions: list[Any], now: float) -> list[Action]:
         """Execute the actions on server connections and return the remaining ones."""

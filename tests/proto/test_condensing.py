@@ -13,7 +13,6 @@ from gradsum.proto.condensing import (
     ZERO_ROWS,
     condense,
     find_level,
-    is_condensed,
     open_body,
 )
 from gradsum.proto.dtypes import CODES
@@ -53,7 +52,7 @@ def send(payload, level, encoding=FLOAT32, ranks=1):
     else:
         restored = open_body(memoryview(sent), len(payload))
         assert restored.nbytes == len(restored) == len(payload)
-        assert is_condensed(restored) == (kernels.native is not None)
+        assert (type(restored) is memoryview) == (kernels.native is None)
         assert bytes(restored) == payload and not memoryview(restored).readonly
     return sent
 

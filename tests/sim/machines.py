@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from gradsum.proto.condensing import is_condensed
 from gradsum.proto.data import Frame
 from gradsum.proto.plans import Machine, PlanMessage, ServerInfo
 from gradsum.scheduler.plan.levels import after_fence, replace_relay, server_peers
@@ -15,7 +14,7 @@ from gradsum.server.protocol import events as serving
 from gradsum.server.protocol.coordinator_protocol import place_in
 from gradsum.server.protocol.engine import Engine
 from gradsum.server.reduce.adder import Adder
-from gradsum.server.reduce.buffers import expand_payload, no_shared_memory
+from gradsum.server.reduce.buffers import no_shared_memory
 from gradsum.server.relay.core import RelayCore
 from gradsum.server.relay.level import RelayLevel
 from gradsum.server.relay.relay import Relay
@@ -108,8 +107,8 @@ class AbovePort(WorkerPort):
         self.process = process
 
     def step(self, event: Any) -> None:
-        if isinstance(event, Frame) and is_condensed(event.payload):  # as in relay/servers_io.py
-            event.payload = expand_payload(event.payload, self.process.allocate)
+        if isinstance(event, Frame) and event.saved:  # relay/servers_io.py expands it too
+            event.payload = memoryview(event.payload)
         if not self.killed:
             self.process.carry_out(self.process.relay.step_upstream(event, self.clock.now))
 

@@ -10,20 +10,20 @@ from gradsum.scheduler.transfer.savings import Savings
 from gradsum.server.reduce import adder
 from gradsum.worker.protocol.receiver import Receiver
 from tests.sim.mutants import Mutant, Patch
+from tests.sim.oracle import is_condensed
 
 
 def _share_bodies(patch: Patch, identify) -> None:
     """Make a server send one body for all frames for which ``identify(frame, level)`` is equal."""
-    real = Savings.condense_frame
+    real = Savings.condense_sum
 
-    def condense_frame(self, frame, level):
-        real(self, frame, level)
-        if self._is_server:
-            bodies = vars(self).setdefault("bodies", {})
-            kept = frame.payload, frame.condensed
-            frame.condensed = bodies.setdefault(identify(frame, level), kept)[1]
+    def condense_sum(self, frame, level):
+        bodies = vars(self).setdefault("bodies", {})
+        entry = bodies.setdefault(identify(frame, level), real(self, frame, level))
+        self.sums.clear()
+        return entry
 
-    patch.setattr(Savings, "condense_frame", condense_frame)
+    patch.setattr(Savings, "condense_sum", condense_sum)
 
 
 def s3_the_condensed_form_of_an_older_sum_is_sent(patch: Patch) -> None:
@@ -38,26 +38,25 @@ def s4_all_readers_get_the_level_of_the_first(patch: Patch) -> None:
 
 
 def s1_a_push_has_bit_planes_at_every_level(patch: Patch) -> None:
-    real = Savings.condense_frame
+    def condense(payload, encoding, ranks, level):
+        return condensing.condense(payload, encoding, ranks, condensing.EVERYTHING)
 
-    def condense_frame(self, frame, level):
-        real(self, frame, level if self._is_server else condensing.EVERYTHING)
-
-    patch.setattr(Savings, "condense_frame", condense_frame)
+    patch.setattr("gradsum.scheduler.transfer.links.condense", condense)
 
 
 def s2_rows_of_zeros_are_not_written_to_the_accumulator(patch: Patch) -> None:
     """They keep what its memory held before."""
-    real = adder.expand_payload
+    real = adder.Adder.start
 
-    def expand_payload(payload, allocate):
-        out = real(payload, allocate)
-        for at in range(0, len(out), condensing.ROW):
-            if out[at : at + condensing.ROW] == bytes(condensing.ROW):
-                out[at : at + condensing.ROW] = b"\x40" * condensing.ROW
-        return out
+    def start(self, wire, payload, *args, **options):
+        if is_condensed(payload):
+            out = memoryview(payload)
+            for at in range(0, len(out), condensing.ROW):
+                if out[at : at + condensing.ROW] == bytes(condensing.ROW):
+                    out[at : at + condensing.ROW] = b"\x40" * condensing.ROW
+        return real(self, wire, payload, *args, **options)
 
-    patch.setattr(adder, "expand_payload", expand_payload)
+    patch.setattr(adder.Adder, "start", start)
 
 
 def e5_a_condensed_sum_is_not_kept(patch: Patch) -> None:
@@ -67,7 +66,7 @@ def e5_a_condensed_sum_is_not_kept(patch: Patch) -> None:
     def finish(self, round_, now):
         real(self, round_, now)
         for flight in round_.flights:
-            if flight.sum is not None and condensing.is_condensed(flight.sum[1]):
+            if flight.sum is not None and is_condensed(flight.sum[1]):
                 flight.sum = None
 
     patch.setattr(Receiver, "finish", finish)

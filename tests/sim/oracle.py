@@ -13,10 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from gradsum.proto import kernels
 from gradsum.proto.codings.names import form_of
-from gradsum.proto.condensing import is_condensed
 from gradsum.scheduler.plan.table import TensorSpec
-from gradsum.server.reduce.buffers import expand_payload, no_shared_memory
 from gradsum.worker.protocol.rounds import Op
 
 Array = np.ndarray[Any, Any]
@@ -27,6 +26,11 @@ VARIED = "varied "
 
 class Violation(AssertionError):
     """The service returned a wrong sum, or an answer that contradicts what was pushed."""
+
+
+def is_condensed(payload) -> bool:
+    """Whether a received payload is one that the kernels expand."""
+    return kernels.native is not None and type(payload) is kernels.native.Condensed
 
 
 def payload(spec: TensorSpec, key: int, rank: int, version: int) -> Array:
@@ -74,7 +78,8 @@ def encoded(spec: TensorSpec, values: Array) -> bytearray:
 def decoded(spec: TensorSpec, offset: int, payload: memoryview) -> tuple[int, Array]:
     """The numbers of a sum, and the place of the first."""
     if is_condensed(payload):  # as in a real sink, it stays condensed for recovery
-        payload = expand_payload(payload, no_shared_memory)
+        kernels.native.copy(expanded := bytearray(len(payload)), 0, payload)
+        payload = memoryview(expanded)
     if spec.wire == "bfloat16":
         return offset // 2, (np.frombuffer(payload, "<u2").astype("<u4") << 16).view("<f4")
     form = form_of(spec.wire)

@@ -23,6 +23,7 @@ from gradsum.scheduler.plan.policy import SUM
 from gradsum.scheduler.plan.table import Table
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.queue_presets import DEFAULT_SCHEDULE, Schedule
+from gradsum.scheduler.transfer.savings import name_counters
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import (
     Action,
@@ -69,9 +70,8 @@ class Core:
         in seconds, and ``allocate`` provides memory for packed buffers.
         """
         self.rank = rank
-        self.counters = dict.fromkeys(
-            ("pushed", "pulled", "pushes", "resends", "pulls", "ignored"), 0
-        )
+        payloads = *name_counters("pushed"), *name_counters("pulled")
+        self.counters = dict.fromkeys((*payloads, "pushes", "resends", "pulls", "ignored"), 0)
         self._actions: list[Action] = []
         self.operations = Operations(rank, self._actions)
         self._sender = Sender(self.operations, self.counters, allocate, bounds, schedule)

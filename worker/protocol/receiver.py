@@ -14,7 +14,6 @@ from gradsum.proto import peer
 from gradsum.proto.data import RELEASE, Frame
 from gradsum.proto.dtypes import fits
 from gradsum.scheduler.plan.levels import speaks_for
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.worker.protocol.delivery import Delivery
 from gradsum.worker.protocol.events import Action, Departed, FetchPlan, Reconnect
 from gradsum.worker.protocol.operations import Operations, gone_error, refusal_error
@@ -48,7 +47,6 @@ class Receiver:
         self._sender = sender
         self._spares = spares
         self._counters = counters
-        self._pulled = ByteCounter(counters, "pulled")
         self._actions = actions
         self._delivery = delivery
         self._left: frozenset[int] = frozenset()  # ranks that have left the job
@@ -128,8 +126,11 @@ class Receiver:
             self._counters["ignored"] += 1
             return
         self._actions += self._delivery.sum(flight, header, payload)
-        link = self._sender.links.by_peer.get(frame.peer)
-        self._pulled.add(header.length, frame.saved, link is not None and link.local)
+        counters, link = self._counters, self._sender.links.by_peer.get(frame.peer)
+        counters["pulled"] += header.length - frame.saved
+        counters["pulled_plain"] += header.length
+        if link is not None and link.local:
+            counters["pulled_shared"] += header.length
         flight.sum, flight.kept = (header, payload), None
         if stream.last is not None:  # all ranks have used the previous sum to push this one
             self.drop_sum(stream.last.flights[index])

@@ -10,7 +10,6 @@ from typing import Final
 
 from gradsum.proto import data, peer
 from gradsum.proto.data import RELEASE, Frame
-from gradsum.scheduler.transfer.byte_counter import ByteCounter
 from gradsum.scheduler.transfer.credit import Bounds
 from gradsum.scheduler.transfer.links import Links
 from gradsum.scheduler.transfer.queue_presets import Schedule
@@ -42,9 +41,8 @@ class Sender:
         self._scan = StallScan(operations)
         self.pulls_all = False  # once a rank has left, since the replies then fail operations
         self._group: tuple[object, ...] = ()  # of the tensors that use the window
-        sent = ByteCounter(counters, "pushed")
         self.links: Links[Flight | ReturnedSum] = Links(
-            self._build_frame, bounds, schedule, is_server=False, sent=sent
+            self._build_frame, bounds, schedule, is_server=False, counters=counters
         )
 
     def open_round(self, stream: Stream, now: float) -> bool:
