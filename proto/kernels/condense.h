@@ -42,6 +42,8 @@ typedef struct {
 } Runs;
 
 INLINE void end_run(Runs *runs) {
+    for (; runs->skipped > MAX_RUN; runs->skipped -= MAX_RUN, runs->count++)
+        write_word(&runs->writer, MAX_RUN);
     write_word(&runs->writer, runs->skipped | runs->stored << 16);
     runs->skipped = runs->stored = 0;
     runs->count++;
@@ -49,8 +51,7 @@ INLINE void end_run(Runs *runs) {
 
 /* Add a row to the runs, and return whether it is stored. */
 INLINE bool count_row(Runs *runs, bool is_skipped) {
-    if (runs->stored == MAX_RUN || (is_skipped && (runs->stored || runs->skipped == MAX_RUN)))
-        end_run(runs);
+    if (runs->stored == MAX_RUN || (is_skipped && runs->stored)) end_run(runs);
     if (is_skipped) runs->skipped++;
     else runs->stored++;
     return !is_skipped;

@@ -348,7 +348,7 @@ class Links(Generic[T]):
             if frame is None:
                 continue
             link, length = self.by_peer[lane.number], frame.header.length
-            if (level := link.condensing) and frame.payload is not None:
+            if (level := min(link.condensing, savings.level)) and frame.payload is not None:
                 if self._is_server:
                     kept = savings.sums.get((id(frame.payload), level))
                     frame.condensed = (kept or savings.condense_sum(frame, level))[1]
@@ -381,14 +381,14 @@ class Links(Generic[T]):
         if frames:
             self._pending |= served
             uplink.departed(now)
-        if sized and savings.count_frames(sized, self._local):
+        if sized and savings.count_frames(sized, self._local, uplink.rate):
             uplink.interrupt()  # scanning zeros limits their rate, not the link
         return frames
 
     def _settle_estimates(self) -> None:
         """Replace the estimated sizes of the last turn's frames, before any is acknowledged."""
         estimated, self._estimated = self._estimated, {}
-        if self.savings.count_frames(estimated.values(), self._local):
+        if self.savings.count_frames(estimated.values(), self._local, self.uplink.rate):
             self.uplink.interrupt()
         for (number, index), frame in estimated.items():
             nbytes = frame.header.length - frame.saved + FRAME_COST
