@@ -49,10 +49,15 @@ class SliceController:
         is_loaded = max(member.load for member in (*senders, *servers)) >= BUSY
         self._pushed = min(self._pushed, pushed) if is_loaded else math.inf
         self._was_busy |= pushed - self._pushed >= BUSY_BYTES
-        busy = self._was_busy or not sustained  # a short burst also understates its link
         ratio = max(read_ratio(sender.info) for sender in senders)
         size = compute_slice_size(
-            self.rate, len(senders), nbytes, servers=len(servers), busy=busy, ratio=ratio
+            self.rate,
+            len(senders),
+            nbytes,
+            servers=len(servers),
+            busy=self._was_busy,
+            bursts=not sustained,
+            ratio=ratio,
         )
         size = max(size, 2 * nbytes / MAX_SLICES)
         if sustained:  # the rate of short bursts counts only until then

@@ -11,7 +11,9 @@ from gradsum.proto.data import Frame
 SPARSE: Final = 0.25
 """A payload that shrinks below this fraction has rows of zeros, and says nothing about the next."""
 MEMORY: Final = 8  # slices over which the ratio is averaged
-COST: Final = 0.5e-9  # seconds that both ends together need to convert a byte to bit planes and back
+COST: Final = (
+    0.5e-9  # seconds that both ends together need to convert a byte to bit planes and back
+)
 PAUSE: Final = 32  # times the bytes that did not repay this cost are then sent without planes
 KEPT_SUMS: Final = 16  # condensed sums that wait for readers without credit
 

@@ -14,7 +14,8 @@ COPIES_BYTES: Final = 300_000  # that they may have on a slower link
 SLICE_SECONDS: Final = 0.0002  # of CPU time for a slice; it should take no less on a link
 
 BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
-BUSY_FACTOR: Final = 2  # by which a slice may then take longer
+BUSY_FACTOR: Final = 4  # by which a slice may then take longer
+BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
 
 SMALLEST: Final = 16 << 10
 LARGEST: Final = 4 << 20
@@ -29,6 +30,7 @@ def compute_slice_size(
     *,
     servers: int = 1,
     busy: bool = False,
+    bursts: bool = False,
     ratio: float = 1.0,
 ) -> float:
     """Return the best slice size in bytes, before rounding.
@@ -38,10 +40,12 @@ def compute_slice_size(
         senders: The number of workers and relays that push to the servers.
         nbytes: The bytes that each of them pushes in a step.
         servers: The number of servers, each of which has slices in the window.
-        busy: Whether the processors limit that rate, as they do in a short burst.
+        busy: Whether the processors limit that rate.
+        bursts: Whether it was measured in short bursts.
         ratio: The fraction of those bytes that condensing leaves on the link, where ``rate`` holds.
     """
-    factor, copies = BUSY_FACTOR if busy else 1, max(senders, servers)
+    factor = BURST_FACTOR if bursts else BUSY_FACTOR if busy else 1
+    copies = max(senders, servers)
     seconds = factor * max(COPIES_SECONDS / copies, SLICE_SECONDS)
     size = max(rate * seconds, COPIES_BYTES / senders)
     # At this size, the time for one slice's copies equals the CPU time for all slices of a step.

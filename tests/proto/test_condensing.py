@@ -99,7 +99,7 @@ def test_runs_that_exceed_a_word(level, used):
 
 
 def test_a_long_end_of_zeros_returns(level):
-    assert len(send(rows(140_000, [1], 5), level)) < ROW + 5 + 20
+    assert len(send(rows(140_000, [1], 5), level)) == 4 + 4 + ROW + 5
 
 
 def test_embedding_gradients_cost_at_most_a_word_for_each_used_row(level):

@@ -124,7 +124,7 @@ def test_slices_grow_where_a_machines_processors_are_busy_and_stay_large() -> No
         job.load = load
         job.last(5.0, **dict.fromkeys("abcxy", rate * MB))
         sizes.append(job.plan().slice_bytes if job.fences() else sizes[-1])
-    assert sizes == [128 << 10, 128 << 10, 256 << 10, 256 << 10, 256 << 10]
+    assert sizes == [128 << 10, 128 << 10, 512 << 10, 512 << 10, 512 << 10]
 
 
 @pytest.mark.parametrize("deterministic", [False, True])

@@ -237,6 +237,19 @@ def test_the_rate_and_the_ratio_count_the_bytes_on_the_link():
     assert links.describe()["ratio"] == pytest.approx(11.3 / 32, rel=0.03)
 
 
+@needs_kernels
+@pytest.mark.parametrize(("rate", "condensed"), [(1e9, 66), (2e9, 2)])
+def test_a_link_that_is_faster_than_the_conversion_gets_bit_planes_only_as_a_probe(rate, condensed):
+    links, payload, count = make_links(window=1 << 30), draw_gradient(8192), 0
+    links.uplink.rate = rate
+    for _ in range(66):
+        (frame,) = send(links, payload)
+        count += bool(frame.condensed)
+    assert count == condensed
+    assert len(send(links, payload)[0].condensed) < 3000
+    assert len(send(links, memoryview(bytes(8192)))[0].condensed) == 4
+
+
 def test_zeros_change_neither_the_rate_nor_the_ratio():
     links = run_link(memoryview(bytes(800_000) + bytes(draw_gradient(200_000))), 25e3)
     assert (links.uplink.rate, links.savings.ratio) == (0.0, 1.0)

@@ -15,13 +15,15 @@ KIB = 1 << 10
 class Job:
     """Four senders, whose heartbeats a controller follows."""
 
+    ratio = 1.0
+
     def __init__(self):
         self.controller, self.now, self.sizes, self.pushed = SliceController(), 0.0, [START], 0
 
     def beat(self, *rates, load=0.2, sending=0.5, is_sustained=True):
         self.now += 0.5
         self.pushed += 0.5 * sending * max(rates) * MB
-        common = {"load": load, "pushed": self.pushed}
+        common = {"load": load, "pushed_plain": self.pushed, "info": {"ratio": self.ratio}}
         senders = [
             SimpleNamespace(uplink=is_sustained * rate * MB, send_rate=rate * MB, **common)
             for rate in rates * (4 // len(rates))
@@ -52,12 +54,12 @@ def test_senders_that_wait_for_a_late_one_do_not_make_the_link_look_slow():
     assert Job().run(99, 119, 10, 10, 10) == 256
 
 
-def test_on_busy_processors_slices_are_twice_as_large():
+def test_on_busy_processors_slices_are_four_times_as_large():
     job = Job()
     for _ in range(400):
         job.beat(min(job.sizes[-1] / KIB / 3, 400), load=1.0)
-    assert [size // KIB for size in job.sizes] == [256, 512, 1024, 2048]
-    assert Job().run(3 * MEMORY, 119, load=1.0) == 512, "the link is full"
+    assert [size // KIB for size in job.sizes] == [256, 1024, 4096]
+    assert Job().run(3 * MEMORY, 119, load=1.0) == 1024, "the link is full"
 
 
 def test_bytes_that_were_pushed_before_a_machine_became_busy_do_not_count():
@@ -65,7 +67,14 @@ def test_bytes_that_were_pushed_before_a_machine_became_busy_do_not_count():
     job.pushed = 1e12  # as after a restart of the coordinator
     assert job.beat(119, load=1.0) == 256
     job.pushed = 0  # and of the relays
-    assert job.run(2, 119, load=1.0) == 512
+    assert job.run(2, 119, load=1.0) == 1024
+
+
+@pytest.mark.parametrize(("ratio", "size"), [(0.5, 512), (0.25, 1024), (0.01, 256), ("x", 256)])
+def test_slices_are_larger_by_as_much_as_they_are_condensed(ratio, size):
+    job = Job()
+    job.ratio = ratio
+    assert job.run(9, 119) == size
 
 
 def test_processors_that_are_busy_only_with_the_backward_pass_do_not_count():

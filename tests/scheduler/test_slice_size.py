@@ -40,7 +40,7 @@ def test_more_servers_than_senders_do_not_lengthen_the_window():
 
 def test_busy_processors_get_larger_slices_but_none_that_blocks_a_slow_link():
     sizes = [compute_slice_size(rate * MB, 4, 32 * MB, busy=True) for rate in (119, 1)]
-    assert [round_slice_size(size) >> 10 for size in sizes] == [512, 64]
+    assert [round_slice_size(size) >> 10 for size in sizes] == [1024, 64]
 
 
 @given(st.floats(1e3, 1e12), st.integers(1, 65536), st.integers(0, 1 << 40), st.booleans())
