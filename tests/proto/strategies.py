@@ -9,6 +9,7 @@ from typing import Any
 import msgpack
 from hypothesis import strategies as st
 
+from gradsum.proto.control import MAX_TIMEOUT, LongestWait, MemberReport
 from gradsum.proto.limits import MAX_INT
 
 Strategy = st.SearchStrategy[Any]
@@ -19,6 +20,17 @@ VALUES: Strategy = st.recursive(
     SCALARS | st.binary(max_size=20), lambda inner: st.lists(inner, max_size=4).map(tuple)
 )
 """Anything that msgpack carries, lists as tuples."""
+
+COUNTS, SECONDS = st.integers(0, MAX_INT), st.floats(0, MAX_TIMEOUT)
+RANGED = {
+    LongestWait: {"seconds": st.floats(0, MAX_TIMEOUT, exclude_min=True)},
+    MemberReport: {
+        **dict.fromkeys(("paused", "node"), COUNTS),
+        **dict.fromkeys(("stalled", "timeout"), SECONDS),
+        "silent": st.none() | st.dictionaries(COUNTS, SECONDS, max_size=4),
+    },
+}
+"""Fields of which the codec accepts only a part of their type."""
 
 
 def of(annotation: Any) -> Strategy:
@@ -48,8 +60,9 @@ def of(annotation: Any) -> Strategy:
 
 def record(kind: Any) -> Strategy:
     """Instances of a NamedTuple."""
-    hints = typing.get_type_hints(kind)
-    return st.tuples(*(of(hints[name]) for name in kind._fields)).map(kind._make)
+    hints, ranged = typing.get_type_hints(kind), RANGED.get(kind, {})
+    fields = (ranged[name] if name in ranged else of(hints[name]) for name in kind._fields)
+    return st.tuples(*fields).map(kind._make)
 
 
 def junk(limit: int = 400) -> Strategy:

@@ -18,7 +18,8 @@ from tests.proto.strategies import junk, record
 KINDS = [
     kind for kind in vars(control).values() if isinstance(kind, type) and hasattr(kind, "_fields")
 ]
-MESSAGES = [kind for kind in KINDS if kind is not plans.ServerInfo]
+PARTS = (plans.ServerInfo, control.LongestWait, control.MemberReport)
+MESSAGES = [kind for kind in KINDS if kind not in PARTS]
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
