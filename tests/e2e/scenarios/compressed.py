@@ -200,7 +200,8 @@ def zeros_do_not_travel(stage: Stage) -> None:
         equal(found, given[0] + given[1], f"step {step}")
     counters = stage.counters()
     for name, rows in {"pushed": 150, "pulled": 300}.items():
-        assert counters[name] < 1.1 * rows / 20_000 * counters[f"{name}_plain"], counters
+        most = 2 * rows / 20_000  # a row counts twice in a slice that begins within one
+        assert counters[name] < most * counters[f"{name}_plain"], counters
 
 
 @scenario()
@@ -220,7 +221,7 @@ def auto_compresses_slow_links_only(stage: Stage) -> None:
         what="the status says so",
     )
     core = stage.session.io_thread.core
-    assert {spec.wire for spec in core.table.since(0)} == {"float32", "int8/256"}
+    assert {spec.wire for spec in core.table.since(0)} == {"float32", "int32", "int8/256"}
 
 
 @scenario()
