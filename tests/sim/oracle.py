@@ -77,7 +77,8 @@ def encoded(spec: TensorSpec, values: Array) -> bytearray:
 
 def decoded(spec: TensorSpec, offset: int, payload: memoryview) -> tuple[int, Array]:
     """The numbers of a sum, and the place of the first."""
-    if is_condensed(payload):  # as in a real sink, it stays condensed for recovery
+    # As in a real sink, it stays condensed for recovery. But a pump would defer a larger copy.
+    if is_condensed(payload) and len(payload) <= 64 << 10:
         kernels.native.copy(expanded := bytearray(len(payload)), 0, payload)
         payload = memoryview(expanded)
     if spec.wire == "bfloat16":
