@@ -160,7 +160,9 @@ def arm(order: str, reached: Path | None) -> None:
     @functools.wraps(real)
     def method_with_failure(first: Any, *rest: Any, **more: Any) -> Any:
         if name == "push.halfway":
-            return send_in_halves(first, trip, *rest) if any(rest[1:]) else real(first, *rest)
+            # Only the pump can send a body that it has yet to condense and encrypt.
+            has_bytes = any(getattr(body, "size", 1) and len(body or b"") for body in rest[1:])
+            return send_in_halves(first, trip, *rest) if has_bytes else real(first, *rest)
         if not point.after:
             trip()
         found = real(first, *rest, **more)
