@@ -21,6 +21,12 @@ HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 BUSY_BYTES: Final = 32 << 20  # that each sender must push under load, or it is not theirs
 
 
+def _is_loaded(member: Member) -> bool:
+    """Return whether a member's machine is busy, or the cores to which it is confined."""
+    pinned = member.info.get("pinned_load")
+    return member.load >= BUSY or (isinstance(pinned, float) and pinned >= BUSY)
+
+
 class SliceController:
     """Follows the members' measurements and proposes slice sizes.
 
@@ -46,7 +52,7 @@ class SliceController:
         sustained = max(sender.uplink for sender in senders)
         self.rate = sustained or max(sender.send_rate for sender in senders)
         pushed = sum(sender.pushed_plain for sender in senders) // len(senders)
-        is_loaded = max(member.load for member in (*senders, *servers)) >= BUSY
+        is_loaded = any(map(_is_loaded, (*senders, *servers)))
         self._pushed = min(self._pushed, pushed) if is_loaded else math.inf
         self._was_busy |= pushed - self._pushed >= BUSY_BYTES
         ratio = max(read_ratio(sender.info) for sender in senders)

@@ -53,6 +53,8 @@ class Monitoring:
         HTTP, together with ``report``.
         """
         process = {"load": machine_limits.load(), "memory": machine_limits.resident()}
+        if pinned_load := machine_limits.read_pinned_load():
+            process["pinned_load"] = pinned_load
         process["busy_seconds"] = round(self._busy.read(), 3)
         info = info | process | engine.state.describe_waits()
         info |= tcp_limits.describe_limits()

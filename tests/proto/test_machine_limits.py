@@ -107,3 +107,21 @@ def test_invalid_cgroup_files_set_no_limit(tmp_path: Path) -> None:
     files(tmp_path / "fs", memory__max="much", cpu__max="1 2 3 4", memory__stat="x y\nz")
     assert machine_limits.memory(proc) == (256 * GIB, 200 * GIB)
     assert machine_limits.cores(proc) == 16
+
+
+def test_the_pinned_load_is_that_of_the_allowed_cores(tmp_path, monkeypatch):
+    def read(*busy_ticks):
+        lines = [f"cpu{i} {busy} 0 0 {100 * tick - busy} 0" for i, busy in enumerate(busy_ticks)]
+        (tmp_path / "stat").write_text("\n".join(["cpu 1 1 1 1 1", *lines, "", "intr 5"]))
+        return machine_limits.read_pinned_load(tmp_path / "stat")
+
+    monkeypatch.setattr(machine_limits, "_pinned_ticks", [])
+    monkeypatch.setattr("os.cpu_count", lambda: 3)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 2})
+    tick = 1
+    assert read(0, 0, 0) == 0
+    tick = 2
+    assert read(100, 10, 50) == 0.75
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1, 2})
+    tick = 3
+    assert read(200, 110, 150) == 0

@@ -62,6 +62,17 @@ def test_on_busy_processors_slices_are_four_times_as_large():
     assert Job().run(3 * MEMORY, 119, load=1.0) == 1024, "the link is full"
 
 
+@pytest.mark.parametrize(("pinned", "size"), [(1.0, 1024), (0.9, 256), ("x", 256)])
+def test_the_cores_of_a_confined_server_count_like_a_machine(pinned, size):
+    controller = SliceController()
+    server = SimpleNamespace(load=0.1, info={"pinned_load": pinned})
+    for second in range(3):
+        counters = {"load": 0.1, "info": {}, "pushed_plain": second * 119 * MB}
+        senders = [SimpleNamespace(uplink=119 * MB, send_rate=119 * MB, **counters)] * 4
+        proposed = controller.propose_size(senders, [server], START, 320 << 20, second)
+    assert (proposed or START) // KIB == size
+
+
 def test_bytes_that_were_pushed_before_a_machine_became_busy_do_not_count():
     job = Job()
     job.pushed = 1e12  # as after a restart of the coordinator

@@ -18,6 +18,7 @@ from gradsum.system.procfs import read_numbers
 PROC: Final = Path("/proc/self")
 
 _ticks: Final[list[int]] = []  # all and idle, at the last call of ``load``
+_pinned_ticks: Final[list[int]] = []  # the same for ``read_pinned_load``
 
 
 class Memory(NamedTuple):
@@ -43,9 +44,25 @@ def memory(proc: Path = PROC) -> Memory:
 
 def load() -> float:
     """Return the machine's CPU utilization (0 to 1) since the previous call, or 0 at first."""
-    ticks = read_numbers("/proc/stat")[:8]  # the time of guests, which follows, is counted in these
-    before, _ticks[:] = _ticks[:], (sum(ticks), sum(ticks[3:5]))
-    total, idle = (now - then for now, then in zip(_ticks, before or _ticks, strict=True))
+    return _update_load(_ticks, [read_numbers("/proc/stat")])
+
+
+def read_pinned_load(stat: Path = Path("/proc/stat")) -> float:
+    """Return the same for the cores that this process is confined to, or 0 if it may use all."""
+    allowed = {f"cpu{core}" for core in os.sched_getaffinity(0)}
+    if len(allowed) == os.cpu_count():
+        return 0.0
+    lines = (line.split() for line in _read(stat).splitlines())
+    own = [list(map(int, words[1:])) for words in lines if words and words[0] in allowed]
+    return _update_load(_pinned_ticks, own)
+
+
+def _update_load(last: list[int], cores: list[list[int]]) -> float:
+    """Return the utilization of lines of /proc/stat since the ticks ``last``, and replace those."""
+    before = last[:]
+    # The time of guests, which follows the eighth number, is counted in the others.
+    last[:] = sum(sum(ticks[:8]) for ticks in cores), sum(sum(ticks[3:5]) for ticks in cores)
+    total, idle = (now - then for now, then in zip(last, before or last, strict=True))
     return min(max(1 - idle / total, 0.0), 1.0) if total > 0 else 0.0
 
 
