@@ -375,7 +375,8 @@ def _run_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="also show the log of the service")
     parser.add_argument("words", nargs=argparse.REMAINDER, metavar="command", help="script to run")
     network = ("coordinator", "bind", "advertise", "port_range", "encrypt", *MONITORING)
-    add_settings(parser, (*network, "condense", "local", "deterministic", "trace", "log_level"))
+    results = ("deterministic", "behavior")
+    add_settings(parser, (*network, "condense", "local", *results, "lease", "trace", "log_level"))
 
 
 def _launch_options(parser: argparse.ArgumentParser) -> None:

@@ -269,7 +269,7 @@ class Settings:
     """Whether ``job`` is a fallback rather than the user's choice."""
     behavior: str | None = _option(
         None,
-        release("0.2", "0.3"),
+        release("0.2", "0.3", "0.4"),
         "release whose results a script gets where releases differ; if unset, the newest, "
         "with a message",
     )
@@ -296,6 +296,12 @@ class Settings:
         FLAG,
         "send gradients and sums over TCP in a shorter, lossless form, whose length depends on "
         "their values; either end can turn it off",
+    )
+    extend_lease: bool = _option(
+        False,
+        FLAG,
+        "set by gradsum run: the job waits for a silent member that it needs as long as the "
+        "script's timeout, and not only for lease",
     )
 
     @property
