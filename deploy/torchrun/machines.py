@@ -55,6 +55,7 @@ class Round:
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
         self._store, self.rank, self._size = store, rank, size
+        self.machines: list[Machine] = []  # by rank, once they have been gathered
 
     def gather_machines(self, own: Machine, timeout: float) -> list[Machine]:
         """Return all machines by rank. Raise ConfigError on each if they do not fit together."""
@@ -76,7 +77,8 @@ class Round:
             return machines
 
         self._store.set(f"gradsum/machine/{self.rank}", json.dumps(own))
-        return [Machine(*each) for each in self.broadcast("machines", 0, gather)]
+        self.machines = [Machine(*each) for each in self.broadcast("machines", 0, gather)]
+        return self.machines
 
     def broadcast(self, name: str, root: int, compute: Callable[[], Any]) -> Any:
         """Return what ``compute`` returns on machine ``root``, or raise its error everywhere."""

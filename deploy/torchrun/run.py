@@ -89,6 +89,11 @@ class _LocalMachine:
         self._coordinator = ""
         self._port = DEFAULT_PORT
 
+    @property
+    def keeper(self) -> Keeper | None:
+        """The keeper of this machine's daemons, from the first round on."""
+        return self._keeper
+
     def prepare(self, endpoint: str | None, local_address: str | None, nodes: range) -> None:
         """Check the keys before torchrun waits for other machines."""
         settings = self._settings
