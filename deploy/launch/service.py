@@ -45,6 +45,7 @@ class ServicePlan:
     table_servers: int = 0
     relays: int = 0
     bind: str | None = None  # of the servers; None: as in the settings
+    spread: tuple[str, ...] = ()  # addresses that the servers take in turn, in place of ``bind``
     is_shared: bool = False  # other machines use them: they get a journal and free restarts
     verbose: bool = False
     daemon: tuple[str, ...] = DAEMON
@@ -101,10 +102,12 @@ class Service:
     def start_members(self, address: str, launcher: str) -> None:
         """Start the servers, table servers and relay shards, for the coordinator at ``address``."""
         plan, where = self.plan, ("--coordinator", address)
-        options = (*where, *(("--bind", plan.bind) if plan.bind else ()))
+        binds = [("--bind", host) if host else () for host in plan.spread or [plan.bind]]
         for i in range(plan.servers):
+            options = (*where, *binds[i % len(binds)])
             self._start(f"s{i}", f"server {i}", "server", *options, "--shards", "1", *NO_HTTP)
         for i in range(plan.table_servers):
+            options = (*where, *binds[i % len(binds)])
             self._start(f"{TABLE}{i}", f"table server {i}", "table-server", *options)
         for i in range(plan.relays):
             label, name = RELAY, "the relay of this machine"
