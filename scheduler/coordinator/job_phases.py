@@ -3,6 +3,9 @@
 The phases are idle -> waiting (the first worker has registered) -> planning (all members are
 connected, servers are acknowledging the plan) -> running -> failed or finished. The workers of a
 failed job receive the error and have a few seconds to exit.
+
+A job whose launcher has announced a restart of its workers takes the same course when it loses them,
+but it is logged and counted as stopped.
 """
 
 from __future__ import annotations
@@ -27,6 +30,10 @@ from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
+RESTARTED: Final = "its launcher restarts the workers, since a machine has arrived"
+
+DONE: Final = "done"
+"""The key in a worker's counters by which it says that no signal has cut its training short."""
 
 
 class JobPhase(enum.Enum):
@@ -60,6 +67,8 @@ class JobPhases:
         self.rollout = Rollout(members, outbox, config.resend)
         self._fence = 0  # highest fence number used, over all jobs
         self._end_by = 0.0  # deadline for the workers of a failed job to exit
+        self._restarted: set[int] = set()  # incarnations of workers that their launchers will stop
+        self._withheld: Failed | None = None  # from those workers, until ``_end_by``
         self._config = config
         self._coordinator = coordinator
         self._members = members
@@ -109,6 +118,19 @@ class JobPhases:
         ongoing = self.phase in (JobPhase.RUNNING, JobPhase.FAILED)
         return ongoing and not self._members.ranks(*PARTICIPATING)
 
+    @property
+    def is_restarting(self) -> bool:
+        """Whether the launchers are stopping the workers of a healthy job, to start more."""
+        workers = self._members.workers.values()
+        return any(worker.incarnation in self._restarted for worker in workers)
+
+    def expect_restart(self) -> None:
+        """Treat the loss of the present workers as planned, unless the job has lost one before."""
+        workers = self._members.workers.values()
+        is_whole = all(worker.present and worker.closed is None for worker in workers)
+        if is_whole and self.phase is not JobPhase.FAILED:
+            self._restarted = {worker.incarnation for worker in workers}
+
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
         return self.phase is JobPhase.FAILED and now >= self._end_by
@@ -127,8 +149,12 @@ class JobPhases:
         self._rendezvous.open(now)
 
     def resend_if_due(self, now: float) -> None:
-        """Resend an unacknowledged plan or the list of missing members, if that is due."""
+        """Send an unacknowledged plan, the list of missing members or a withheld error if due."""
         self.rollout.resend_if_due(now)
+        if self._withheld is not None and now >= self._end_by:
+            self.failure, self._withheld = self._withheld, None
+            self._end_by = now + self._config.end_grace
+            self._outbox.workers(self.failure)
         if self.phase is JobPhase.WAITING and not self._members.complete:
             error = self._rendezvous.announce(now)
             if error is not None:
@@ -227,21 +253,26 @@ class JobPhases:
     def fail(self, failure: Failed, now: float) -> None:
         """Fail the job: send the error to its workers and start their grace period to exit."""
         self.phase = JobPhase.FAILED
-        self.failure = failure
         self.rollout.drop()
         self._members.ending = True
         self._end_by = now + self._config.end_grace
-        self._outbox.log("error", f"job {self._members.job!r} failed: {failure.message}")
-        self._outbox.workers(failure)
-        dump = Dump(f"the job failed: {failure.message}"[:500])
-        self._outbox.servers(dump)
-        self._outbox.add(dump)
+        if self.is_restarting and failure.kind == PeerLost.__name__:
+            # Launchers stop their workers at different times, and the last ones must not raise.
+            self._withheld = failure._replace(hint=f"the job has ended: {RESTARTED}")
+        else:
+            self.failure, self._withheld, self._restarted = failure, None, set()
+            self._outbox.log("error", f"job {self._members.job!r} failed: {failure.message}")
+            self._outbox.workers(failure)
+            dump = Dump(f"the job failed: {failure.message}"[:500])
+            self._outbox.servers(dump)
+            self._outbox.add(dump)
         for member in self._members.everyone():
             if member.is_worker and member.closed is not None:
                 self._members.depart(member, MemberState.LOST)
 
     def finish(self, *, failed: bool) -> None:
         """End the job: servers drop its state, and the next job may begin."""
+        failed = failed and not self.is_restarting
         name, outcome = self.name, self._describe_outcome(failed=failed)
         for rank in self._members.ranks(MemberState.JOINING):
             if outcome.state != "done":
@@ -258,6 +289,7 @@ class JobPhases:
         self._members.reset(failed=failed, preempted=outcome.failure in (INTERRUPTED, EXPIRED))
         self.rollout.drop()
         self.phase, self.job, self.failure = JobPhase.IDLE, None, None
+        self._withheld, self._restarted = None, set()
         self._outbox.add(JobOver(failed, outcome))
 
     def _describe_outcome(self, *, failed: bool) -> JobOutcome:
@@ -265,10 +297,17 @@ class JobPhases:
         failure = self.failure.message if self.failure else ""
         last = self.job.plans.current.members if self.job and not failed else ()
         workers = filter(None, (self._members.workers.get(rank) for rank, _ in last))
-        if any(worker.report.leaves or worker.report.signaled for worker in workers):
+        if self.is_restarting:
+            state, failure = "stopped", RESTARTED
+        elif any(map(_is_interrupted, workers)):
             state, failure = "stopped", INTERRUPTED
         elif last and self.job and self.job.plans.shortage.has_expired:  # the script has caught it
             state, failure = "stopped", EXPIRED
         steps = [worker.trained for worker in self._members.workers.values()]
         network = self._members.describe_network()
         return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0), network)
+
+
+def _is_interrupted(worker: Member) -> bool:
+    is_signaled = worker.report.leaves or worker.report.signaled
+    return bool(is_signaled) and not worker.info.get(DONE)
