@@ -4,8 +4,8 @@ The phases are idle -> waiting (the first worker has registered) -> planning (al
 connected, servers are acknowledging the plan) -> running -> failed or finished. The workers of a
 failed job receive the error and have a few seconds to exit.
 
-A job whose launcher has announced a restart of its workers takes the same course when it loses them,
-but it is logged and counted as stopped.
+A job whose launcher has announced a restart takes the same course when it loses its workers, but it
+is logged and counted as stopped.
 """
 
 from __future__ import annotations
