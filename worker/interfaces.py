@@ -53,8 +53,8 @@ class Drain(Protocol):
     def stop_saving(self) -> None:
         """Clear ``saves``, and run the script's SIGTERM handler if it has waited for a save."""
 
-    def end_loop(self) -> None:
-        """Note that the loop has run to its end, and stop saving."""
+    def end_loop(self, *, is_complete: bool = False) -> None:
+        """Note that the loop is over, and whether it has run all its steps, and stop saving."""
 
     def exit(self) -> None:
         """Raise SystemExit with code 0, or PeerLost if only the coordinator was preempted."""

@@ -26,14 +26,12 @@ from gradsum.scheduler.members.job_settings import Config
 from gradsum.scheduler.members.member import PARTICIPATING, Member, MemberState
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.outbox import Outbox
+from gradsum.scheduler.members.preemption import DONE
 from gradsum.scheduler.members.reachability import EXPIRED
 from gradsum.scheduler.members.rendezvous import Rendezvous
 
 INTERRUPTED: Final = "its last workers were interrupted or preempted"
 RESTARTED: Final = "its launcher restarts the workers, since a machine has arrived"
-
-DONE: Final = "done"
-"""The key in a worker's counters by which it says that no signal has cut its training short."""
 
 
 class JobPhase(enum.Enum):

@@ -17,6 +17,9 @@ from gradsum.scheduler.members.nodes import list_node
 CLOSING: Final = "the coordinator has received SIGTERM, and stops with its launcher"
 """The Waiting after which a job with ``autosave`` saves and ends."""
 
+DONE: Final = "done"
+"""The key in a worker's counters by which it says that no signal has cut its training short."""
+
 STRANDED: Final = "save_checkpoint was called after SIGTERM, but the job has trained on"
 """Begins the error of a stranded save, whose ``peer`` is the first rank of the node that saves."""
 
