@@ -36,6 +36,14 @@ def find_source(address: str) -> str | None:
     return None
 
 
+def leave_loopback(address: str, peer: str = ANY_REMOTE) -> str:
+    """Return ``address``, or in place of loopback this machine's address on the route to ``peer``.
+
+    A machine's own name may mean loopback, as in Debian's /etc/hosts, but not to other machines.
+    """
+    return (find_source(peer) or address) if is_loopback(address) else address
+
+
 def find_interface(address: str) -> str | None:
     """Return the name of this machine's interface that has an IP address, if there is one."""
     interfaces = psutil.net_if_addrs().items()

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gradsum.deploy.launch import worker_environment
+from gradsum.deploy.launch.planning import wants_relay
 from gradsum.deploy.launch.service import (
     DAEMON,
 )
@@ -74,9 +75,10 @@ class Launch:
 
         They do so on request, or if the job spans several machines.
         """
-        several = self.layout.workers > 1 and (self.layout.launchers > 1 or self.join)
-        wanted = self.relay_shards != 1 or (several and not self.servers)
-        return self.local == "relay" or (self.local == "auto" and wanted)
+        if self.local == "auto" and self.relay_shards != 1:
+            return True
+        has_others = (self.layout.launchers > 1 or self.join) and not self.servers
+        return wants_relay(self.local, self.layout.workers, has_other_machines=has_others)
 
 
 def validate_options(args: argparse.Namespace) -> None:

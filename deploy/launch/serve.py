@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from gradsum.deploy.launch import addresses
+from gradsum.deploy.launch import addresses, interfaces, network, planning
 from gradsum.deploy.launch.options import Launch
-from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
+from gradsum.deploy.launch.service import ServicePlan, fetch_status
 from gradsum.deploy.launch.worker_environment import master_address
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import DEFAULT_PORT, Address, is_loopback, parse_addresses
@@ -40,26 +40,48 @@ def plan_service(
     named = launch.coordinator or str(Address(master or "", 0 if is_alone else DEFAULT_PORT))
     host, port = parse_addresses(named, "--coordinator")[0]
     chosen, found = addresses.read_bind(settings), addresses.look_up(host)
-    if found and is_loopback(found) and not is_loopback(host):  # as in Debian's /etc/hosts
-        found = chosen or addresses.find_source(addresses.ANY_REMOTE) or found
+    if found and is_loopback(found) and not is_loopback(host):
+        found = chosen or addresses.leave_loopback(found)
         named = str(Address(found, port))
     addresses.require_protection(settings, chosen or addresses.find_source(found or host) or host)
     if is_on_node_0 := layout.launcher == 0 and not launch.join and addresses.is_own(found):
-        plan = replace(plan, coordinator_options=launch.list_sizes(1))
+        plan = planning.add_coordinator(plan, settings, launch.list_sizes(1))
     else:
         _wait_for_coordinator(named, settings, note)
         found = found or addresses.look_up(host)
         is_on_node_0 = bool((fetch_status(settings, named) or {}).get("launched"))
     bind = chosen or addresses.find_source(found or host) or addresses.LOOPBACK
+    selections = network.read_selections(settings, launch.env)
     env = {**launch.env, **addresses.choose_gloo_interface(bind, launch.env)}
     launch = replace(launch, env=env, master_addr=master or (found if is_on_node_0 else None))
-    servers = count_processes(layout.workers * layout.host_launchers)
-    if plan.relays and launch.relay_shards == 1:
-        plan = replace(plan, relays=servers)
-    tables = settings.table_servers if plan.coordinator_options else 0
-    return launch, replace(
-        plan, coordinator=named, servers=servers, table_servers=tables, bind=bind, is_shared=True
+    is_whole_job = layout.launchers == 1 and bool(plan.coordinator_options)
+    is_local = is_loopback(bind) or (is_whole_job and not launch.min_workers)
+    choice = _choose_addresses(settings, selections, bind, is_local)
+    if choice.addresses != (bind,) or not is_loopback(bind):
+        for line in choice.describe():
+            note(line)
+    workers = layout.workers * layout.host_launchers
+    plan = planning.plan_machine(plan, workers, choice.addresses)
+    return launch, replace(plan, coordinator=named)
+
+
+def _choose_addresses(
+    settings: Settings, selections: Sequence[interfaces.Selection], bind: str, is_local: bool
+) -> network.Choice:
+    """Follow the selection of NCCL or Gloo if all members are on this machine, and else name it.
+
+    These launchers have no rendezvous in which they could test each other's interfaces.
+    """
+    if is_local:
+        return network.choose(settings, selections, bind)
+    selection, found, _ = interfaces.select(selections, bind)
+    if not found or bind in (each.address for each in found):
+        return network.Choice((bind,))
+    warning = (
+        f"{selection} selects {found[0]}, but --serve cannot test whether all machines reach it; "
+        f"if they do, pass --bind {found[0].address}, or use gradsum run"
     )
+    return network.Choice((bind,), "", (warning,))
 
 
 def _wait_for_coordinator(named: str, settings: Settings, note: Callable[[str], None]) -> None:

@@ -10,21 +10,28 @@ import os
 import socket
 import sys
 import time
+import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from gradsum import __version__
 from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.launch import addresses, unmodified_scripts, worker_environment
+from gradsum.deploy.launch import (
+    addresses,
+    network,
+    planning,
+    unmodified_scripts,
+    worker_environment,
+)
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.deploy.terminal_text import printable
-from gradsum.deploy.torchrun import agent
+from gradsum.deploy.torchrun import agent, job_name
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.proto.address import (
@@ -36,7 +43,7 @@ from gradsum.proto.address import (
 )
 from gradsum.proto.shard_limits import require_ports
 from gradsum.proto.transport.keys import keys_of
-from gradsum.settings.runs import make_id
+from gradsum.settings.runs import FALLBACK_VARIABLE, RUN_VARIABLE, make_id
 from gradsum.settings.table import Settings
 from gradsum.system.service_notify import VARIABLE
 
@@ -64,6 +71,7 @@ def run(
         os.environ["GRADSUM_DROP_IN"] = "1"
         try:
             agent.run_torchrun(words, machine, _note)
+            machine.serve_other_machines()
             if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
                 _note(unused)
         finally:
@@ -73,6 +81,12 @@ def run(
 
 def _note(text: str) -> None:
     print(f"gradsum run: {printable(text)}", file=sys.stderr, flush=True)
+
+
+def _has_any(status: Mapping[str, Any], ranks: set[int]) -> bool:
+    """Return whether one of ``ranks`` is still in the job of a coordinator's status."""
+    present = {it["rank"] for it in status.get("members", ()) if it["state"] in ("here", "joined")}
+    return status.get("state") == "running" and bool(present & ranks)
 
 
 class _LocalMachine:
@@ -88,6 +102,10 @@ class _LocalMachine:
         self._keeper: Keeper | None = None
         self._coordinator = ""
         self._port = DEFAULT_PORT
+        self._id = uuid.uuid4().hex
+        self._choice: network.Choice | None = None
+        self._launchers: set[str] = set()  # of the round that has made that choice
+        self._other_ranks: set[int] = set()  # for which this machine runs the coordinator
 
     @property
     def keeper(self) -> Keeper | None:
@@ -98,6 +116,8 @@ class _LocalMachine:
         """Check the keys before torchrun waits for other machines."""
         settings = self._settings
         self._nodes, self._endpoint = nodes, endpoint
+        self._job = job_name.read_name(os.environ)
+        self._selections = [] if local_address else network.read_selections(settings, os.environ)
         self._bind = addresses.read_bind(settings) or local_address
         if settings.coordinator:
             self._endpoint, self._port = parse_addresses(settings.coordinator, "--coordinator")[0]
@@ -119,29 +139,40 @@ class _LocalMachine:
             "compare": "--compare" if settings.compare else "no --compare",
         }
         sizes = self._workers, count_processes(self._workers)
-        return Machine(socket.gethostname(), address, addresses.is_own(endpoint), *sizes, terms)
+        host = socket.gethostname()
+        return Machine(host, address, addresses.is_own(endpoint), *sizes, terms, self._id)
 
     def begin_round(self, meeting: Round) -> None:
         """Agree on the service with the other machines, and start this one's part."""
         settings, own = self._settings, self._describe()
-        machines = meeting.gather_machines(own, settings.connect_timeout)
-        bind = own.address
+        timeout = max(settings.start_timeout, meeting.store_timeout)  # no less than torchrun's
+        if settings.origin("connect_timeout") != "default":
+            timeout = settings.connect_timeout
+        machines = meeting.gather_machines(own, timeout)
+        self._name_job(meeting)
         remote = next((each.address for each in machines if not is_loopback(each.address)), None)
-        if remote and is_loopback(bind):  # here, the endpoint's name means loopback
-            bind = addresses.find_source(remote) or bind
+        bind = addresses.leave_loopback(own.address, remote) if remote else own.address
         addresses.require_protection(settings, bind)
-        wants_relay = settings.local == "auto" and own.workers > 1 and len(machines) > 1
-        relays = own.servers if wants_relay or settings.local == "relay" else 0
-        require_ports(settings.port_range, own.servers + relays)
-        plan = ServicePlan(
-            servers=own.servers, relays=relays, bind=bind, is_shared=True, verbose=self._verbose
-        )
+        is_spread = len(machines) > 1
+        relays = planning.wants_relay(settings.local, own.workers, has_other_machines=is_spread)
+        plan = ServicePlan(relays=int(relays), verbose=self._verbose)
+        plan = planning.plan_machine(plan, own.workers, self._choose_addresses(meeting, bind))
+        require_ports(settings.port_range, planning.count_listeners(plan))
+        servers = sum(meeting.gather("servers", plan.servers))
+        workers = sum(each.workers for each in machines)
+        options = ("--workers", str(workers), "--servers", str(servers))
         host = next((rank for rank, each in enumerate(machines) if each.is_endpoint), None)
         if host is None and settings.coordinator:  # it is running on another machine
             address = settings.coordinator
         else:
             host = host or 0
-            address = meeting.broadcast("coordinator", host, lambda: self._host(plan, machines))
+            hosting = planning.add_coordinator(plan, settings, options)
+            address = meeting.broadcast(
+                "coordinator", host, lambda: self._host(hosting, bind, timeout)
+            )
+        first = sum(each.workers for each in machines[: meeting.rank])
+        others = {*range(first), *range(first + own.workers, workers)}
+        self._other_ranks = others if host == meeting.rank else set()
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
@@ -155,21 +186,46 @@ class _LocalMachine:
         elif settings.local == "auto":
             os.environ.pop("GRADSUM_LOCAL", None)
 
-    def _host(self, plan: ServicePlan, machines: Sequence[Machine]) -> str:
+    def _name_job(self, meeting: Round) -> None:
+        """Give the workers and relays of all machines the same job."""
+        names = [job_name.JobName(*each) for each in meeting.gather("job", self._job)]
+        variables = job_name.unify(names, run=meeting.machines[0].launcher)
+        chosen = variables.get(job_name.JOB_VARIABLE)
+        if self._job.origin == job_name.JOB_VARIABLE and chosen != self._job.name:
+            _note(f"warning: the job is {chosen!r}, since GRADSUM_JOB says so on a lower node")
+        for env in os.environ, self._env:
+            for name in job_name.JOB_VARIABLE, FALLBACK_VARIABLE, RUN_VARIABLE:
+                env.pop(name, None)
+            env.update(variables)
+        self._env.pop(RUN_VARIABLE, None)  # a relay serves its machine's workers in any run
+
+    def _choose_addresses(self, meeting: Round, default: str) -> tuple[str, ...]:
+        """Return the addresses of this machine's servers, and print them if they are new."""
+        launchers = {each.launcher for each in meeting.machines}
+        if self._choice and (launchers == self._launchers or meeting.has_gathered("probes")):
+            return self._choice.addresses
+        if self._keeper and self._selections and self._settings.port_range:
+            self._keeper.close()  # the probes need its ports
+        choice = network.choose(self._settings, self._selections, default, meeting.gather)
+        is_alone = len(launchers) == 1 and is_loopback(default) and choice.addresses == (default,)
+        if choice != self._choice and not is_alone:
+            for line in choice.describe():
+                _note(line)
+        self._choice, self._launchers = choice, launchers
+        return choice.addresses
+
+    def _host(self, plan: ServicePlan, host: str, timeout: float) -> str:
         """Run the coordinator too, and return its address. By default, any port will do."""
-        settings, host = self._settings, plan.bind or LOOPBACK
+        settings = self._settings
         keys_of(settings, "coordinator")
-        workers, servers = sum(m.workers for m in machines), sum(m.servers for m in machines)
-        options = ("--workers", str(workers), "--servers", str(servers))
-        plan = replace(plan, coordinator_options=options, table_servers=settings.table_servers)
         try:
             keeper = self._keep(replace(plan, coordinator=str(Address(host, self._port))))
-            address = keeper.wait_for_address(settings.connect_timeout)
+            address = keeper.wait_for_address(timeout)
         except AddressUnavailable:
             if settings.coordinator or not self._port:
                 raise
             self._port = 0
-            return self._host(plan, machines)
+            return self._host(plan, host, timeout)
         if address != self._coordinator and not is_loopback(host):
             protection = "--keys DIR" if settings.keys else "--insecure"
             command = f"gradsum server --coordinator {address} --bind ADDRESS {protection}"
@@ -184,6 +240,24 @@ class _LocalMachine:
                 keeper.close()
             keeper = self._keeper = Keeper(plan, self._env, self._folder)
         return keeper
+
+    def serve_other_machines(self) -> None:
+        """Keep the coordinator while workers elsewhere are in the job, which has its own deadlines.
+
+        torchrun's exit barrier ends after 300 s, and lets them go on.
+        """
+        start, has_said = time.monotonic(), False
+        answered = start
+        while self._other_ranks and self._keeper and self._keeper.is_running:
+            status, now = fetch_status(self._settings, self._coordinator), time.monotonic()
+            if status is not None:
+                answered = now
+            if now - answered > LINGER or (status and not _has_any(status, self._other_ranks)):
+                return
+            if not has_said and now - start > self._settings.stall_warning:
+                _note("the workers here have exited; serving the rest of the job")
+                has_said = True
+            time.sleep(1.0 if has_said else 0.1)
 
     def close(self) -> None:
         """Wait for the other machines' workers, stop the daemons and print the summary."""

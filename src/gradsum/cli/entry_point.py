@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import errno
 import json
 import os
@@ -174,12 +175,28 @@ def _load_server_settings(args: argparse.Namespace) -> Settings:
     return settings
 
 
+def _follow_selection(settings: Settings, shards: int | None) -> tuple[Settings, tuple[str, ...]]:
+    """Move a server without --bind to the interfaces selected for NCCL or Gloo, and return them."""
+    if settings.origin("bind") != "default":
+        return settings, ()
+    from gradsum.deploy.launch.network import choose_for_spare
+    from gradsum.proto.shard_limits import count_shards
+
+    choice = choose_for_spare(settings, os.environ, count_shards(shards, relay=False))
+    if choice is None:
+        return settings, ()
+    for line in choice.describe():
+        print(printable(line), file=sys.stderr, flush=True)
+    return dataclasses.replace(settings, bind=choice.addresses[0]), choice.addresses
+
+
 def _server(args: argparse.Namespace) -> int:
     _ignore_user_signals()
     settings = _load_server_settings(args)
     _start_log(settings, "[relay]" if args.relay else "[server]")
     if args.jobs:  # processes are forked, which needs a process without threads of numpy's
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    settings, _ = (settings, ()) if args.relay else _follow_selection(settings, args.shards)
     from gradsum.server.daemon import run
 
     return run(
@@ -198,6 +215,7 @@ def _table_server(args: argparse.Namespace) -> int:
     _ignore_user_signals()
     settings = _load_server_settings(args)
     _start_log(settings, "[table-server]")
+    settings, _ = _follow_selection(settings, 1)
     from gradsum.server.tables.daemon import run
 
     return run(settings, args.memory, args.port_file)

@@ -24,6 +24,9 @@ class EnvValue(NamedTuple):
 EnvValues = dict[str, EnvValue]
 """The values that a launcher provides, by the name of the setting."""
 
+FALLBACK_VARIABLE: Final = "GRADSUM_LAUNCHER_JOB"
+"""Set by gradsum's launchers to the name of the job, unless the user has chosen that name."""
+
 _RANK_SETTINGS: Final = ("rank", "world_size", "local_rank", "local_size")
 _SPECIAL_STEPS: Final = 0xFFFF_FFF0
 """Slurm's step ids from here on are batch scripts, salloc's shell and the like."""
@@ -135,6 +138,7 @@ def launcher_values(env: Mapping[str, str]) -> EnvValues:
     # torchrun without a rendezvous ID sets "none", which would be the name of every such job
     for variable, text in (
         ("TORCHELASTIC_RUN_ID", "" if run == "none" else run),
+        (FALLBACK_VARIABLE, env.get(FALLBACK_VARIABLE, "")),
         ("SLURM_JOB_ID", env.get("SLURM_JOB_ID", "")),
     ):
         if text:

@@ -14,9 +14,8 @@ from gradsum.settings import launchers
 
 DEFAULT_JOB: Final = "default"
 RUN_VARIABLE: Final = "GRADSUM_LAUNCHER_RUN"
-"""Set by ``gradsum launch`` to the run ID, if it has one."""
-FALLBACK_VARIABLE: Final = "GRADSUM_LAUNCHER_JOB"
-"""Set by ``gradsum launch`` to the name of the job, unless the user has chosen that name."""
+"""Set by gradsum's launchers to the run ID, if they have one."""
+FALLBACK_VARIABLE: Final = launchers.FALLBACK_VARIABLE
 
 
 class Run(NamedTuple):
@@ -55,6 +54,8 @@ def find_run(env: Mapping[str, str], world_size: int | None) -> Run:
 
 
 def _find_torchrun(env: Mapping[str, str]) -> Run:
+    if env.get(RUN_VARIABLE) and env.get("GRADSUM_DROP_IN"):  # of gradsum run
+        return Run(env[RUN_VARIABLE])
     host, port = env.get("MASTER_ADDR"), env.get("MASTER_PORT", "")
     if not host or not port.isdecimal():
         return Run()
@@ -66,7 +67,7 @@ def _find_torchrun(env: Mapping[str, str]) -> Run:
 def is_unnamed(job: str, origin: str, env: Mapping[str, str]) -> bool:
     """Return whether the name of a job is a fallback rather than the user's choice."""
     inherited = origin == "GRADSUM_JOB" and env.get(FALLBACK_VARIABLE) == job
-    return inherited or origin in ("default", "SLURM_JOB_ID")
+    return inherited or origin in ("default", FALLBACK_VARIABLE, "SLURM_JOB_ID")
 
 
 def make_id(*parts: object) -> str:

@@ -1,0 +1,46 @@
+"""The rules by which ``gradsum run`` and ``gradsum launch`` plan the daemons of a machine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gradsum.deploy.launch.service import ServicePlan, count_processes
+from gradsum.settings.table import Settings
+
+
+def wants_relay(local: str, workers: int, *, has_other_machines: bool) -> bool:
+    """Return whether a machine's workers sum through a relay before they send to the servers."""
+    return local == "relay" or (local == "auto" and workers > 1 and has_other_machines)
+
+
+def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> ServicePlan:
+    """Return ``plan`` with the servers of a machine that shares them with others.
+
+    A server listens on one address, so each address gets the same number, and at least one.
+
+    Args:
+        plan: The plan so far. If it has one relay process, that becomes as many as fit.
+        workers: The number of workers on the machine.
+        addresses: Where the servers listen.
+    """
+    processes = count_processes(workers)
+    return replace(
+        plan,
+        servers=math.ceil(processes / len(addresses)) * len(addresses),
+        relays=processes if plan.relays == 1 else plan.relays,
+        bind=addresses[0],
+        spread=tuple(addresses),
+        is_shared=True,
+    )
+
+
+def count_listeners(plan: ServicePlan) -> int:
+    """Return how many processes need ports of their own. Those on other addresses share ports."""
+    return math.ceil(plan.servers / max(len(plan.spread), 1)) + plan.table_servers + plan.relays
+
+
+def add_coordinator(plan: ServicePlan, settings: Settings, options: Sequence[str]) -> ServicePlan:
+    """Return ``plan`` for the coordinator's machine, which also runs the table servers."""
+    return replace(plan, coordinator_options=tuple(options), table_servers=settings.table_servers)
