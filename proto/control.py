@@ -219,7 +219,7 @@ class LongestWait(NamedTuple):
 class MemberReport(NamedTuple):
     """The fields of a heartbeat that decide membership. None is for "does not apply".
 
-    Relays fill only ``silent``, and servers only ``drains``.
+    Relays fill only ``silent`` and ``unreached``, and servers only ``drains``.
     """
 
     loops: bool | None = None  # its training loop can hand over its state
@@ -233,6 +233,8 @@ class MemberReport(NamedTuple):
     timeout: float = 0.0  # the longest timeout that its script has given to a process group
     silent: dict[int, float] | None = None  # seconds without a message, by a server's number (E9)
     drains: bool = False  # it asks to hand over its slices and leave (E1)
+    extends_lease: bool = False  # it asks the job to wait for silent members that it needs (E9c)
+    unreached: tuple[int, ...] = ()  # the silent servers to which it has never been connected
 
     def validate(self) -> None:
         """Raise ProtocolError if a field is out of range. The codec has checked the types."""
@@ -295,6 +297,7 @@ class HeartbeatReply(NamedTuple):
     table: int
     fence: int  # open fence number, 0 for none
     left: tuple[int, ...]  # ranks that have left
+    patience: float = 0.0  # seconds for which the job outlasts an outage, if not as usual (E9c)
 
 
 class Joined(NamedTuple):

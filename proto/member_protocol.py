@@ -44,6 +44,8 @@ class MemberProtocol(ABC):
         self.lookup_error = ""  # why the coordinator's host name cannot be resolved
         self.key_error: tuple[str, str] | None = None  # why its keys are refused, and the remedy
         self.last_heard = 0.0  # infinite while waiting for a new coordinator, without a timeout
+        self.patience = 0.0  # seconds for which the job outlasts an outage (E9c)
+        self.has_exited = False  # the silent coordinator's machine refuses connections
         self._connect_timeout = connect_timeout
         self._suspect = suspect
         self._silence_logged = False
@@ -78,6 +80,10 @@ class MemberProtocol(ABC):
         interval = 0.0 if self.welcome is None else self.welcome.heartbeat
         timeout = max(self._suspect, heartbeats * interval)
         return now - self.last_heard > timeout or self.last_heard == math.inf
+
+    def extend_timeout(self, seconds: float) -> float:
+        """Return how long to wait for a silent coordinator, given the usual time."""
+        return seconds if self.has_exited else max(seconds, self.patience)
 
     def discount_pause(self, seconds: float) -> None:
         """Extend the coordinator's timeout by the seconds for which this process was blocked."""
@@ -135,7 +141,9 @@ class MemberProtocol(ABC):
             self._silence_logged = False
             after = f", after {now - self.last_heard:.1f} s" if self.last_heard < math.inf else ""
             self.notes.append(f"the coordinator at {self.address} answers again{after}")
-        self.last_heard = now
+        self.last_heard, self.has_exited = now, False
+        if isinstance(message, control.HeartbeatReply):
+            self.patience = message.patience
         return True
 
     def _record_welcome(self, welcome: control.Welcome) -> None:
@@ -159,12 +167,17 @@ class MemberProtocol(ABC):
             hint = f"{remedy}. If it uses keys, this process needs them too (the setting keys)"
             return Unreachable(text, peer=self.address, hint=hint)
         cause = self.lookup_error and f": {self.lookup_error}"
-        return Unreachable(
-            f"the coordinator at {self.address} {state}{cause}",
-            peer=self.address,
-            hint=f"is it running there? Check with gradsum status --coordinator {self.address}, or "
+        if self.has_exited:
+            cause = ": it has exited"
+        text = f"the coordinator at {self.address} {state}{cause}"
+        return Unreachable(text, peer=self.address, hint=self._explain_silence())
+
+    def _explain_silence(self) -> str:
+        """Return the remedy for a coordinator that does not answer."""
+        return (
+            f"is it running there? Check with gradsum status --coordinator {self.address}, or "
             "start it with gradsum coordinator --bind HOST:PORT. If it uses keys, this process "
-            "needs them too (the setting keys)",
+            "needs them too (the setting keys)"
         )
 
     @abstractmethod

@@ -22,6 +22,7 @@ from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.liveness import Liveness
 from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.poller import Mode, Poller
+from gradsum.proto.transport.port_probe import PortProbe
 from gradsum.proto.transport.sockets import CONTROL_LIMIT, FIRST_MS, Context, Socket
 
 log = logging.getLogger("gradsum.keys")
@@ -69,6 +70,11 @@ class CoordinatorLink:
         return self._dealer.socket
 
     @property
+    def places(self) -> tuple[Address, ...]:
+        """The coordinator's numeric addresses."""
+        return self._dealer.places
+
+    @property
     def missing(self) -> str:
         """The error from resolving the coordinator's host names, or "" if there is none."""
         return self._dealer.missing
@@ -111,6 +117,7 @@ class CoordinatorClient:
         self._protocol = protocol
         self._poller = poller
         self._names = names
+        self._port_probe = PortProbe()
         self._key_check = KeyCheck(keys, "server" if protocol.hello.role == "server" else "worker")
         self._link = CoordinatorLink(
             context,
@@ -131,6 +138,11 @@ class CoordinatorClient:
             self._poller.used.add(self.socket)
         self._protocol.lookup_error = self._link.missing
         self._check_keys()
+        if self._protocol.patience and self._protocol.is_silent(now):
+            self._port_probe.update(self._link.places, now)
+        else:
+            self._port_probe.reset()
+        self._protocol.has_exited = self._port_probe.is_refused
 
     def _check_keys(self) -> None:
         """Warn of refused keys. They may still be allowed within the connect timeout."""
@@ -161,5 +173,6 @@ class CoordinatorClient:
         """Stop name lookups and disconnect, allowing ``linger_ms`` to send queued messages."""
         self._names.close()
         self._key_check.close()
+        self._port_probe.reset()
         self._poller.unregister(self.socket)
         self._link.close(linger_ms)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import zmq
 
 from gradsum.proto.address import Address
 from gradsum.proto.transport.keys import Keys
 from gradsum.proto.transport.name_lookup import NameLookup
-from gradsum.proto.transport.sockets import Context, Socket, connect, new_dealer
+from gradsum.proto.transport.sockets import Context, Socket, connect, new_dealer, to_milliseconds
+
+CONNECT_MS: Final = 2500
+"""The time after which connecting starts anew. TCP alone would pause for up to a minute."""
+MIN_UNACKNOWLEDGED: Final = 10.0
+"""Seconds after which a connection is replaced if its data does not arrive, for the same reason."""
 
 
 class Dealer:
@@ -44,6 +50,9 @@ class Dealer:
             to=to,
             several=len(addresses) > 1,
         )
+        self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
+        unacknowledged = max(MIN_UNACKNOWLEDGED, 5 * heartbeat)
+        self.socket.setsockopt(zmq.TCP_MAXRT, to_milliseconds(unacknowledged))
         prepare(self.socket)
         self.follow(silent=False)
 

@@ -12,16 +12,18 @@ its connection (SRCFD), and the socket's monitor reports which descriptor was cl
 
 from __future__ import annotations
 
+import socket
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
 from gradsum.proto.transport.descriptors import borrow_socket
 from gradsum.proto.transport.keys import ENDED
-from gradsum.proto.transport.sockets import Socket
+from gradsum.proto.transport.sockets import Socket, to_milliseconds
 
 if TYPE_CHECKING:
     from gradsum.proto.transport.authenticator import Authenticator
@@ -113,7 +115,7 @@ class Disconnects:
             | (0 if accepted is None else zmq.EVENT_ACCEPTED)
         )
         self._fds: dict[int, list[bytes]] = {}
-        self._peers: set[bytes] = set()
+        self._peers: dict[bytes, tuple[int, float]] = {}  # descriptor, and ``keep_open``'s time
         self._closed: OrderedDict[bytes, None] = OrderedDict()
         self._unreported: list[bytes] = []
 
@@ -130,8 +132,21 @@ class Disconnects:
         if peer in self._peers or peer in self._closed:
             return
         self.read_events()
-        self._peers.add(peer)
+        self._peers[peer] = descriptor, 0.0
         self._fds.setdefault(descriptor, []).append(peer)
+
+    def keep_open(self, peer: bytes, seconds: float) -> None:
+        """Let a peer's connection outlast a silence of ``seconds``.
+
+        Within that time it closes only if the peer's machine says so.
+        """
+        if peer not in self._peers or self._peers[peer][1] == seconds:
+            return
+        descriptor, _ = self._peers[peer]
+        self._peers[peer] = descriptor, seconds
+        timeout = to_milliseconds(2 * seconds)
+        with suppress(OSError), borrow_socket(descriptor) as connection:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout)
 
     def take(self) -> list[bytes]:
         """Return the routing ids whose connections have closed since the last call."""
@@ -156,7 +171,7 @@ class Disconnects:
             if kind != zmq.EVENT_DISCONNECTED:
                 continue
             for peer in self._fds.pop(value, ()):
-                self._peers.remove(peer)
+                del self._peers[peer]
                 self._remember(peer)
                 self._unreported.append(peer)
 

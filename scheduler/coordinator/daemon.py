@@ -30,7 +30,7 @@ import zmq
 from gradsum.errors import ConfigError, ProtocolError
 from gradsum.log import RateLimited
 from gradsum.proto.address import is_loopback
-from gradsum.proto.control import CONTROL, Dump, StatusReply
+from gradsum.proto.control import CONTROL, Dump, HeartbeatReply, StatusReply
 from gradsum.proto.http.server import open_for
 from gradsum.proto.transport.authenticator import Authenticator
 from gradsum.proto.transport.disconnects import Disconnects
@@ -408,6 +408,9 @@ class CoordinatorDaemon:
                     case Send(peer, StatusReply(req, status)):
                         reply = StatusReply(req, self._monitoring.extend(status) | self._origin)
                         self._send(peer, CONTROL.encode(reply))
+                    case Send(peer, HeartbeatReply() as beat) if beat.patience:
+                        self._disconnects.keep_open(peer, beat.patience)
+                        self._send(peer, CONTROL.encode(beat))
                     case Send(peer, message):
                         data = encoded.get(id(message)) or CONTROL.encode(message)
                         encoded[id(message)] = data

@@ -51,7 +51,9 @@ class Departures:
         for server in phases.rollout.find_unresponsive(
             now, ACK_TIMEOUT_LEASES * self._config.lease
         ):
-            self.lose(server, "it is alive but did not acknowledge the plan", now)
+            is_silent = now - server.heard > self._config.silence
+            if not (is_silent and self._members.patience):  # else its lease decides
+                self.lose(server, "it is alive but did not acknowledge the plan", now)
         job = phases.job
         if job is None or phases.phase is not JobPhase.RUNNING:
             return

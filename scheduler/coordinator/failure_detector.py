@@ -22,11 +22,12 @@ from gradsum.scheduler.coordinator.departures import Departures
 from gradsum.scheduler.coordinator.job_phases import JobPhases
 from gradsum.scheduler.members.gather import failed
 from gradsum.scheduler.members.job_settings import Config
+from gradsum.scheduler.members.leases import Leases
 from gradsum.scheduler.members.member import Member
 from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import find_hung_workers, find_stuck_newcomers
 from gradsum.scheduler.members.outbox import Outbox
-from gradsum.scheduler.members.reachability import find_partitions
+from gradsum.scheduler.members.reachability import Partition, find_partitions
 from gradsum.scheduler.members.spare_servers import SpareServers, explain_eviction
 from gradsum.scheduler.members.waits import extend_timeout
 
@@ -58,6 +59,7 @@ class FailureDetector:
         self._phases = phases
         self._departures = departures
         self._make_nonce = make_nonce
+        self._leases = Leases(config, members)
         self._probes: dict[bytes, tuple[Member, bytes]] = {}  # by pulse ID, with the pending nonce
         self._outage_ends = -math.inf
 
@@ -68,7 +70,7 @@ class FailureDetector:
         probe.
         """
         silent = now - member.heard
-        if member.told == "busy":
+        if member.told == "busy" or (member.told and self._members.patience):
             self._outbox.log("info", f"{member.title} is back after {silent:.1f} s")
         if silent > self._silence:
             member.back = now
@@ -115,6 +117,7 @@ class FailureDetector:
         self._probes = {pulse: asked for pulse, asked in self._probes.items() if asked[0].present}
         for member, _ in self._probes.values():
             member.alive += away  # it was not probed in this time
+        self._leases.update(now)
         if away < self._config.lease / 2:
             for member in self._members.everyone():
                 self._check(member, now)
@@ -128,19 +131,26 @@ class FailureDetector:
         config, silent = self._config, now - member.heard
         if not member.present:  # the eviction of another member ended the job
             return
-        closed = member.closed is not None and now - member.closed >= self._reconnect
+        lease, closed = self._leases.find_lease(member, now), self._has_stayed_away(member, now)
         if member.busy and silent > config.busy and silent > self._find_busy_limit(member):
             text = f"it has been silent for {silent:.0f} s, longer than stall_timeout allows: "
             self._departures.lose(member, text + BUSY_CAUSE, now)
         elif closed and now - member.alive >= self._silence and not self._is_recovering(now):
             away = "it has not reconnected since the coordinator was restarted"
             self._departures.lose(member, "its connection closed" if member.peer else away, now)
-        elif member.closed is None and now - max(member.heard, member.alive) > config.lease:
-            text = f"no heartbeat for {silent:.1f} s, lease {config.lease:g} s: "
+        elif member.closed is None and now - max(member.heard, member.alive) > lease:
+            text = f"no heartbeat for {silent:.1f} s, lease {lease:g} s: "
             self._departures.lose(member, text + "it is suspended, hung or unreachable", now)
         elif member.closed is not None or silent > self._silence:
             self._probe(member)
-            self._warn_if_silent(member, silent)
+            self._warn_if_silent(member, silent, lease)
+
+    def _has_stayed_away(self, member: Member, now: float) -> bool:
+        """Return whether a member's connection has closed, and it is too late to reconnect."""
+        closed = member.closed
+        if closed is None or now - closed < self._reconnect:
+            return False
+        return not member.peer or now - closed >= self._leases.find_reconnect_time(member, closed)
 
     def _find_busy_limit(self, member: Member) -> float:
         workers = self._members.workers.values() if member.is_worker else ()
@@ -150,7 +160,7 @@ class FailureDetector:
         """Return whether members are reconnecting after all of their connections have closed."""
         return now < self._outage_ends and any(m.closed is None for m in self._members.everyone())
 
-    def _warn_if_silent(self, member: Member, silent: float) -> None:
+    def _warn_if_silent(self, member: Member, silent: float, lease: float) -> None:
         """Warn once about a silent member, after its liveness probe has had time to return."""
         config = self._config
         found = "busy" if member.busy else "silent"
@@ -165,6 +175,8 @@ class FailureDetector:
             member.pauses += 1
             limit = self._find_busy_limit(member)
             text += f": {BUSY_CAUSE}. The job waits for it, up to {limit:g} s (stall_timeout)"
+        elif lease == self._members.patience:
+            text += f": it is suspended or unreachable. The job waits for it, up to {lease:g} s"
         self._outbox.log("warning", text)
 
     def check_progress(self, now: float) -> None:
@@ -187,6 +199,8 @@ class FailureDetector:
         workers = [members.workers[rank] for rank in sorted(members.training_ranks)]
         if job is None or any(worker.closed is not None for worker in workers):
             return  # that worker cannot report: judging now would blame whichever reconnected first
+        if self._leases.has_recent_outage(now):
+            return
         connected = members.relays.senders(job.plans.current, workers)
         for server, off, evict_server in (
             *self.spares.find_unreachable(connected, self._config.lease, now),
@@ -195,6 +209,8 @@ class FailureDetector:
             info = members.servers[server]
             if info.closed is not None:
                 continue  # the server is down for everyone: its reconnect timeout applies
+            if self._waits_for_link(Partition(server, off, evict_server), workers):
+                continue
             cut = [
                 w
                 for w in workers
@@ -214,3 +230,19 @@ class FailureDetector:
                 error = Unreachable(text + ranks, peer=f"server {server}", hint=hint)
                 self._phases.fail(failed(0, error), now)
                 return
+
+    def _waits_for_link(self, partition: Partition, workers: list[Member]) -> bool:
+        """Return whether the job waits for a link to a server, which has worked before."""
+        number, patience = partition.server, self._members.patience
+        server, reports = self._members.servers[number], [m.report for m in partition.members]
+        is_beside_workers = any(worker.machine == server.machine for worker in workers)
+        if partition.evict_server and not is_beside_workers:
+            return False
+        if any(number in report.unreached for report in reports):
+            return False
+        if max((report.silent or {}).get(number, 0.0) for report in reports) >= patience:
+            return False
+        names = ", ".join(member.name for member in partition.members[:3])
+        text = f"{server.title} cannot be reached from {names}: check the network between them. "
+        self._outbox.log("warning", f"{text}The job waits up to {patience:g} s", "link")
+        return True

@@ -78,13 +78,13 @@ class Resync:
             self.refuse(member.peer)
             return
         member.beat(message)
-        phases, job = self._phases, self._phases.job
+        phases, job, patience = self._phases, self._phases.job, self._members.patience
         if phases.failure is not None and member.is_worker:
             self._outbox.peer(member.peer, phases.failure)
         if job is None or member.state is MemberState.JOINING:
             if phases.phase is JobPhase.IDLE and message.epoch and not member.is_worker:
                 self._outbox.peer(member.peer, phases.ended)  # the server missed the end of the job
-            self._outbox.peer(member.peer, HeartbeatReply(0, 0, 0, ()))
+            self._outbox.peer(member.peer, HeartbeatReply(0, 0, 0, (), patience))
             return
         error = _contradiction(member, message, job, phases.rollout.epoch)
         if error is not None:
@@ -96,7 +96,7 @@ class Resync:
             if phases.plan_acknowledged:
                 plans.remind(member.rank, message.step)
         level = (plans.current.epoch, len(job.registry.table), plans.fences.number)
-        self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left))))
+        self._outbox.peer(member.peer, HeartbeatReply(*level, tuple(sorted(job.left)), patience))
 
     def dismiss(self, peer: bytes, gone: Member | None, message: Any) -> bool:
         """Tell a former member that it has left or was evicted. Return whether a reply was sent."""

@@ -55,6 +55,7 @@ class Config:
     share: float = 1.0  # weight of the job on links that its servers share with those of other jobs
     one_job: bool = False  # the core serves only one job, as part of a multi-job service
     min_workers_wait: float = 0.0  # seconds that a job below its minimum waits for workers
+    is_lease_given: bool = False  # by the user, so workers cannot extend it
 
     @property
     def elastic(self) -> bool:
@@ -153,6 +154,7 @@ def config_of(
         heartbeat=settings.heartbeat,
         suspect=settings.suspect,
         lease=settings.lease,
+        is_lease_given=settings.origin("lease") != "default",
         start_timeout=settings.start_timeout,
         stall_warning=settings.stall_warning,
         stall_timeout=settings.stall_timeout,

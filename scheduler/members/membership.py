@@ -51,6 +51,7 @@ class Membership:
         self.ending = False
         self.stopped = False  # an administrator has ended the job
         self.expects_server = False  # the service may soon assign another one
+        self.patience = 0.0  # seconds to wait for a member that the job needs; 0: the usual lease
         self.left: set[int] = set()  # ranks that left the running job
         self.workers: dict[int, Member] = {}
         self.servers: dict[int, Member] = {}

@@ -161,6 +161,7 @@ class Shard:
             run=settings.run.id if role == "relay" and settings.launcher else "",
             unnamed=role == "relay" and settings.unnamed,
         )
+        may_be_early = role == "server" and settings.origin("connect_timeout") == "default"
         self._protocol = ServerProtocol(
             hello,
             ",".join(map(str, self._addresses)),
@@ -168,6 +169,7 @@ class Shard:
             self._once,
             time.monotonic(),
             settings.suspect,
+            settings.start_timeout if may_be_early else 0.0,
         )
         warn_of_slow_sums()
         self._poller = create_poller(self._wake)
@@ -320,7 +322,7 @@ class Shard:
     def _send_heartbeat(self, now: float) -> None:
         engine, above = self._engine, self._servers
         info = above.describe(now) if above else engine.info()
-        report = control.MemberReport(silent=above.find_silent(now) if above else None)
+        report = above.report(now) if above else control.EMPTY_REPORT
         info = self._monitoring.report(self._protocol.welcome, engine, info, report)
         self._protocol.record_activity(self._workers.heard)
         self._protocol.tick(now, engine.epoch, len(engine.table), engine.table.digest, info, report)

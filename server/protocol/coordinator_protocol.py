@@ -45,7 +45,8 @@ class ServerProtocol(MemberProtocol):
     """Turns the coordinator's messages into events for a server's engine.
 
     ``connect`` is the connect timeout in seconds. With ``once``, the server exits when it loses its
-    coordinator instead of waiting for another one.
+    coordinator instead of waiting for another one. It waits at least ``start`` seconds for its
+    first coordinator, unless that refuses its keys.
     """
 
     FETCH_INTERVAL = 0.2
@@ -58,6 +59,7 @@ class ServerProtocol(MemberProtocol):
         once: bool,
         now: float,
         suspect: float = 2.0,
+        start: float = 0.0,
     ) -> None:
         super().__init__(hello, address, connect, suspect)
         self.events: list[Event] = []
@@ -66,6 +68,7 @@ class ServerProtocol(MemberProtocol):
         self.dump = ""  # why a flight record was requested
         self.state = ""  # reported to the agent
         self._once = once
+        self._start_timeout = start
         self._served = float("-inf")
         self._members: frozenset[tuple[int, int]] = frozenset()  # of the last plan
         self._noted = ""  # topic of the last ``_log_once``
@@ -131,15 +134,23 @@ class ServerProtocol(MemberProtocol):
         self._send_heartbeat(now, epoch=epoch, table=table, digest=digest, info=info, report=report)
 
     def _handle_connect_timeout(self, now: float) -> None:
-        if self.state != WAITS and (self._once or not self.state):
+        is_early = not self.state and now - self.last_heard < self._start_timeout
+        if is_early and self.key_error is None:
+            limit = f"waiting up to {self._start_timeout:g} s (start_timeout) for a job to start it"
+            self._log_once("early", f"{self._timeout_error(now).message}; {limit}")
+            self.resend_hello()
+        elif self.state != WAITS and (self._once or not self.state):
             raise self._timeout_error(now)
-        self._await_next_coordinator(now)
+        else:
+            self._await_next_coordinator(now)
 
     def _check_silence(self, welcome: control.Welcome, delay: float, now: float) -> None:
         if now - self.last_heard <= welcome.lease or delay >= welcome.lease / 2:
             return
         if now - self._served <= welcome.lease:
             self._log_silence("the job continues without it", now)
+        elif now - self.last_heard <= self.extend_timeout(welcome.lease):
+            self._log_silence(f"the job waits for it, up to {self.patience:g} s", now)
         elif self._once:
             raise self._timeout_error(now)
         else:
@@ -159,7 +170,7 @@ class ServerProtocol(MemberProtocol):
             self.notes.append(text)
 
     def _forget_coordinator(self) -> None:
-        self.welcome = None
+        self.welcome, self.patience = None, 0.0
         self.hello = self.hello._replace(token=b"")
         self.last_heard = float("inf")
         self._members = frozenset()
@@ -196,7 +207,7 @@ class ServerProtocol(MemberProtocol):
             case control.Dump():
                 self.dump = message.reason
             case control.JobEnd():
-                self.over = message
+                self.over, self.patience = message, 0.0
                 self._reminder = Reminder()
                 self._members = frozenset()
                 self.events.append(Reset())

@@ -11,7 +11,7 @@ from typing import Any
 
 from gradsum.proto import kernels
 from gradsum.proto.condensing import EVERYTHING, NOTHING
-from gradsum.proto.control import Welcome
+from gradsum.proto.control import MemberReport, Welcome
 from gradsum.proto.data import Frame
 from gradsum.proto.handshake import Terms
 from gradsum.proto.limits import MAX_RANKS
@@ -166,9 +166,11 @@ class ServersIO:
             above = self._servers.describe()
         return above | self._engine.counters  # of the workers' pushes, as servers count them
 
-    def find_silent(self, now: float) -> dict[int, float] | None:
-        """Return the seconds of silence of each suspect server, or None without a job."""
-        return None if self._servers is None else self._servers.find_silent(now)
+    def report(self, now: float) -> MemberReport:
+        """Return the report of the next heartbeat, which names the servers that are silent."""
+        if (servers := self._servers) is None:
+            return MemberReport()
+        return MemberReport(silent=servers.find_silent(now), unreached=servers.find_unreached(now))
 
     def close(self) -> None:
         """Close all sockets."""

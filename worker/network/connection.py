@@ -146,6 +146,11 @@ class Connection:
         """The number of data connections."""
         return len(self._data.pipes)
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no handshake has completed yet."""
+        return self._opened is None
+
     def change_terms(self, terms: Terms, now: float) -> None:
         """Reconnect with other terms, so that no further frame has the former protection."""
         self._attach = self._attach._replace(terms=terms)

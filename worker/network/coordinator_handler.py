@@ -107,6 +107,8 @@ class CoordinatorHandler:
             node=job.declared_node,
             timeout=job.script_timeout,
             silent=None if servers is None else servers.find_silent(now),
+            extends_lease=job.extends_lease,
+            unreached=() if servers is None else servers.find_unreached(now),
         )
         if core is None or (wait := core.operations.longest_wait(now)) is None:
             return report

@@ -180,6 +180,10 @@ class ServerConnections:
         silences = {place: now - c.heard for place, c in self.by_server.items()}
         return {place: s for place, s in silences.items() if s > self._settings.suspect}
 
+    def find_unreached(self, now: float) -> tuple[int, ...]:
+        """Return those of the silent servers to which no connection has ever been open."""
+        return tuple(place for place in self.find_silent(now) if self.by_server[place].is_new)
+
     def close(self) -> None:
         """Close all sockets."""
         while self.by_server:

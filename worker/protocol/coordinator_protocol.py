@@ -28,7 +28,9 @@ class WorkerProtocol(MemberProtocol):
     """The worker's side of the coordinator protocol: requests, plan changes, joining, leaving.
 
     Calls that need the coordinator fail once it has been silent for ``request_timeout`` seconds.
-    Training itself continues without it.
+    Training itself continues without it. With ``outlasts_outages`` they wait as long as the job
+    waits for a member, unless the coordinator has exited. ``is_drop_in`` selects the advice for
+    users of ``gradsum run``.
     """
 
     FETCH_INTERVAL = RETRY_INTERVAL
@@ -40,6 +42,9 @@ class WorkerProtocol(MemberProtocol):
         connect_timeout: float,
         suspect: float = 2.0,
         request_timeout: float = 60.0,
+        *,
+        outlasts_outages: bool = False,
+        is_drop_in: bool = False,
     ) -> None:
         super().__init__(hello, address, connect_timeout, suspect)
         self.events: list[Any] = []
@@ -49,6 +54,8 @@ class WorkerProtocol(MemberProtocol):
         self.unreachable = False
         self.ended = False  # the job has failed on this worker
         self._request_timeout = request_timeout
+        self._outlasts_outages = outlasts_outages
+        self._is_drop_in = is_drop_in
         self._requests = Requests()
         self._leaving = False
         self._entering = False
@@ -101,7 +108,7 @@ class WorkerProtocol(MemberProtocol):
         """Retry unanswered requests, fail those that timed out, and send a heartbeat if due."""
         if self.ended:
             return
-        for future in self._requests.overdue(self.last_heard, now, self._request_timeout):
+        for future in self._requests.overdue(self.last_heard, now, self._find_request_timeout()):
             future.reject(self._timeout_error(now))
         self.outbox += self._requests.due_retries(now)
         if self._awaiting_plan:
@@ -129,15 +136,30 @@ class WorkerProtocol(MemberProtocol):
         if delay >= welcome.heartbeat:
             return
         if self.is_silent(now):
-            self._log_silence(
-                "training goes on. If it has exited, restart it with the same --journal", now
-            )
-        self.unreachable = now - self.last_heard > self._request_timeout
+            advice = "training goes on. If it has exited, restart it with the same --journal"
+            if self._is_drop_in:
+                advice = "check the network, and the output of gradsum run on that machine"
+            self._log_silence(advice, now)
+        self.unreachable = now - self.last_heard > self._find_request_timeout()
         if self.unreachable and not self.epoch:  # training cannot start without a plan
             self._fail_unreachable(now)
 
+    def _find_request_timeout(self) -> float:
+        usual = self._request_timeout
+        return self.extend_timeout(usual) if self._outlasts_outages else usual
+
+    def _explain_silence(self) -> str:
+        if not self._is_drop_in:
+            return super()._explain_silence()
+        return (
+            "see the output of gradsum run on that machine. If it still runs, check the network, "
+            "and that firewalls open this port"
+        )
+
     def _accept_replacement(self, description: str) -> bool:
         hint = "restart the job; to keep a job running, restart its coordinator with its --journal"
+        if self._is_drop_in:
+            hint = "start gradsum run again on all machines"
         self._fail(PeerLost(description, peer=self.address, hint=hint))
         return False
 
@@ -147,7 +169,7 @@ class WorkerProtocol(MemberProtocol):
         ``since`` is the time of the last progress. A lost rank causes such a stall, and only the
         coordinator can report or replace it.
         """
-        if now - max(self.last_heard, since) > self._request_timeout:
+        if now - max(self.last_heard, since) > self._find_request_timeout():
             self._fail_unreachable(now)
 
     def _fail_unreachable(self, now: float) -> None:

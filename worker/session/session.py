@@ -110,8 +110,12 @@ class Session:
             settings.connect_timeout,
             settings.suspect,
             settings.request_timeout,
+            outlasts_outages=settings.extend_lease
+            or settings.origin("request_timeout") == "default",
+            is_drop_in=settings.drop_in,
         )
         self.job = JobState(self.protocol)
+        self.job.extends_lease = settings.extend_lease
         self.io_thread = IOThread(
             settings, self.job, self.protocol, addresses, self.memory, self.timeline
         )

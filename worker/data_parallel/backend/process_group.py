@@ -64,7 +64,7 @@ from gradsum.worker.data_parallel.backend.job_start import JobStart, agree_on_st
 from gradsum.worker.data_parallel.backend.plaintext import announce_plaintext, warn_of_gradients
 from gradsum.worker.data_parallel.backend.runtime_errors import raises_runtime_errors
 from gradsum.worker.data_parallel.backend.stalls import StallMonitor
-from gradsum.worker.data_parallel.backend.timeouts import Timeouts
+from gradsum.worker.data_parallel.backend.timeouts import Timeouts, read_timeout
 from gradsum.worker.data_parallel.backend.work import ChainedWork, PendingSums, adapt_work
 from gradsum.worker.data_parallel.ddp.torch_drift import GroupChecks
 from gradsum.worker.data_parallel.hierarchical.allreduce import MachineAllReduce
@@ -119,6 +119,7 @@ def _call(
 
 def _make_method(route: str, name: str) -> Callable[..., Any]:
     def call(self: GradsumGroup, *args: Any, **kwargs: Any) -> Any:
+        self._follow_timeout()
         self._report_plaintext(name, args or list(kwargs.values()))
         return _call(partial(getattr(self, route), name), name, args, kwargs)
 
@@ -182,6 +183,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._plain: Any = ProcessGroup(*list_group_arguments(store, rank, size))
         self._gloo: Any = ProcessGroup(*list_group_arguments(store, rank, size))
         gloo = connect_in_background(lambda: connect(store, rank, size, timeout), check_job)
+        self._gloo_options = gloo.options
         for backend in (gloo,) if nccl is None else (gloo, nccl):
             start_sequence_numbers(backend)
         for group, cuda in ((self, nccl), (self._plain, nccl), (self._gloo, None)):
@@ -204,6 +206,12 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
         self._timeout = timeout
         if self._timeouts is not None:
             self._limit = self._timeouts.apply_timeout(timeout)
+
+    def _follow_timeout(self) -> None:
+        """Adopt a longer timeout that ``_set_pg_timeout`` has given to the backends alone."""
+        timeout = read_timeout(self._gloo_options)
+        if timeout > self._timeout and self._timeouts is not None:
+            self._timeout, self._limit = timeout, self._timeouts.apply_timeout(timeout)
 
     def getBackendName(self) -> str:
         return NAME
@@ -287,6 +295,7 @@ class GradsumGroup(_Forwarding):  # type: ignore[valid-type, misc]
             return None
         if self.route is not None and is_diverted(self.route, tensors, average):
             return start_adapted_sum(self._plain, self.has_nccl, tensors, average)
+        self._follow_timeout()
         limit = self._limit
         if timeout is None or timeout <= timedelta(0):
             timeout = self._timeout

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 from torch.distributed import constants
 
@@ -28,6 +28,11 @@ def find_script_timeout(timeout: timedelta | None, settings: Settings) -> float:
         if not settings.drop_in or limits != (_DEFAULTS.stall_timeout, _DEFAULTS.start_timeout):
             return 0.0
     return min(max(timeout.total_seconds(), 0.0), float(MAX_TIMEOUT))
+
+
+def read_timeout(options: Any) -> timedelta:
+    """Return the current timeout in the options of a Gloo backend."""
+    return getattr(options, "_timeout", timedelta(0))
 
 
 class Timeouts:
