@@ -374,6 +374,17 @@ class Stopped(NamedTuple):
     job: str
 
 
+class Restarting(NamedTuple):
+    """A launcher's notice that all workers of its job are about to be stopped and started again.
+
+    The job is the one with a worker among the processes ``pids`` of ``host``. Stopped is the reply.
+    """
+
+    req: int
+    host: str
+    pids: tuple[int, ...]
+
+
 class Pulse(NamedTuple):
     """A liveness probe that the coordinator sends to a silent member, which echoes it even while
     another thread holds the GIL."""
@@ -473,5 +484,6 @@ CONTROL = _ControlCodec(
         TableServerNoted,
         ListTableServers,
         TableServers,
+        Restarting,
     )
 )

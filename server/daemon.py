@@ -38,6 +38,7 @@ def run(
     jobs: int = 0,
     shard: int | None = None,
     outlives_job: bool = False,
+    spread: tuple[str, ...] = (),
 ) -> int:
     """Run a server or relay until SIGTERM or SIGINT, and return the exit code.
 
@@ -52,6 +53,7 @@ def run(
         jobs: Serve up to this many jobs concurrently, each in its own process.
         shard: Run only this shard of a relay.
         outlives_job: On SIGTERM, wait for the end of a running job instead.
+        spread: Addresses that several shards take in turn, in place of the setting ``bind``.
     """
     shards = count_shards(shards, relay=relay)
     if shard is not None and not (relay and shard < shards):
@@ -80,7 +82,7 @@ def run(
     if settings.coordinator is None:
         raise ConfigError("no coordinator address is set", hint="pass --coordinator HOST:PORT")
     if processes > 1:
-        return _supervise(shards, settings, relay=relay)
+        return _supervise(shards, settings, relay=relay, spread=spread)
     keep_freed_memory()
     open_files.raise_soft_limit()
     if jobs:
@@ -122,7 +124,9 @@ def _serve(
     return shard.run()
 
 
-def _supervise(shards: int, settings: Settings, *, relay: bool) -> int:
+def _supervise(
+    shards: int, settings: Settings, *, relay: bool, spread: tuple[str, ...] = ()
+) -> int:
     """Run ``shards`` server or relay processes and return an exit code. If one fails, stop all."""
     command = [sys.executable, "-m", "gradsum", *_strip_shards_flag(sys.argv[1:])]
     addresses = [monitoring_address(settings.http, shard) for shard in range(shards)]
@@ -131,6 +135,8 @@ def _supervise(shards: int, settings: Settings, *, relay: bool) -> int:
     for shard, address in enumerate(addresses):
         which = ("--shards", str(shards), "--shard", str(shard)) if relay else ("--shards", "1")
         words = [*command, *which, "--http", address]
+        if spread:
+            words += ["--bind", spread[shard % len(spread)]]
         children.append(subprocess.Popen(words, env=reports.environment, preexec_fn=follow))
 
     def forward(number: int, frame: object) -> None:

@@ -110,6 +110,17 @@ class Lab:
         run("tc", "-n", space, "qdisc", "add", "dev", "eth0", *sending)
         run("tc", "qdisc", "add", "dev", outside, *bucket, "latency", f"{_QUEUE_MS}ms")
 
+    def set_connected(self, node: str, is_connected: bool) -> None:
+        """Let the switch forward a node's packets, or drop them without a sign."""
+        port = f"{self._tag}n{self.nodes.index(node)}"
+        run(
+            "ip",
+            "link",
+            "set",
+            port,
+            *(("master", self._bridge) if is_connected else ("nomaster",)),
+        )
+
     def command(self, node: str, words: Sequence[str]) -> list[str]:
         """Return the command line that runs ``words`` on a node, under the node's host name."""
         name = 'hostname "$0" && exec "$@"'

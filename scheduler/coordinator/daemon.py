@@ -288,7 +288,11 @@ class CoordinatorDaemon:
     def _announce(self, port_file: Path | None) -> None:
         """Publish the listening address on stdout and in the port file."""
         if port_file is not None:
-            textfile.announce(port_file, str(self._address))
+            try:
+                textfile.announce(port_file, str(self._address))
+            except ConfigError:
+                if not self._origin:  # a launcher also reads the line below
+                    raise
         expected = f"{self._config.workers} workers, {self._config.servers} servers expected"
         if isinstance(self._core, ServiceCore):
             jobs = f"up to {self._core.terms.jobs} jobs"

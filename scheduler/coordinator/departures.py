@@ -130,6 +130,7 @@ class Departures:
         phases = self._phases
         text = f"{member.title} ended: {cause}"
         is_expected = phases.phase is JobPhase.FAILED or self._is_deserted(member)
+        is_expected |= phases.is_restarting
         self._outbox.log("info" if is_expected else "warning", text)
         unused = self._is_spare(member)
         drained = member.is_draining and unused

@@ -225,3 +225,24 @@ def test_a_released_server_logs_whether_it_has_handed_over(handed_over: bool) ->
         found.receive(plan(incarnation=0), 1, 0, 1.2)
     found.receive(control.Left(1), 1, 0, 1.5)
     assert found.notes[-1].startswith("not drained") != handed_over
+
+
+@pytest.mark.parametrize(("has_exited", "limit"), [(False, 90), (True, 10)])
+def test_a_job_is_kept_through_an_outage_for_which_its_coordinator_waits(has_exited, limit):
+    found = member()
+    found.receive(plan(), 0, 0, 0.0)
+    found.receive(control.HeartbeatReply(1, 0, 0, (), 90.0), 1, 0, 0.0)
+    found.has_exited = has_exited
+    for second in range(1, 100):
+        beat(found, float(second))
+        assert found.has_job == (second <= limit)
+
+
+@pytest.mark.parametrize(("key_error", "limit"), [(None, 300), (("wrong keys", "copy them"), 30)])
+def test_a_spare_waits_for_a_job_that_has_not_started(key_error, limit):
+    found = ServerProtocol(HELLO, "h:9", 30.0, False, 0.0, start=300.0)
+    found.key_error = key_error
+    assert all(beat(found, float(second)) == [HELLO] for second in range(1, limit))
+    assert ["up to 300 s (start_timeout)" in note for note in found.notes] == [True] * (limit > 30)
+    with pytest.raises(Unreachable, match=f"does not answer \\({limit} s\\)"):
+        beat(found, float(limit))

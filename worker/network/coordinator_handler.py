@@ -35,6 +35,9 @@ since processes never start at exactly the same time."""
 RENDEZVOUS_GRACE: Final = 30.0
 """The same before the job has started, when other ranks may still be importing or loading."""
 
+QUIET_START: Final = 10.0
+"""Seconds for which ``gradsum run`` says nothing of missing ranks: torchrun has started them."""
+
 
 log = logging.getLogger("gradsum.worker")
 
@@ -53,6 +56,7 @@ class CoordinatorHandler:
         watchdog: Watchdog,
         refresh_address: Callable[[float], None],
         start_timeout: float,
+        drop_in: bool = False,
     ) -> None:
         self._coordinator_protocol = coordinator_protocol
         self._job = job
@@ -63,6 +67,7 @@ class CoordinatorHandler:
         self._reached_fence = self._refused_fence = 0
         self._started_at = time.monotonic()
         self._rendezvous_grace = min(RENDEZVOUS_GRACE, start_timeout / 4)
+        self._quiet_start = min(QUIET_START, self._rendezvous_grace) if drop_in else 0.0
         self._reminder = Reminder()
         self._expert_reporter = ExpertReporter()
 
@@ -174,9 +179,10 @@ class CoordinatorHandler:
     def _log_wait(self, text: str, now: float) -> None:
         """Log which members the coordinator is waiting for, and report a stall if it persists."""
         self._job.set_wait_reason(text)
-        if self._reminder.due(self._job.called, now):
-            member = self._coordinator_protocol
-            is_starting = member.welcome is not None and not member.epoch
+        member = self._coordinator_protocol
+        is_starting = member.welcome is not None and not member.epoch
+        is_usual = is_starting and now - self._started_at < self._quiet_start
+        if not is_usual and self._reminder.due(self._job.called, now):
             grace = self._rendezvous_grace if is_starting else STARTUP_GRACE
             early = now - self._started_at < grace
             log.log(logging.INFO if early else logging.WARNING, "%s", text)

@@ -117,6 +117,7 @@ class IOThread(threading.Thread):
             self._watchdog,
             self._follow,
             settings.start_timeout,
+            settings.drop_in,
         )
         self._client: CoordinatorClient | None = None  # created on this thread
         self._watches: list[tuple[Condition, Future]] = []

@@ -178,3 +178,21 @@ def test_e9_a_second_coordinator_is_ignored_for_suspect_and_four_heartbeats(susp
         assert not found.ended
         found.receive(control.Refusal("say hello", "", "c2"), 0, 0, now)
     assert found.ended
+
+
+@pytest.mark.parametrize(
+    ("outlasts", "has_exited", "limit"), [(True, False, 900), (True, True, 60), (False, False, 60)]
+)
+def test_a_stalled_worker_waits_for_the_coordinator_as_long_as_the_job_waits_for_it(
+    outlasts, has_exited, limit
+):
+    found = WorkerProtocol(HELLO, "h:9", 30.0, outlasts_outages=outlasts, is_drop_in=True)
+    for message in WELCOME, PLAN, control.HeartbeatReply(1, 0, 0, (), 900.0):
+        found.receive(message, 0, 0, 0.0)
+    found.has_exited = has_exited
+    found.check_stall(0.0, limit - 1.0)
+    assert not found.ended
+    found.check_stall(0.0, limit + 1.0)
+    error = found.events[-1]
+    assert isinstance(error, Unreachable) and ("it has exited" in error.message) == has_exited
+    assert "gradsum run" in error.hint and "gradsum coordinator" not in error.hint
