@@ -34,6 +34,7 @@ from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.torchrun import agent, job_name
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Machine, Round
+from gradsum.deploy.torchrun.waiting import choose_waiting
 from gradsum.proto.address import (
     DEFAULT_PORT,
     Address,
@@ -65,6 +66,7 @@ def run(
         del os.environ[name]
     if settings.origin("stall_warning") == "default" and settings.stall_timeout > STALL_WARNING:
         os.environ["GRADSUM_STALL_WARNING"] = str(STALL_WARNING)
+    os.environ.update(choose_waiting(words, settings))
     with scratch(PREFIX) as folder:
         machine = _LocalMachine(settings, workers, folder, verbose)
         os.environ.update(unmodified_scripts.prepare_workers(os.environ, folder, override=True))
