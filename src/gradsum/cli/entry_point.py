@@ -196,7 +196,7 @@ def _server(args: argparse.Namespace) -> int:
     _start_log(settings, "[relay]" if args.relay else "[server]")
     if args.jobs:  # processes are forked, which needs a process without threads of numpy's
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    settings, _ = (settings, ()) if args.relay else _follow_selection(settings, args.shards)
+    settings, spread = (settings, ()) if args.relay else _follow_selection(settings, args.shards)
     from gradsum.server.daemon import run
 
     return run(
@@ -208,6 +208,7 @@ def _server(args: argparse.Namespace) -> int:
         jobs=args.jobs,
         shard=args.shard,
         outlives_job=args.outlive_job,
+        spread=spread,
     )
 
 
