@@ -26,7 +26,6 @@ from typing import Any, Final, cast
 
 import torch
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from gradsum.proto.control import Fingerprint, Fingerprints, Outcome
 from gradsum.proto.limits import MAX_INT, MAX_NAME
@@ -37,6 +36,7 @@ from gradsum.worker.features.components import Component, LocalStepper, Resource
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import ReportingSession
 from gradsum.worker.steps.drift import MAX_INTERVAL, describe_part, is_enabled
+from gradsum.worker.steps.input_hook import InputHook
 from gradsum.worker.steps.optimizer_wrappers import parameters_of
 from gradsum.worker.steps.weights import to_local
 from gradsum.worker.tensors.checksums import (
@@ -51,7 +51,6 @@ from gradsum.worker.tensors.stream_copies import Download
 SAMPLED_PASSES: Final = frozenset((2, 3, 4, 30, 31, 32))
 """DDP rebuilds its buckets after the first pass. By the second series, GradScaler has settled."""
 
-_BEFORE_SCRIPTING: Final = "__prepare_scriptable__"
 _MAX_FORWARDS: Final = 4  # of one pass
 _MAX_INPUTS: Final = 256  # of one forward pass
 _MAX_GROUPS: Final = 32
@@ -178,7 +177,7 @@ class OutcomeCheck:
         self._passes = self._clock = 0
         self.sampled: list[_Pass] = []
         """The series that ends with the current pass, or nothing if that is not sampled."""
-        self._hook: RemovableHandle | None = None
+        self._hook: InputHook | None = None
         self._outcomes: Outcomes | None = None
         if is_checked(client):
             features = client.features
@@ -324,10 +323,8 @@ class OutcomeCheck:
         if self._hook or model is None or isinstance(model, torch.jit.ScriptModule):
             return
         if _watching.setdefault(id(model), self) is self:
-            self._hook = model.register_forward_pre_hook(_before_forward, with_kwargs=True)
+            self._hook = InputHook(model, _before_forward)
             weakref.finalize(self, self._hook.remove)
-            if not hasattr(model, _BEFORE_SCRIPTING):  # torch.jit.script would compile the hook
-                vars(model)[_BEFORE_SCRIPTING] = partial(_unhook, model, self._hook)
 
     def _stop_sampling(self) -> None:
         self._remove_hook()
@@ -335,8 +332,7 @@ class OutcomeCheck:
 
     def _remove_hook(self) -> None:
         if self._hook is not None:
-            if self._model and (model := self._model()) is not None:
-                _unhook(model, self._hook)
+            self._hook.remove()
             for key in [key for key, check in _watching.items() if check is self]:
                 del _watching[key]
         self._hook = None
@@ -344,13 +340,6 @@ class OutcomeCheck:
 
 _watching: Final[weakref.WeakValueDictionary[int, OutcomeCheck]] = weakref.WeakValueDictionary()
 """By the ID of the model. The hook has no state, so that it does nothing in a copy."""
-
-
-def _unhook(model: torch.nn.Module, hook: RemovableHandle) -> torch.nn.Module:
-    hook.remove()
-    if getattr(vars(model).get(_BEFORE_SCRIPTING), "func", None) is _unhook:
-        del vars(model)[_BEFORE_SCRIPTING]
-    return model
 
 
 def _before_forward(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
