@@ -2,28 +2,42 @@
 
 A sum alone does not show a fault: it may be a metric, or a gradient that GradScaler or the script
 will discard. So the guard raises when an optimizer is about to apply the gradient.
+
+An optimizer with a ``step()`` of its own may discard it too. Its step is tried, and is undone if it
+leaves values that are not finite.
 """
 
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from gradsum.errors import NonFinite
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.compat.modules import plain_name
+from gradsum.worker.compat.stack import STEPPING_OPTIMIZER, read_variables
 from gradsum.worker.features.components import Resource, WrappedOptimizer
 from gradsum.worker.steps.events import is_loss_scaled
 from gradsum.worker.steps.models import find_model, observe_models
+from gradsum.worker.steps.optimizer_backup import OptimizerBackup, list_tensors
 from gradsum.worker.steps.optimizer_wrappers import find_inner_optimizers, parameters_of
 from gradsum.worker.tensors.anchors import find_tables
+
+
+class _Attempt(NamedTuple):
+    """A step with a bad gradient, which the optimizer may yet discard."""
+
+    name: str
+    backup: OptimizerBackup
 
 
 class NanGuard(Resource):
@@ -32,10 +46,17 @@ class NanGuard(Resource):
     def __init__(self, client: Client) -> None:
         self._client = client
         self._hook = register_optimizer_step_pre_hook(self._before_step)
+        self._attempts: weakref.WeakKeyDictionary[Optimizer, _Attempt] = weakref.WeakKeyDictionary()
+        self._post_hooks: weakref.WeakKeyDictionary[Optimizer, RemovableHandle]
+        self._post_hooks = weakref.WeakKeyDictionary()
+        # Up to 0.3, only the front ends that send gradients themselves raised.
+        self._only_warns = client.session.settings.behavior in ("0.2", "0.3")
         observe_models()
 
     def close(self) -> None:
-        self._hook.remove()
+        for hook in self._hook, *self._post_hooks.values():
+            hook.remove()
+        self._attempts.clear()
 
     abort = close
 
@@ -53,7 +74,7 @@ class NanGuard(Resource):
         if is_loss_scaled():  # all nodes must see an overflow, to skip the same step
             self.inspect_contribution([gradient])
         elif _find_nonfinite([gradient]) is not None:
-            raise describe_nonfinite(name, self._client.session.rank)
+            self._report(name)
 
     @untraced
     def _before_step(
@@ -64,6 +85,8 @@ class NanGuard(Resource):
             return None
         if getattr(optimizer, "found_inf", None) is not None or kwargs.get("grad_scaler"):
             return None  # a fused optimizer skips an overflow within its step
+        if optimizer in self._attempts and not _is_nested(optimizer):  # its last step has raised
+            del self._attempts[optimizer]
         check_after = functools.partial(functools.partial, self._run_closure, optimizer)
         if callable(kwargs.get("closure")):
             return args, kwargs | {"closure": check_after(kwargs["closure"])}
@@ -82,9 +105,59 @@ class NanGuard(Resource):
     @untraced
     def _require_finite(self, optimizer: Optimizer) -> None:
         parameters = list(parameters_of(optimizer))
-        if (index := _find_nonfinite(p.grad for p in parameters)) is not None:
-            name = _find_name(parameters[index]) or f"parameter {index} of the optimizer"
-            raise describe_nonfinite(name, self._client.session.rank)
+        index = _find_nonfinite(p.grad for p in parameters)
+        if index is None or optimizer in self._attempts:
+            return
+        name = _find_name(parameters[index]) or f"parameter {index} of the optimizer"
+        if self._only_warns or not _may_discard(optimizer):
+            self._report(name)
+            return
+        if optimizer not in self._post_hooks:  # it runs before the global hooks, which may sum
+            self._post_hooks[optimizer] = optimizer.register_step_post_hook(self._after_step)
+        self._attempts[optimizer] = _Attempt(name, OptimizerBackup(optimizer))
+
+    @untraced
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if optimizer not in self._attempts:
+            return
+        attempt = self._attempts[optimizer]
+        spoiled = _find_nonfinite(list_tensors([optimizer.param_groups, optimizer.state]))
+        if spoiled is None and _is_nested(optimizer):
+            return
+        del self._attempts[optimizer]
+        if spoiled is not None:
+            attempt.backup.restore()
+            self._report(attempt.name)
+        self._client.warn_once(
+            "nan_guard: on rank %d, the gradient of %r is not finite, but %s has kept its "
+            "parameters and state finite, so training continues",
+            self._client.session.rank,
+            attempt.name,
+            type(optimizer).__name__,
+        )
+
+    def _report(self, name: str) -> None:
+        rank = self._client.session.rank
+        if not self._only_warns:
+            raise describe_nonfinite(name, rank)
+        self._client.warn_once(
+            "nan_guard: on rank %d, the gradient of %r is not finite; with GRADSUM_BEHAVIOR=%s, "
+            "this optimizer is not stopped from applying it",
+            rank,
+            name,
+            self._client.session.settings.behavior,
+        )
+
+
+def _may_discard(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer may discard a bad gradient, in a step that can be undone."""
+    is_custom = not type(optimizer).step.__module__.startswith("torch.")
+    is_local = not find_inner_optimizers(optimizer) and not find_tables(parameters_of(optimizer))
+    return is_local and is_custom
+
+
+def _is_nested(optimizer: Optimizer) -> bool:
+    return sum(other is optimizer for other in read_variables(STEPPING_OPTIMIZER)) > 1
 
 
 def describe_nonfinite(name: str, rank: int, kind: type[NonFinite] = NonFinite) -> NonFinite:
