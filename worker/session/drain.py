@@ -1,8 +1,8 @@
 """Drain: ends the training loop of a rank that is preempted, or whose job is (E6).
 
 A script's own SIGTERM handler decides for itself, but a rank that still trains shortly before its
-launcher would kill it is drained. With ``autosave``, every rank is drained at once, and
-the handler runs afterward, since it might end the loop on one node alone.
+launcher would kill it is drained, except with the behavior of 0.3. With ``autosave``, every rank is
+drained at once, and the handler runs afterward, since it might end the loop on one node alone.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ _RESUME: Final = "start the job again from its last checkpoint"
 _FORWARDING: Final = 2.0  # seconds in which another launcher passes on the machine's SIGTERM
 _EXITING: Final = 5.0  # seconds that a drained rank is left to exit
 _DRAINING: Final = 3  # steps to the fence of a drain
+_SAVE_IN_TIME: Final = "save sooner, raise the launcher's --grace, or use state.autosave()"
+_UNDRAINED: Final = ("0.2", "0.3")  # these releases left a script's handler the whole grace period
 
 
 class Handler:
@@ -66,6 +68,8 @@ class Drain:
         self._signaled_at = self._watched_at = math.inf
         self._deferred: Callable[[], object] | None = None
         self._is_finished = self._follows_coordinator = self._has_reported = False
+        self._handled_since: int | None = None  # the fence point at which a handler was first seen
+        self._has_announced = False
 
     @property
     def is_short(self) -> bool:
@@ -120,16 +124,52 @@ class Drain:
         elif gate.loops and callable(own) and not isinstance(own, Handler):
             if threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, _ScriptHandler(own, self))
+        self._announce_deadline()
         now = time.monotonic()
         waited, step = now - self._signaled_at, max(0.0, now - self._watched_at)
         self._watched_at = now
-        is_due = waited >= 0 and (self.saves or self._is_grace_ending(waited, step))
         self._follows_coordinator = self.saves and job.is_closing
-        if is_due or self._follows_coordinator:
+        if self._follows_coordinator or (self.saves and waited >= 0):
             gate.leave_soon()
+        elif waited >= 0 and self._is_grace_ending(waited, step):
+            _LOG.warning(
+                "rank %d still trains %.0f s after SIGTERM, and its launcher kills it after %g s: "
+                "its loop now ends with SystemExit, before the script's own handler has ended it; "
+                "if that loses a checkpoint, %s",
+                job.rank,
+                waited,
+                self._read_grace(),
+                _SAVE_IN_TIME,
+            )
+            gate.leave_soon()
+
+    def _announce_deadline(self) -> None:
+        """Warn once, long before any signal, that a script's handler has only part of the grace."""
+        settings, point = self._settings, self._job.step_gate.step
+        if self._has_announced or not isinstance(signal.getsignal(signal.SIGTERM), _ScriptHandler):
+            return
+        if self._handled_since is None:
+            self._handled_since = point
+        if point == self._handled_since and not self.saves:  # autosave begins after the first sync
+            return
+        self._has_announced = True
+        if self.saves or settings.launcher is None or settings.local_rank or settings.behavior:
+            return
+        _LOG.warning(
+            "the script has its own SIGTERM handler: if its loop still runs %g s and %d steps "
+            "before the launcher's --grace ends (5 s after the signal, by default), it ends with "
+            "SystemExit. If the script saves later than that, %s. GRADSUM_BEHAVIOR=0.4 accepts "
+            "this without a warning; GRADSUM_BEHAVIOR=0.3 leaves the handler all of --grace, but "
+            "also restores other results of that release (see docs/maintenance.md)",
+            _EXITING,
+            _DRAINING,
+            _SAVE_IN_TIME,
+        )
 
     def _is_grace_ending(self, waited: float, step: float) -> bool:
         """Return whether a drain must begin now to end before the launcher kills this rank."""
+        if self._settings.behavior in _UNDRAINED:
+            return False
         grace = self._read_grace()
         return waited > max(grace / 2, grace - _EXITING - _DRAINING * step)
 
