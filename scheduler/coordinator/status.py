@@ -14,12 +14,12 @@ from gradsum.scheduler.members.membership import Membership
 from gradsum.scheduler.members.nodes import NODE
 from gradsum.scheduler.members.waits import waits
 from gradsum.scheduler.monitoring.network_traffic import BYTE_COUNTERS, RECEIVED, SENT
-from gradsum.scheduler.monitoring.progress import BYPASSED, TRAINED
+from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, TRAINED
 from gradsum.scheduler.plan.policy import SUM
 
 SHOWN_NAMES: Final = 20  # tensors listed as not registered by all ranks
 DETAILED: Final = 256  # maximum members for which all counters are included
-_PROGRESS: Final = ("passed", TRAINED, "waited", "deferred", BYPASSED)
+_PROGRESS: Final = ("passed", TRAINED, BY_HAND, "waited", "deferred", BYPASSED)
 BRIEF: Final = (*_PROGRESS, *SENT, *RECEIVED, NODE)
 """Counters included for jobs of any size: those for the rates of ``gradsum top``, and for nodes."""
 

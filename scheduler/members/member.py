@@ -14,7 +14,7 @@ from typing import Any, Final
 from gradsum.proto.codec import pack
 from gradsum.proto.control import EMPTY_REPORT, Heartbeat, Hello, MemberReport
 from gradsum.proto.expert_counts import EXPERTS, ExpertCounts
-from gradsum.scheduler.monitoring.progress import TRAINED, read_pace
+from gradsum.scheduler.monitoring.progress import counts_optimizer_steps, read_pace
 
 WORKER: Final = "worker"
 SERVER: Final = "server"
@@ -78,8 +78,8 @@ class Member:
 
     @property
     def trained(self) -> int:
-        """The worker's optimizer steps, for display. ``step`` counts its fence points."""
-        if TRAINED not in self.info:
+        """The worker's training steps, for display. ``step`` counts its fence points."""
+        if not counts_optimizer_steps(self.info):
             return self.step
         return pace[0] if (pace := read_pace(self.info)) else 0
 

@@ -7,16 +7,22 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 TRAINED: Final = "trained"  # the number of optimizer steps, and when the last one ended
+BY_HAND: Final = "by_hand"  # the script has no optimizer, so its fence points stand for its steps
 BYPASSED: Final = "bypassed"  # whether Gloo or NCCL moves most bytes of the steps
 MAX_UNTIMED: Final = 0.1  # fraction of the timed waiting that may be missing from it
 
 
-def read_pace(info: Mapping[str, Any]) -> tuple[int, float] | None:
-    """Return a worker's last step and when it ended on its clock, or None before the first.
+def counts_optimizer_steps(info: Mapping[str, Any]) -> bool:
+    """Return whether a worker's steps are its optimizer's, and not its fence points.
 
     Workers of earlier releases report only their fence points.
     """
-    match info.get(TRAINED, info.get("passed")):
+    return TRAINED in info and not info.get(BY_HAND)
+
+
+def read_pace(info: Mapping[str, Any]) -> tuple[int, float] | None:
+    """Return a worker's last step and when it ended on its clock, or None before the first."""
+    match info.get(TRAINED if counts_optimizer_steps(info) else "passed"):
         case (int(step), float(at)) if step > 0 and math.isfinite(at):
             return step, at
     return None

@@ -1,10 +1,7 @@
 """Counts a worker's optimizer steps for monitoring, whichever front end the script uses.
 
-The protocol's own steps are fence points, of which a training step may have any number.
-
-Optimizers that take turns share a step: the next one begins when any of them steps again. An
-optimizer is identified by its type and first parameter, since DeepSpeed steps one optimizer once
-for each group, and some scripts create a new one for each step.
+The protocol's own steps are fence points, of which a training step may have any number. They are
+shown only for a script that updates its weights by hand.
 """
 
 from __future__ import annotations
@@ -15,6 +12,7 @@ import sys
 import time
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, cast
 
 import torch
@@ -22,8 +20,15 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from _gradsum_autoload import NODE_VARIABLE
 from gradsum.errors import UsageError
-from gradsum.scheduler.monitoring.progress import BYPASSED, TRAINED
-from gradsum.system.progress_file import ProgressFile, Totals
+from gradsum.scheduler.monitoring.progress import BY_HAND, BYPASSED, TRAINED
+from gradsum.system.progress_file import (
+    NOTHING,
+    ProgressFile,
+    Totals,
+    read_earlier_steps,
+    read_rank_totals,
+    write_earlier_steps,
+)
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.stack import (
@@ -32,43 +37,59 @@ from gradsum.worker.compat.stack import (
     read_variables,
 )
 from gradsum.worker.features.components import Resource, WrappedOptimizer
+from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.bypass import BypassCheck
 from gradsum.worker.steps.events import DCP_MODULE
-from gradsum.worker.steps.optimizer_wrappers import parameters_of
+from gradsum.worker.steps.optimizer_keys import OptimizerKey, OptimizerKeys, has_created_optimizer
 from gradsum.worker.steps.outcomes import Outcomes
+from gradsum.worker.steps.tally import MARK, StepTally
 from gradsum.worker.steps.traffic import traffic
 
 _TURN: Final = "optimizer steps"
 """The count's name among the session's turns, which a rank receives when it joins a running job."""
+_IDLE_SUMS: Final = 16
+"""Fence points for each tensor after which an optimizer that has never stepped counts as unused."""
 _counters: list[StepCounter] = []  # that of the process-wide session, while it is open
 
 
 class StepCounter(Resource):
-    """Reports steps and traffic to the coordinator and the launcher."""
+    """Reports steps and traffic to the coordinator and the launcher.
 
-    def __init__(self, client: Client) -> None:
+    Args:
+        before: The rank's totals in earlier jobs, which only the launcher's include.
+    """
+
+    def __init__(self, client: Client, before: Totals = NOTHING) -> None:
         self._session = cast(Any, client.session)
         self._features = client.features
         self._bypass = BypassCheck(client)
         self._file = ProgressFile(os.environ.get(NODE_VARIABLE), client.session.rank)
-        self._stepped: set[Hashable] = set()  # the optimizers of the current step
-        self._steps = 0
+        self._before = before
+        self._keys, self._tally = OptimizerKeys(), StepTally()
         self._missed = 0  # steps that the job has taken before this rank's first
         self._first = self._last = 0.0
+        self._first_point: int | None = None
         self._forwarded = traffic.forwarded  # in earlier jobs
         self._start = self._report()  # the totals after the first step, or with compare the last
         self.has_compiled_step = False
-        self._session.job.step_gate.on_call = traffic.on_call = self.count_compiled_step
+        self._note_by_hand(not has_created_optimizer())
+        self._session.job.step_gate.on_call = self._before_fence_point
+        traffic.on_call = self.count_compiled_step
 
     def count_step(self, optimizer: Optimizer | None) -> None:
         """Count a step of an optimizer or, with None, one that the script has marked."""
-        first = None if optimizer is None else next(parameters_of(optimizer), None)
-        key = type(optimizer), id(first)
-        if optimizer is not None and not isinstance(optimizer, WrappedOptimizer):
-            self._bypass.inspect_optimizer(optimizer, self._steps + (key in self._stepped))
-        self._take_turn(key, time.monotonic())
-        if optimizer is not None and (outcomes := self._features.find(Outcomes)) is not None:
-            outcomes.inspect_optimizer(optimizer, self._steps + self._missed)
+        if optimizer is None:
+            self._take_turn(MARK, time.monotonic())
+            return
+        tally, key = self._tally, self._keys.find_key(optimizer)
+        if isinstance(tally.opener, OptimizerKey) and tally.opener.is_gone:
+            tally.end_round()
+        if not isinstance(optimizer, WrappedOptimizer):
+            self._bypass.inspect_optimizer(optimizer, tally.rounds + tally.begins_round(key))
+        if not _is_skipped(optimizer):
+            self._take_turn(key, time.monotonic())
+        if (outcomes := self._features.find(Outcomes)) is not None:
+            outcomes.inspect_optimizer(optimizer, tally.steps + self._missed)
 
     def count_compiled_step(self, ended: float = 0.0) -> None:
         """Count the step that compiled code has taken since the last collective, if any."""
@@ -76,49 +97,70 @@ class StepCounter(Resource):
             self.has_compiled_step = False
             self._take_turn("compiled", ended or time.monotonic())
 
+    def _before_fence_point(self) -> None:
+        self.count_compiled_step()
+        if not self._tally.steps:
+            self._note_by_hand(self._is_updating_by_hand())
+
+    def _note_by_hand(self, is_by_hand: bool) -> None:
+        if is_by_hand:
+            self._session.job.notes[BY_HAND] = True
+        else:
+            self._session.job.notes.pop(BY_HAND, None)
+
+    def _is_updating_by_hand(self) -> bool:
+        point, core = self._session.job.step_gate.step, self._session.io_thread.core
+        if self._first_point is None:
+            self._first_point = point
+        tensors = 0 if core is None else len(core.table)
+        is_long = point - self._first_point > _IDLE_SUMS * max(tensors, 1)
+        return is_long or not has_created_optimizer()
+
     def _take_turn(self, key: Hashable, ended: float) -> None:
-        if key in self._stepped or not self._steps:
-            self._stepped.clear()
+        begins_round = self._tally.begins_round(key)
+        self._tally.add_step(key, (self._session.job.step_gate.step, traffic.forwarded))
+        if begins_round:
             self._advance(ended)
-        self._stepped.add(key)
 
     def _advance(self, ended: float) -> None:
-        if not self._steps:
-            self._missed = self._session.turns.get(_TURN, 0)
-        self._steps, self._last = self._steps + 1, ended
+        rounds = self._tally.rounds
+        if rounds == 1:
+            self._missed, self._first = self._session.turns.get(_TURN, 0), ended
+            self._note_by_hand(False)
+        self._last = ended
         if self._session.elastic:
-            self._session.turns[_TURN] = self._steps + self._missed
-        self._first = self._first or self._last
+            self._session.turns[_TURN] = self._tally.steps + self._missed
         now = self._report()
-        start = self._start = now if self._steps == 1 else self._start
+        start = self._start = now if rounds == 1 else self._start
         is_bypassed = now.forwarded - start.forwarded > 2 * (now.served - start.served)
         self._session.job.notes[BYPASSED] = is_bypassed
         if self._session.settings.compare:  # the path changes, so only the last step counts
             self._start = now
-        self._bypass.check_steps(self._steps, self._last - self._first)
+        self._bypass.check_steps(rounds, self._last - self._first)
 
     def _report(self) -> Totals:
-        core = self._session.io_thread.core
+        core, steps = self._session.io_thread.core, self._tally.steps
         served = 0 if core is None else core.links.plain_bytes_sent
         forwarded = traffic.forwarded - self._forwarded
-        totals = Totals(self._steps, self._first, self._last, served, forwarded)
-        self._file.write(totals)
-        self._session.job.notes[TRAINED] = (self._steps + self._missed, self._last)
+        totals = Totals(steps, self._first, self._last, served, forwarded)
+        self._file.write(self._before.add(totals))
+        self._session.job.notes[TRAINED] = (steps + self._missed, self._last)
         return totals
 
     def note_broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
         self._bypass.note_broadcast(tensors)
 
     def close(self) -> None:
-        mean = (self._last - self._first) / max(self._steps - 1, 1)
+        mean = (self._last - self._first) / max(self._tally.steps - 1, 1)
         self.count_compiled_step(self._last + mean if mean else 0.0)  # it may be long over
-        self._bypass.check_steps(self._steps, self._last - self._first, is_last=True)
+        self._bypass.check_steps(self._tally.rounds, self._last - self._first, is_last=True)
         self.abort()
 
     def abort(self) -> None:
         if self in _counters:
             _counters.clear()
             traffic.on_call = None
+        self._tally.end_round()
         self._report()
         self._file.close()
 
@@ -126,14 +168,33 @@ class StepCounter(Resource):
 def start_counting(client: Client) -> None:
     """Count this process's steps for the job of ``client``, if it has a coordinator. Idempotent."""
     if hasattr(client.session, "io_thread") and client.features.find(StepCounter) is None:
-        _counters[:] = [client.features.keep(StepCounter(client))]
+        before = read_rank_totals(os.environ.get(NODE_VARIABLE), client.session.rank)
+        _counters[:] = [client.features.keep(StepCounter(client, before))]
         _install_hook()
+
+
+def agree_on_earlier_steps(session: Session) -> None:
+    """Give all machines the same count of the steps before torchrun's last restart. Collective.
+
+    A machine may have joined later, or its workers may have died before the end of a step.
+    """
+    folder = os.environ.get(NODE_VARIABLE)
+    own = read_earlier_steps(Path(folder)) if folder else 0
+    agreed = max(session.gather("earlier steps", own).values())
+    if folder and agreed > own:
+        write_earlier_steps(Path(folder), agreed)
 
 
 def count_step(optimizer: Optimizer | None = None) -> None:
     """Count a step of an optimizer or, without one, a step that the script has marked."""
     for counter in _counters:
         counter.count_step(optimizer)
+
+
+def _is_skipped(optimizer: Optimizer) -> bool:
+    """Return whether a fused optimizer has skipped an overflow. It does not wait for a device."""
+    flag = getattr(optimizer, "found_inf", None)
+    return isinstance(flag, torch.Tensor) and flag.is_cpu and bool(flag)
 
 
 @functools.cache

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _PREFIX: Final = "progress-"
+_EARLIER: Final = "earlier-steps"
 _FORMAT: Final = struct.Struct("<qddqq")
 
 
@@ -27,6 +28,19 @@ class Totals(NamedTuple):
     last: float
     served: int
     forwarded: int
+
+    def add(self, later: Totals) -> Totals:
+        """Return the totals of this job and a later one."""
+        return Totals(
+            self.steps + later.steps,
+            self.first if self.steps else later.first,
+            later.last if later.steps else self.last,
+            self.served + later.served,
+            self.forwarded + later.forwarded,
+        )
+
+
+NOTHING: Final = Totals(0, 0.0, 0.0, 0, 0)
 
 
 class ProgressFile:
@@ -61,3 +75,32 @@ def read_totals(folder: Path) -> list[Totals]:
         with suppress(OSError, struct.error):
             found.append(Totals(*_FORMAT.unpack(path.read_bytes())))
     return found
+
+
+def read_rank_totals(folder: str | None, rank: int) -> Totals:
+    """Return what a rank has done so far in this start of the workers."""
+    if folder:
+        with suppress(OSError, struct.error):
+            return Totals(*_FORMAT.unpack(Path(folder, f"{_PREFIX}{rank}").read_bytes()))
+    return NOTHING
+
+
+def read_earlier_steps(folder: Path) -> int:
+    """Return the steps that the job took before the workers of ``folder`` started."""
+    try:
+        return max(int(file.name.rpartition("-")[2]) for file in folder.glob(f"{_EARLIER}-*"))
+    except (OSError, ValueError):
+        return 0
+
+
+def write_earlier_steps(folder: Path, steps: int) -> None:
+    """Raise that count to ``steps``. It is a file's name, so that all ranks can write at once."""
+    if steps:
+        with suppress(OSError):
+            (folder / f"{_EARLIER}-{steps}").touch()
+
+
+def count_all_steps(folder: Path) -> int:
+    """Return the steps of the workers of ``folder`` and of all earlier starts."""
+    own = max((worker.steps for worker in read_totals(folder)), default=0)
+    return read_earlier_steps(folder) + own

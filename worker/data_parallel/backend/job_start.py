@@ -15,6 +15,7 @@ from gradsum.proto.address import parse_addresses
 from gradsum.proto.shm.segment import machine
 from gradsum.worker.compat.c10d import PrefixStore, Store
 from gradsum.worker.interfaces import Session
+from gradsum.worker.steps.progress import agree_on_earlier_steps
 
 
 class JobStart(NamedTuple):
@@ -43,6 +44,8 @@ def agree_on_start(session: Session) -> JobStart | None:
     here = repr((socket.gethostname(), machine(), os.environ.get(NODE_VARIABLE)))
     digest = hashlib.blake2b(here.encode(), digest_size=8).digest()
     seen = session.gather("init_process_group", (uuid.uuid4().hex, digest))
+    if session.settings.drop_in:
+        agree_on_earlier_steps(session)
     return JobStart(seen[min(seen)][0], {rank: place for rank, (_, place) in seen.items()})
 
 

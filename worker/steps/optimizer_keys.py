@@ -1,0 +1,61 @@
+"""Tells which steps belong to the same optimizer, without keeping anything of it alive.
+
+An optimizer is identified by its type and first parameter, since DeepSpeed steps one optimizer once
+for each group, and some scripts create a new one for each step.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+
+import torch
+from torch.optim import Optimizer
+
+from gradsum.worker.steps.optimizer_wrappers import parameters_of
+
+
+class OptimizerKey:
+    """Stands for an optimizer. Keys are compared by identity."""
+
+    def __init__(self) -> None:
+        self._owners: list[weakref.ref[object]] = []
+
+    def follow(self, optimizer: Optimizer, parameter: torch.Tensor | None) -> None:
+        """Live as long as this optimizer or the parameter's memory."""
+        if self._owners and self._owners[0]() is optimizer:
+            return
+        self._owners = [weakref.ref(optimizer)]
+        if isinstance(parameter, torch.Tensor):
+            # A weak reference to the parameter itself would break torch.utils.swap_tensors().
+            with suppress(RuntimeError):  # it has no storage
+                self._owners.append(weakref.ref(parameter.untyped_storage()))
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the optimizer and its model have been freed."""
+        return all(owner() is None for owner in self._owners)
+
+
+class OptimizerKeys:
+    """The keys of a process's optimizers."""
+
+    def __init__(self) -> None:
+        self._keys: dict[tuple[type, int], OptimizerKey] = {}
+
+    def find_key(self, optimizer: Optimizer) -> OptimizerKey:
+        """Return an optimizer's key. A model at the address of a freed one gets a new key."""
+        first = next(parameters_of(optimizer), None)
+        address = type(optimizer), id(first)
+        key = self._keys.get(address)
+        if key is None or key.is_gone:
+            key = self._keys[address] = OptimizerKey()
+        key.follow(optimizer, first)
+        return key
+
+
+def has_created_optimizer(kind: type[Optimizer] = Optimizer) -> bool:
+    """Return whether this process has created an optimizer, upon which torch hooks its class."""
+    is_own = kind.__module__.startswith("gradsum.")  # a wrapper sets the flag itself
+    is_hooked = hasattr(vars(kind).get("step"), "hooked") and not is_own
+    return is_hooked or any(map(has_created_optimizer, kind.__subclasses__()))
