@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from typing import Any, Final, NoReturn
 
 from gradsum.errors import PeerLost
 from gradsum.ranges import format_ranges
-from gradsum.scheduler.members.preemption import CLOSING
+from gradsum.scheduler.members.preemption import CLOSING, DONE
 from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
 from gradsum.settings.table import Settings
@@ -70,6 +71,10 @@ class Drain:
         self._is_finished = self._follows_coordinator = self._has_reported = False
         self._handled_since: int | None = None  # the fence point at which a handler was first seen
         self._has_announced = False
+        self._is_complete = False  # the last loop has run all its steps
+        self._loop_ends: deque[float] = deque(maxlen=2)
+        if settings.behavior in ("0.2", "0.3"):  # up to 0.3, no job counted as interrupted
+            job.notes[DONE] = True
 
     @property
     def is_short(self) -> bool:
@@ -80,8 +85,9 @@ class Drain:
         if call is not None:
             call()
 
-    def end_loop(self) -> None:
-        self._is_finished = True
+    def end_loop(self, *, is_complete: bool = False) -> None:
+        self._is_finished, self._is_complete = True, is_complete
+        self._loop_ends.append(time.monotonic())
         self.stop_saving()
 
     def record_signal(self) -> None:
@@ -225,9 +231,23 @@ class Drain:
         raise SystemExit(0)
 
     def close(self) -> None:
-        """Tell the launcher if the script's own handler has ended the loop."""
+        """Tell the launcher and the coordinator whether a signal has ended the loop."""
+        if self._is_finished and self._is_complete and self._signaled_at < math.inf:
+            self._report_completion()
         if self._job.is_signaled and not self._is_finished:
             self._report_leaving()
+
+    def _report_completion(self) -> None:
+        """Have the job count as done, unless the script's handler may have skipped later loops."""
+        *earlier, _ = self._loop_ends
+        if not (self._job.is_signaled and earlier and earlier[0] < self._signaled_at):
+            self._job.notes[DONE] = True
+        elif self._settings.behavior is None:
+            _LOG.warning(
+                "the job counts as stopped, since the script's SIGTERM handler may have skipped "
+                "further loops. gradsum 0.3 counted it as done: set GRADSUM_BEHAVIOR=0.3 for a "
+                "script of that release, or GRADSUM_BEHAVIOR=0.4 to keep this result"
+            )
 
     def _report_leaving(self) -> None:
         if self._has_reported:
