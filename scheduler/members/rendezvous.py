@@ -55,7 +55,8 @@ class Rendezvous:
     def text(self) -> str:
         """A message that lists the missing and the present members."""
         config, text = self._config, f"waiting for {self._members.missing()}"
-        if 0 < config.min_workers <= len(self._members.workers) < config.workers:
+        has_minimum = 0 < config.min_workers <= len(self._members.workers) < config.workers
+        if has_minimum and not config.needs_all_to_start:
             text += f"; after {config.start_timeout:g} s (start_timeout), --min-workers are enough"
         return text
 
@@ -77,7 +78,9 @@ class Rendezvous:
         members, config = self._members, self._config
         if members.complete:
             return [worker for _, worker in sorted(members.workers.items())]
-        if not config.elastic or len(members.servers) < members.server_count:
+        if not config.elastic or config.needs_all_to_start:
+            return []
+        if len(members.servers) < members.server_count:
             return []
         if self.is_resumed:  # the workers' own timeouts have not begun again
             now += max(0.0, self._deadline - self._find_first_arrival() - config.start_timeout)

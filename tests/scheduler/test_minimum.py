@@ -12,7 +12,7 @@ from gradsum.proto.control import (
     MemberReport,
     Waiting,
 )
-from gradsum.proto.plans import Fence
+from gradsum.proto.plans import Fence, PlanMessage
 from gradsum.scheduler.members.job_settings import config_of
 from gradsum.settings.table import Settings
 from tests.scheduler.driver import CoreDriver, hello
@@ -112,3 +112,16 @@ def test_e6_a_save_is_released_if_the_others_train_on(signaled, step, report, is
     for peer in FIRST:
         assert ("rank 2-3 does not take part" in str(driver.inbox.get(peer))) == is_stranded
     assert not driver.over()
+
+
+@pytest.mark.parametrize("behavior", [None, "0.2", "0.3", "0.4"])
+def test_e12_the_start_of_earlier_releases_needs_all_workers(behavior):
+    needs_all = config_of(Settings(behavior=behavior), 3, 1, (2, 0)).needs_all_to_start
+    assert needs_all == (behavior in ("0.2", "0.3"))
+    driver = CoreDriver(workers=3, min_workers=2, start_timeout=1.0, needs_all_to_start=needs_all)
+    driver.send(b"s0", hello("server"))
+    driver.send(b"w0", hello(rank=0))
+    driver.send(b"w2", hello(rank=2))
+    driver.wait(1.5, (b"s0", b"w0", b"w2"))
+    assert bool(driver.got(b"s0", PlanMessage)) != needs_all
+    assert bool(driver.got(b"w0", Failed)) == needs_all
