@@ -197,6 +197,7 @@ class JobPhases:
         if missing := set(range(self._config.workers)) - dict(plan.members).keys():
             text = f"job {plan.job!r} starts without worker rank {format_ranges(missing)}, which "
             text += "did not come within start_timeout and can join later"
+            text += "; size() is smaller until then, and data that is split by rank() has gaps"
             if 0 in missing:
                 text += "; until then, code for rank 0 does not run: use gradsum.is_leader()"
             self._outbox.log("warning", text)
