@@ -1,4 +1,4 @@
-"""The lines with which ``gradsum run`` ends: steps, traffic, bytes and bottleneck."""
+"""The lines with which ``gradsum run`` ends: steps, verdict, traffic, bytes and bottleneck."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from gradsum.deploy.commands.status import format_bytes
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
 from gradsum.system.progress_file import Totals, read_totals
+from gradsum.system.verdict_file import Verdict, read_verdict
 
 
 def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
-    """Return at most four lines about the job, or none if no worker of this machine has joined.
+    """Return at most five lines about the job, or none if no worker of this machine has joined.
 
     Args:
         folder: The workers' ``GRADSUM_NODE``.
@@ -23,11 +24,14 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         return []
     latest = max(workers, key=lambda worker: worker.last)  # others may predate a restart
     job = None if status is None else _find_job(status)
-    lines = [_describe_steps(latest), _describe_traffic(workers)]
+    lines = [_describe_steps(latest)]
+    if verdict := read_verdict(folder):
+        lines.append(printable(f"compare: {verdict.text}"))
+    lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
     # A relay sends for this machine's workers, so only the coordinator knows these bytes.
     if (network := (job or {}).get("network")) and network["gradients"] and network["sums"]:
         lines.append(_describe_network(network))
-    return [*lines, _describe_bottleneck(job)]
+    return [*lines, _describe_bottleneck(job, verdict)]
 
 
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -57,6 +61,14 @@ def _describe_traffic(workers: Sequence[Totals]) -> str:
     )
 
 
+def _explain_traffic(verdict: Verdict | None) -> str:
+    if verdict is None or not verdict.backend:
+        return ""
+    if verdict.has_switched:
+        return f", since --compare chose {verdict.backend} for the remaining steps"
+    return f", since --compare ran some steps with {verdict.backend}"
+
+
 def _describe_network(network: Mapping[str, float]) -> str:
     gradients, pushed = network["gradients"], network["gradients_condensed"]
     sums, pulled = network["sums"], network["sums_condensed"]
@@ -67,7 +79,9 @@ def _describe_network(network: Mapping[str, float]) -> str:
     )
 
 
-def _describe_bottleneck(job: Mapping[str, Any] | None) -> str:
+def _describe_bottleneck(job: Mapping[str, Any] | None, verdict: Verdict | None) -> str:
+    if verdict is not None and verdict.has_switched and not (job or {}).get("bottleneck"):
+        return f"bottleneck: not measured, since training continued with {verdict.backend}"
     if job is None:
         return "bottleneck: unknown here; see the output on the coordinator's machine"
     if not (found := job.get("bottleneck")):

@@ -7,6 +7,7 @@ import pytest
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.top.tracker import JobTracker
 from gradsum.system.progress_file import ProgressFile, Totals
+from gradsum.system.verdict_file import Verdict, write_verdict
 from tests.deploy.statuses import member, status
 
 
@@ -33,3 +34,21 @@ def test_top_times_optimizer_steps_and_omits_unmeasured_waiting(more, waiting):
         info = {"trained": (step, step / 2), "waited": 0.0} | more
         view = tracker.add(status(member(0, 8 * step, step / 2, info=info)), step / 2)
     assert (view.step_seconds, view.workers[0].waiting) == (0.5, waiting)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "cause", "bottleneck"),
+    [
+        (Verdict("why", "Gloo", True), "chose Gloo for the remaining steps", "not measured"),
+        (Verdict("why", "NCCL"), "since --compare ran some steps with NCCL", "unknown"),
+        (Verdict("why"), "kept their own backend)", "unknown"),
+    ],
+)
+def test_the_verdict_of_compare_explains_the_traffic(tmp_path, verdict, cause, bottleneck):
+    with closing(ProgressFile(str(tmp_path), 9)) as file:
+        file.write(Totals(11, 5.0, 10.0, 9, 91))
+    write_verdict(str(tmp_path), 9, verdict)
+    (tmp_path / "verdict-8").write_text('["cut')
+    _, compare, traffic, last = describe_run(tmp_path, None)
+    assert compare == "compare: why" and last.startswith(f"bottleneck: {bottleneck}")
+    assert traffic.startswith("traffic: 9% ") and traffic.endswith(cause)

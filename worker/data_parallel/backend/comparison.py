@@ -28,6 +28,7 @@ import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from gradsum.ranges import format_ranges
+from gradsum.system.verdict_file import Verdict, write_verdict
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.autograd import is_in_backward
 from gradsum.worker.compat.dynamo import untraced
@@ -242,7 +243,10 @@ class Comparison(Resource):
         return times
 
     def _report(self, text: str) -> None:
-        self._has_reported = True
+        self._has_reported, schedule = True, self.schedule
+        backend = self._backend if schedule.block else ""  # the first block uses the service
+        has_switched = schedule.is_decided and schedule.path is Path.BACKEND
+        write_verdict(self._session.settings.node, self._rank, Verdict(text, backend, has_switched))
         if self._rank == 0:
             _print(text)
 
