@@ -6,6 +6,7 @@ inside gradsum is a bug.
 
 from __future__ import annotations
 
+from gradsum.advice import adapt_advice
 from gradsum.long_text import shorten
 
 
@@ -38,7 +39,8 @@ class GradsumError(Exception):
         self.hint = shorten(hint) if isinstance(hint, str) else hint
 
     def __str__(self) -> str:
-        return f"{self.message}\n  hint: {self.hint}" if self.hint else self.message
+        text = f"{self.message}\n  hint: {self.hint}" if self.hint else self.message
+        return adapt_advice(text) if isinstance(text, str) else text
 
     def renew(self) -> GradsumError:
         """Return a copy to raise in another thread, so that tracebacks do not accumulate."""

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Callable
 from typing import Final, TextIO
 
+from gradsum.advice import adapt_advice
 from gradsum.long_text import MAX_MESSAGE, shorten
 
 ROOT = "gradsum"
@@ -72,7 +73,7 @@ class JsonFormatter(logging.Formatter):
 
 
 def _format_text(record: logging.LogRecord) -> str:
-    return shorten(record.getMessage(), MAX_TEXT) + getattr(record, "repeats", "")
+    return adapt_advice(shorten(record.getMessage(), MAX_TEXT)) + getattr(record, "repeats", "")
 
 
 class RepeatFilter(logging.Filter):

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from gradsum.errors import Refused
 from gradsum.scheduler.members.admission import OTHER_SIZE
 from gradsum.settings.table import Settings
+from gradsum.system.kept_backend import record_kept_backend
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, GroupRequest, rename_backend
 from gradsum.worker.data_parallel.backend.devices import NAME
@@ -111,7 +112,8 @@ class BackendOverride:
             except Refused as error:
                 if OTHER_SIZE not in error.message or not _is_nested(self._load_settings()):
                     raise
-                _warn_not_replaced(request, f"a worker has started its ranks: {error.message}")
+                reason = f"a worker has started its ranks: {error.message}"
+                _warn_not_replaced(request, reason, self._load_settings(), is_resized=True)
                 return original(*args, **kwargs)
             require_compatible(OVERRIDE, client.features)
         if multiprocessing.parent_process() is None:  # a forked child runs no exit handlers
@@ -135,24 +137,38 @@ class BackendOverride:
             return is_overridden and not is_foreign and backends <= _REPLACED
         if NAME in backends or (request.size == 1 and multiprocessing.parent_process()):
             return False
-        workers = self._load_settings().world_size or request.size
+        settings = self._load_settings()
+        workers = settings.world_size or request.size
         if not backends <= _REPLACED:
             reason = "only NCCL and Gloo are replaced"
         elif request.size != workers:
             reason = f"its world size is {request.size}, and that of the job is {workers}"
         else:
             return True
-        _warn_not_replaced(request, reason)
+        _warn_not_replaced(request, reason, settings, is_resized=backends <= _REPLACED)
         return False
 
 
-def _warn_not_replaced(request: GroupRequest, reason: str) -> None:
+def _warn_not_replaced(
+    request: GroupRequest, reason: str, settings: Settings, *, is_resized: bool
+) -> None:
+    """Say why a default group keeps its backend, here and at the end of the launcher's output."""
+    remedy = ""
+    if is_resized:
+        launcher = "gradsum run" if settings.drop_in else "the launcher"
+        remedy = (
+            f". If the script starts its ranks itself, as with mp.spawn, let {launcher} start them "
+            "with --nproc-per-node"
+        )
     log.warning(
-        "--override-backend leaves a %r process group alone: %s; its sums are not encrypted, and "
-        "do not use the service",
+        "%s leaves a %r process group alone: %s; its sums are not encrypted, and do not use the "
+        "service%s",
+        "gradsum run" if settings.drop_in else "--override-backend",
         request.backend,
         reason,
+        remedy,
     )
+    record_kept_backend(settings.node, f"{reason}{remedy}")
 
 
 def _stays_local(request: GroupRequest) -> bool:
