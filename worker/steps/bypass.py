@@ -14,6 +14,7 @@ from typing import Final
 
 import torch
 import torch.distributed as dist
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from gradsum.worker.calls.client import Client
@@ -63,7 +64,8 @@ _SHARDED: Final = (
     "the gradients bypass the service{unencrypted}: FSDP and ZeRO reduce-scatter them over Gloo or "
     "NCCL, and only all-reduces go through the servers; shard within each machine and replicate "
     "across machines, with a 2-D mesh or HYBRID_SHARD, or with gradsum.torch.init_node_group() and "
-    "attach() (see docs/training.md)"
+    "attach(); if the script reduce-scatters them itself, do that within each machine, and "
+    "all-reduce the shards (see docs/training.md)"
 )
 _OWN_BACKEND: Final = (
     "the gradients bypass the service{unencrypted}: torch.distributed runs on its own backend; add "
@@ -84,10 +86,12 @@ class BypassCheck:
         session = client.session
         is_watched = session.rank == 0 or (session.outside and not session.settings.local_rank)
         self._is_done = not is_watched or (session.size == 1 and not session.elastic)
+        traffic.inspects_scatters = not self._is_done
         self._before, self._served = replace(traffic), 0
         self._broadcast: set[int] = set()  # addresses
         self._elements: dict[int, int] = {}  # of each gradient, by the ID of its parameter
         self._replicas: dict[int, str] = {}  # the optimizer's name, for broadcast parameters
+        self._trained: dict[int, int] = {}  # the same for parameters, with or without a gradient
         self._name = ""
         self._summed: set[int] = set()  # IDs of parameters, as in the next
         self._stepped: set[int] = set()
@@ -101,6 +105,7 @@ class BypassCheck:
 
     def inspect_optimizer(self, optimizer: Optimizer, steps: int) -> None:
         """Record the gradients that an optimizer has just applied, if it is early in the job."""
+        traffic.end_step()
         if self._is_done or steps > MIN_STEPS or self._has_front_end():
             return
         self._has_own_backend = _has_own_backend()
@@ -109,6 +114,8 @@ class BypassCheck:
         self._summed.update(*(check.list_trained() for check in self._list_checks()))
         wrapped.update(*(check.summed for check in self._list_checks()))
         for parameter in parameters_of(optimizer):
+            if id(parameter) not in wrapped and not is_lazy(parameter):
+                self._trained[id(parameter)] = to_local(parameter).numel() * parameter.requires_grad
             if id(parameter) in wrapped or (grad := parameter.grad) is None:
                 continue
             stored = get_sparse_values(grad) if grad.is_sparse else to_local(grad)
@@ -129,6 +136,7 @@ class BypassCheck:
         if steps == MIN_STEPS or (is_last and steps > MIN_STEPS):
             message = self._find_cause(steps, is_last)
             self._is_done = is_last or bool(message)
+            traffic.inspects_scatters = not self._is_done
             if message:
                 note = " and are not encrypted" if self._client.session.settings.keys else ""
                 name = next(iter(self._replicas.values()), self._name)
@@ -154,7 +162,7 @@ class BypassCheck:
     def _find_cause(self, steps: int, is_last: bool) -> str | None:
         for check in self._list_checks():  # its first pass may have followed a local warm-up
             self._elements = {i: n for i, n in self._elements.items() if i not in check.summed}
-        if self._has_front_end() or not (elements := sum(self._elements.values())):
+        if self._has_front_end():
             return None
         if self._summed - self._stepped:  # the optimizer may have copies, such as master weights
             return None
@@ -162,13 +170,16 @@ class BypassCheck:
         served = self._count_served() - self._served
         summed = max(served, traffic.all_reduced - before.all_reduced)
         scattered = traffic.scattered - before.scattered
-        if summed < elements * (steps - 1) <= scattered:  # an element has at least a byte
+        elements = sum(self._elements.values())
+        # An optimizer that reduces the gradients itself may also have cleared them.
+        expected = (elements if self._name else sum(self._trained.values())) * (steps - 1)
+        if summed < expected <= 2 * scattered:  # an element has at least a byte
             return _SHARDED
-        if not is_last or not self._list_unchecked().isdisjoint(
-            (conflicts.FSDP, conflicts.ALL_REDUCES)
-        ):
+        if not (is_last and elements):
             return None
-        moved = summed + scattered + traffic.exchanged - before.exchanged
+        if not self._list_unchecked().isdisjoint((conflicts.FSDP, conflicts.ALL_REDUCES)):
+            return None
+        moved = summed + traffic.exchanged - before.exchanged
         # Sums of gradients that are as small as metrics have not been counted.
         if moved * MAX_COMPRESSION >= elements or (
             max(self._elements.values()) * 2 <= MAX_SCALAR

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import torch
 
+from gradsum.worker.compat.autograd import is_forward_ad_enabled, is_in_backward
 from gradsum.worker.compat.tensors import get_sparse_values
+from gradsum.worker.steps.gradient_scatters import is_reducing_parameter_gradients
 
 MAX_SCALAR: Final = 8
 """The bytes up to which a collective is taken for a metric or a flag, not for gradients."""
@@ -21,15 +23,21 @@ class Traffic:
     Attributes:
         forwarded: Of all calls that Gloo or NCCL has run.
         all_reduced: Of all-reduces, on any path. This and the following leave out scalars.
-        scattered: Of the reductions with which FSDP and ZeRO give each rank a part of a sum.
         exchanged: Of all other calls.
+        scattered: The elements, not bytes, of the reductions with which FSDP and ZeRO give each
+            rank a part of the gradients' sum.
+        undecided: The elements of such reductions outside of a backward pass. They are gradients if
+            an optimizer step follows. Activations are followed by a backward pass with collectives.
+        inspects_scatters: Whether these two are counted.
         on_call: Called before each collective.
     """
 
     forwarded: int = 0
     all_reduced: int = 0
-    scattered: int = 0
     exchanged: int = 0
+    scattered: int = 0
+    undecided: int = 0
+    inspects_scatters: bool = False
     on_call: Callable[[], None] | None = None
 
     def count_all_reduce(self, tensors: list[torch.Tensor]) -> None:
@@ -45,7 +53,7 @@ class Traffic:
         """Record that the service runs an all-reduce that has been counted."""
         self.forwarded -= _count_bytes(tensors)
 
-    def count_forwarded(self, name: str, arguments: Iterable[object]) -> None:
+    def count_forwarded(self, name: str, arguments: Sequence[object]) -> None:
         """Count a call of the process group's method ``name`` that Gloo or NCCL runs."""
         if name == "allreduce":
             return
@@ -55,10 +63,30 @@ class Traffic:
         self.forwarded += nbytes
         if nbytes <= MAX_SCALAR:
             return
-        if "reduce" in name and "coalesced" not in name:  # DTensor's activations are coalesced
-            self.scattered += nbytes
-        else:
-            self.exchanged += nbytes
+        self.exchanged += nbytes
+        if self.inspects_scatters:
+            self._count_scatter(max(map(_count_floats, arguments)) if "reduce" in name else 0)
+
+    def _count_scatter(self, elements: int) -> None:
+        if is_in_backward():
+            self.undecided = 0
+            if elements and is_reducing_parameter_gradients():
+                self.scattered += elements
+        elif is_forward_ad_enabled():  # else it is the forward pass of an autograd.Function
+            self.undecided += elements
+
+    def end_step(self) -> None:
+        """Take the reductions since the last backward pass for gradients."""
+        self.scattered += self.undecided
+        self.undecided = 0
+
+
+def _count_floats(value: object) -> int:
+    """Count the elements that could be gradients."""
+    if isinstance(value, torch.Tensor):
+        is_float = value.is_floating_point() or value.is_complex()
+        return value.numel() if is_float and not value.requires_grad else 0
+    return sum(map(_count_floats, value)) if isinstance(value, list | tuple) else 0
 
 
 def _count_bytes(value: object) -> int:

@@ -1,0 +1,48 @@
+"""Tells a reduce-scatter of gradients from one of activations, by who calls it in a backward pass.
+
+FSDP and ZeRO call it from the hook of a parameter or a module, from a callback at the end of the
+pass, or from the backward function of the parameters' all-gather. Sequence parallelism calls it
+from a function whose result flows on through earlier layers.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import torch
+
+from gradsum.worker.compat.autograd import get_running_node
+
+_COPIES: Final = (
+    "Alias", "Cat", "Clone", "ConstantPadNd", "Permute", "ReshapeAlias", "Select", "Slice", "Split",
+    "Squeeze", "TBackward", "ToCopy", "Transpose", "UnsafeView", "Unsqueeze", "View",
+    "_FromTorchTensor", "_ToTorchTensor",
+)  # fmt: skip
+"""The prefixes of autograd's nodes that only move or cast elements."""
+
+_MODULE_HOOKS: Final = ("BackwardHookFunction", "RegisterPostBackwardFunction")
+"""The nodes that run torch's and FSDP2's hooks after the backward pass of a module."""
+
+_MAX_COPIES: Final = 8  # between a parameter and its all-gather
+
+
+def is_reducing_parameter_gradients() -> bool:
+    """Return whether a reduction that autograd's running node starts is of weight gradients."""
+    node: Any = get_running_node()
+    if node is None or hasattr(node, "variable"):  # a callback, or the hook of a leaf
+        return True
+    if node.name().startswith(_MODULE_HOOKS):
+        return True
+    return _feeds_parameters(node, _MAX_COPIES)
+
+
+def _feeds_parameters(node: Any, depth: int) -> bool:
+    inputs = [each for each, _ in node.next_functions if each is not None]
+    return bool(inputs) and all(_is_parameter(each, depth) for each in inputs)
+
+
+def _is_parameter(node: Any, depth: int) -> bool:
+    """Return whether a node receives the gradient of parameters, or of a copy of them."""
+    if hasattr(node, "variable"):
+        return isinstance(node.variable, torch.nn.Parameter)
+    return depth > 0 and node.name().startswith(_COPIES) and _feeds_parameters(node, depth - 1)
