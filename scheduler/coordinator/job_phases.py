@@ -14,7 +14,7 @@ import enum
 from typing import Final
 
 from gradsum.errors import PeerLost
-from gradsum.proto.control import Dump, Failed, JobEnd, Left
+from gradsum.proto.control import Dump, Failed, JobEnd, Left, Restarting, Stopped
 from gradsum.proto.plans import PlanAck, PlanMessage
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.changes.rollout import Rollout, first_plan
@@ -122,12 +122,16 @@ class JobPhases:
         workers = self._members.workers.values()
         return any(worker.incarnation in self._restarted for worker in workers)
 
-    def expect_restart(self) -> None:
-        """Treat the loss of the present workers as planned, unless the job has lost one before."""
+    def expect_restart(self, peer: bytes, message: Restarting) -> None:
+        """Treat the loss of the present workers as planned, unless the job has lost one before.
+
+        A launcher cannot tell a new machine from one that returns after a failure.
+        """
         workers = self._members.workers.values()
         is_whole = all(worker.present and worker.closed is None for worker in workers)
-        if is_whole and self.phase is not JobPhase.FAILED:
+        if is_whole and self.phase is not JobPhase.FAILED and is_meant(self._members, message):
             self._restarted = {worker.incarnation for worker in workers}
+        self._outbox.peer(peer, Stopped(message.req, self.name))
 
     def overdue(self, now: float) -> bool:
         """Return whether the grace period for a failed job's workers to exit has expired."""
@@ -305,6 +309,12 @@ class JobPhases:
         steps = [worker.trained for worker in self._members.workers.values()]
         network = self._members.describe_network()
         return JobOutcome(self.name, state, failure, len(steps), max(steps, default=0), network)
+
+
+def is_meant(members: Membership, message: Restarting) -> bool:
+    """Return whether the sender of a notice has started one of a job's workers."""
+    hellos, pids = (worker.hello for worker in members.workers.values()), set(message.pids)
+    return any(hello.host == message.host and hello.pid in pids for hello in hellos)
 
 
 def _is_interrupted(worker: Member) -> bool:

@@ -21,13 +21,15 @@ from gradsum.proto.control import (
     Leave,
     Pulse,
     Refusal,
+    Restarting,
     StatusQuery,
     StatusReply,
     StopJob,
+    Stopped,
     Waiting,
 )
 from gradsum.proto.plans import Replan
-from gradsum.scheduler.coordinator.job_phases import JobPhase
+from gradsum.scheduler.coordinator.job_phases import JobPhase, is_meant
 from gradsum.scheduler.coordinator.jobs.hosted_job import HostedJob
 from gradsum.scheduler.coordinator.jobs.names import (
     NEEDS_NAME,
@@ -150,6 +152,11 @@ class ServiceCore:
             case StatusQuery() | StopJob() | Replan():
                 yield from self._on_command(peer, message, now)
                 return
+            case Restarting():
+                hosted = next((s for s in self.active if is_meant(s.core.members, message)), None)
+                if hosted is None:
+                    yield Send(peer, Stopped(message.req, ""))
+                    return
             case Pulse():
                 hosted = next((each for each in self.active if peer in each.pulses), None)
             case Hello() if hosted is None or hosted.over:
