@@ -84,7 +84,7 @@ class RowIdentity:
             _log.warning(
                 "the model's state dict is from step %d of table %r, but the table has the rows of "
                 "another run: also call its load(), or use gradsum.load_checkpoint(). Set "
-                "GRADSUM_BEHAVIOR=0.2 if this is intended, or GRADSUM_BEHAVIOR=0.3 to refuse it",
+                "GRADSUM_BEHAVIOR=0.4 if this is intended",
                 step,
                 self._name,
             )

@@ -31,8 +31,8 @@ class Behavior:
         if self._release is not None:
             return ""
         return (
-            f". gradsum 0.2 {earlier}: set GRADSUM_BEHAVIOR=0.2 for that result, or "
-            "GRADSUM_BEHAVIOR=0.3 to keep this one"
+            f". gradsum 0.2 {earlier}. A script written for it runs as before with "
+            "GRADSUM_BEHAVIOR=0.2; GRADSUM_BEHAVIOR=0.4 keeps this result"
         )
 
     def report_change(self, message: str, earlier: str, level: int = logging.WARNING) -> None:

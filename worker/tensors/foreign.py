@@ -76,7 +76,8 @@ _READ: Final = (
 )
 _DERIVED: Final = (
     "a function of another pipeline stage's weight, such as weight + 1, counts as zeros, whereas "
-    "gradsum 0.2 computed it from zeros. Choose with GRADSUM_BEHAVIOR=0.2 or 0.3, or"
+    "gradsum 0.2 computed it from zeros. A script written for it runs as before with "
+    "GRADSUM_BEHAVIOR=0.2; GRADSUM_BEHAVIOR=0.4 keeps this result. Otherwise,"
 )
 SAVED_PART: Final = (
     "saving only this rank's part of a split model, without the stages or experts of other ranks: "

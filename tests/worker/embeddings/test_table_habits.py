@@ -72,7 +72,7 @@ def test_a_state_dict_fits_only_the_rows_of_its_run(other, tmp_path):
     World(3).run(2, work, behavior="0.3")
 
 
-@pytest.mark.parametrize("behavior", [None, "0.2"])
+@pytest.mark.parametrize("behavior", [None, "0.2", "0.4"])
 def test_the_dense_weights_of_an_equally_long_run_can_be_loaded(behavior, caplog):
     def work(client):
         models = []

@@ -35,7 +35,7 @@ RESULTS = {  # recorded with 0.2.0 and 0.3.0
 }
 
 
-@pytest.fixture(params=[None, "0.2", "0.3"])
+@pytest.fixture(params=[None, "0.2", "0.3", "0.4"])
 def behavior(request, monkeypatch, caplog):
     caplog.set_level("INFO", "gradsum.worker")
     if request.param:
@@ -44,7 +44,7 @@ def behavior(request, monkeypatch, caplog):
 
 
 def count_reports(caplog):
-    return sum(all(f"GRADSUM_BEHAVIOR=0.{n}" in text for n in "23") for text in caplog.messages)
+    return sum(all(f"GRADSUM_BEHAVIOR=0.{n}" in text for n in "24") for text in caplog.messages)
 
 
 @pytest.mark.parametrize("name", RESULTS)

@@ -167,7 +167,7 @@ def test_pairs_that_are_arranged_for_each_microbatch_train_with_a_warning(caplog
     assert caplog.text.count("pairs rows by their positions") == 1
 
 
-@pytest.mark.parametrize("behavior, factor", [(None, 1), ("0.2", 2), ("0.3", 1)])
+@pytest.mark.parametrize("behavior, factor", [(None, 1), ("0.2", 2), ("0.3", 1), ("0.4", 1)])
 def test_behavior_decides_about_a_constant_denominator(behavior, factor, caplog):
     def loss_fn(output, labels):
         return F.cross_entropy(output, labels, reduction="sum") / 6
@@ -177,10 +177,10 @@ def test_behavior_decides_about_a_constant_denominator(behavior, factor, caplog)
     cluster = NaiveCluster(2, behavior=behavior)
     for loss in cluster.run(lambda c: make_pipe(c, model, batch, **options).step(*batch)):
         assert_same(loss, factor * loss_fn(model(batch[0]), batch[1]))
-    assert caplog.text.count("GRADSUM_BEHAVIOR=0.2 or 0.3") == (behavior is None)
+    assert caplog.text.count("=0.2; GRADSUM_BEHAVIOR=0.4") == (behavior is None)
 
 
-@pytest.mark.parametrize("behavior, rows", [(None, 6), ("0.2", 2), ("0.3", 6)])
+@pytest.mark.parametrize("behavior, rows", [(None, 6), ("0.2", 2), ("0.3", 6), ("0.4", 6)])
 def test_behavior_decides_whether_one_row_with_many_targets_is_split(behavior, rows, caplog):
     model, batch, sizes = make_mlp(), (torch.randn(1, 4), torch.randn(6, 3)), []
 
@@ -192,7 +192,7 @@ def test_behavior_decides_whether_one_row_with_many_targets_is_split(behavior, r
     (loss,) = cluster.run(lambda c: make_pipe(c, model, batch, loss_fn=loss_fn).step(*batch))
     assert sizes[-1] == rows
     assert_same(loss, loss_fn(model(batch[0]), batch[1]))
-    assert caplog.text.count("GRADSUM_BEHAVIOR=0.2 or 0.3") == (behavior is None)
+    assert caplog.text.count("=0.2; GRADSUM_BEHAVIOR=0.4") == (behavior is None)
 
 
 def test_pairs_in_halves_are_refused_on_all_ranks():

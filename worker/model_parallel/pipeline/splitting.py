@@ -19,7 +19,10 @@ from gradsum.worker.model_parallel.pipeline.microbatches import (
     split_batch,
 )
 
-_CHOICE = ". gradsum 0.2 split it; choose with GRADSUM_BEHAVIOR=0.2 or 0.3"
+_CHOICE = (
+    ". gradsum 0.2 split it. A script written for it runs as before with GRADSUM_BEHAVIOR=0.2; "
+    "GRADSUM_BEHAVIOR=0.4 keeps this result"
+)
 
 _log = logging.getLogger("gradsum.worker")
 

@@ -195,7 +195,7 @@ class WeightingProbe:
             rule = self.read_rule(strict=True) or self._run(
                 self._choose_if_splittable, self._try_rules
             )
-        if rule and rule.may_be_sum and self._behavior != "0.3":
+        if rule and rule.may_be_sum and self._behavior in (None, "0.2"):
             tested = self._run(self._choose_if_splittable, self._try_rules)
             if tested and tested.is_sum and self._behavior == "0.2":
                 rule = tested
@@ -203,7 +203,8 @@ class WeightingProbe:
                 _log.warning(
                     "the loss is a sum divided by a constant that equals the example's number of "
                     "labels. Pipeline averages the losses of the pipelines, which gradsum 0.2 "
-                    "added; choose with GRADSUM_BEHAVIOR=0.2 or 0.3"
+                    "added. A script written for it runs as before with GRADSUM_BEHAVIOR=0.2; "
+                    "GRADSUM_BEHAVIOR=0.4 keeps this result"
                 )
         rule = rule or self.read_rule() or self._run(self._choose_samples, self._try_rules)
         if rule is None:
@@ -313,7 +314,8 @@ class WeightingProbe:
             if self._behavior != "0.2":
                 raise UsageError(
                     f"cannot split the batch in dimension 0: {problem}",
-                    hint=f"{READY_MADE_HINT}; or {_HINT}. GRADSUM_BEHAVIOR=0.2 splits it anyway",
+                    hint=f"{READY_MADE_HINT}; or {_HINT}. A script written for gradsum 0.2, which "
+                    "split it anyway, runs as before with GRADSUM_BEHAVIOR=0.2",
                 )
             _log.warning("Pipeline: %s; %s", problem, READY_MADE_HINT)
         return rule
