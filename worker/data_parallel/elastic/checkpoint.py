@@ -33,13 +33,19 @@ SHARD_HINT = (
 
 
 def save_parts(
-    named: dict[str, Any], rank: int, *, mid_epoch: bool, originals: Sequence[str] = ()
+    named: dict[str, Any],
+    rank: int,
+    *,
+    mid_epoch: bool,
+    originals: Sequence[str] = (),
+    changed: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Return a checkpoint of a State's parts.
 
     Args:
         mid_epoch: Whether a data loader is being iterated.
         originals: The paths of the plain values that loading fills in place (plain_values.py).
+        changed: The paths of the plain values that the job has changed (overwrites.py).
     """
     prepare_dcp_loading()
     parts, saved, values, buffers, wrappers = Parts(named), {}, {}, {}, {}
@@ -64,6 +70,7 @@ def save_parts(
     shared = {"names": sorted(parts), "values": values}
     if originals:
         local["originals"] = shared["originals"] = list(originals)
+    local["changed"] = shared["changed"] = list(changed)
     return saved | {KEY: pack_entry(SavedState(shared, local), rank)}
 
 
@@ -103,6 +110,13 @@ def read_originals(saved: dict[str, Any], rank: int) -> list[str]:
     """Return the ``originals`` of a checkpoint. Those of earlier releases have none."""
     shared, local = unpack_entry(saved[KEY], rank)
     return list((local or shared).get("originals", ()))
+
+
+def read_changed(saved: dict[str, Any], rank: int) -> list[str] | None:
+    """Return the ``changed`` of a checkpoint, or None for one of release 0.4 or earlier."""
+    shared, local = unpack_entry(saved[KEY], rank)
+    changed: list[str] | None = (local or shared).get("changed")
+    return changed
 
 
 def _locate_shards(parts: Parts) -> list[int]:

@@ -10,6 +10,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Arrival
 from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
 from gradsum.worker.data_parallel.elastic.handover import Handover, History, Standing
+from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck, Source
 from gradsum.worker.data_parallel.elastic.plain_values import PlainValues
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
@@ -22,9 +23,11 @@ _MAX_INTERVAL: Final = 256  # steps between two comparisons, in a job that has h
 class Joining:
     """What one State keeps from one handover to the next."""
 
-    def __init__(self, client: Client, parts: Parts) -> None:
+    def __init__(self, client: Client, parts: Parts, overwrites: OverwriteCheck | None) -> None:
         self._client = client
-        self.values, self.arrival = PlainValues(), Arrival(client.session)
+        self.values = PlainValues(fills=client.session.settings.behavior not in ("0.2", "0.3"))
+        self.overwrites = overwrites or OverwriteCheck(client, parts)
+        self.arrival = Arrival(client.session)
         self.values.record_originals(parts, is_final=False)
         self._history = History(FrozenTensors(client))
         self._has_begun = self._is_new = False
@@ -42,10 +45,22 @@ class Joining:
             self.values.record_originals(get_parts())
             if session.elastic:  # before the job waits for this rank
                 self._history.frozen.update_hashes(get_parts())
+        self.overwrites.begin_sync(get_parts)
         yield
+        self.overwrites.end_sync()
         if self._is_new:
             session.declare_newcomer(True)
             self.arrival.begin_solo(get_parts())
+
+    def describe_values(self, parts: Parts) -> tuple[Any, ...]:
+        """Return what the ranks that receive this one's State pass to ``begin_receiving``."""
+        return self.values.list_originals(parts), self.overwrites.describe_source(parts)
+
+    def begin_receiving(self, parts: Parts, description: tuple[Any, ...]) -> None:
+        """Prepare for the State of another rank."""
+        originals, source = description
+        self.values.begin_filling(parts, originals)
+        self.overwrites.begin_receiving(parts, Source(*source))
 
     def hand_over(
         self, parts: Parts, assign: Callable[[str, Any], None], standing: Standing, *, in_step: bool
@@ -77,14 +92,15 @@ class _Notes:
     """A hidden part, which is loaded first: how the sender's script uses its State."""
 
     def __init__(self, joining: Joining, parts: Parts, joins: bool, in_step: bool) -> None:
-        self._values, self._arrival = joining.values, joining.arrival
+        self._joining, self._arrival = joining, joining.arrival
         self._parts, self._joins, self._in_step = parts, joins, in_step
 
     def state_dict(self) -> Any:
         loops, compared = self._arrival.describe_loops()
-        return self._values.list_originals(self._parts), ({} if self._in_step else loops, compared)
+        values = self._joining.describe_values(self._parts)
+        return values, ({} if self._in_step else loops, compared)
 
     def load_state_dict(self, state_dict: Any) -> None:
-        self._values.begin_filling(self._parts, state_dict[0])
+        self._joining.begin_receiving(self._parts, state_dict[0])
         if self._joins:
             self._arrival.await_loops(state_dict[1])

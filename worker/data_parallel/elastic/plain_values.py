@@ -28,9 +28,14 @@ _FILLED: Final = (torch.Tensor, np.ndarray, dict, list, tuple, set, deque)
 
 
 class PlainValues:
-    """Knows the original objects of a State's plain values by their paths, and fills them."""
+    """Knows the original objects of a State's plain values by their paths, and fills them.
 
-    def __init__(self) -> None:
+    Args:
+        fills: If False, all objects but trainable tensors are replaced, as up to release 0.3.
+    """
+
+    def __init__(self, *, fills: bool) -> None:
+        self._fills = fills
         # An ID is only reused once the script has dropped the original, so nothing is kept alive.
         self._originals: dict[str, int] = {}
         self._is_recording = True
@@ -50,7 +55,8 @@ class PlainValues:
     def begin_filling(self, parts: Parts, originals: Iterable[str]) -> None:
         """Prepare for the values of a source, given the result of its ``list_originals``."""
         self.record_originals(parts)
-        self._fillable = set(self.list_originals(parts)).intersection(originals)
+        if self._fills:
+            self._fillable = set(self.list_originals(parts)).intersection(originals)
         names = parts.modules if self._fillable else ()
         self._taken = {_locate(tensor) for name in names for tensor in parts.list_tensors(name)}
 

@@ -28,6 +28,7 @@ from gradsum.worker.data_parallel.elastic.autosave import Autosave
 from gradsum.worker.data_parallel.elastic.checkpoint import (
     SHARD_HINT,
     load_parts,
+    read_changed,
     read_originals,
     save_parts,
 )
@@ -35,6 +36,7 @@ from gradsum.worker.data_parallel.elastic.feeds import Feed, Source, warn_if_str
 from gradsum.worker.data_parallel.elastic.handover import Standing, digest_weights
 from gradsum.worker.data_parallel.elastic.joining import Joining
 from gradsum.worker.data_parallel.elastic.leader import follow_leader
+from gradsum.worker.data_parallel.elastic.overwrites import OverwriteCheck
 from gradsum.worker.features.components import LocalStepper
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.interfaces import JobRanks
@@ -118,7 +120,9 @@ class State:
 
         def __setattr__(self, name: str, value: Any) -> None: ...
 
-    def __init__(self, client: Client, parts: dict[str, Any]) -> None:
+    def __init__(
+        self, client: Client, parts: dict[str, Any], overwrites: OverwriteCheck | None = None
+    ) -> None:
         if wrong := sorted(parts.keys() & _METHODS | {n for n in parts if n[0] == "_"}):
             raise UsageError(
                 f"State cannot have a part named {wrong[0]!r}: the names of its methods and names "
@@ -139,7 +143,7 @@ class State:
         self._batch: tuple[Source, int] | None = None  # with the batch size
         self._loaded: dict[str, Any] = {}  # this rank's own part of the last checkpoint
         self._resumed = self._has_inner_loop = False
-        self._joining = Joining(client, self._parts())
+        self._joining = Joining(client, self._parts(), overwrites)
         self._loaded_weights = b""  # their hash, in a job of nodes
         self._split: list[str] = []  # the parts that are split over the ranks
 
@@ -164,9 +168,9 @@ class State:
             parts = {name: ahead if part is sampler else part for name, part in parts.items()}
         mid_epoch = is_inner and self._batch is not None
         originals = self._joining.values.list_originals(self._parts(exclude))
-        return save_parts(
-            parts, self._client.session.rank, mid_epoch=mid_epoch, originals=originals
-        )
+        changed = self._joining.overwrites.list_changed(self._parts())
+        rank = self._client.session.rank
+        return save_parts(parts, rank, mid_epoch=mid_epoch, originals=originals, changed=changed)
 
     def load_state_dict(
         self, state_dict: dict[str, Any], *, exclude: Sequence[object] = ()
@@ -183,6 +187,7 @@ class State:
         rank, node = self._client.session.rank, self._client.features.find(Node)
         values, own = load_parts(self._parts(exclude), state_dict, rank, node)
         self._joining.values.begin_filling(self._parts(), read_originals(state_dict, rank))
+        self._joining.overwrites.begin_loading(self._parts(), read_changed(state_dict, rank))
         for name, value in values.items():
             self._assign(name, value)
         self._resumed = True
@@ -210,7 +215,7 @@ class State:
                 yield from self._run_body(self.step, is_outermost=not self._epoch.running)
                 self._end_step()
         if not self._epoch.running:
-            self._autosave.end_loop((self.step, self.epoch))
+            self._end_loop()
 
     def epochs(self, total: int) -> Iterator[int]:
         """Iterate over the remaining epochs. Use ``batches`` for the inner loop.
@@ -235,7 +240,7 @@ class State:
                     "state.steps() and state.sync()"
                 )
             self.epoch += self._epoch.end()
-        self._autosave.end_loop((self.step, self.epoch))
+        self._end_loop()
 
     def batches(self, loader: DataLoader[Any], *, global_batch: int | None = None) -> Iterator[Any]:
         """Yield this rank's remaining batches of the current epoch, counting each as a ``step``.
@@ -295,6 +300,10 @@ class State:
         self._has_inner_loop |= self._epoch.running
         if self._fence < 0:
             self.sync()
+
+    def _end_loop(self) -> None:
+        self._joining.overwrites.settle_doubts()
+        self._autosave.end_loop((self.step, self.epoch))
 
     def _begin_step(self) -> None:
         self._step.begin()
@@ -477,17 +486,17 @@ class State:
         mine = None
         if session.rank == root:
             alone = {steps.name: steps.state() for steps in self._list_steppers()}
-            originals = self._joining.values.list_originals(self._parts())
-            mine = (session.turns, originals, self._snapshot(), *([alone] if alone else []))
+            values = self._joining.describe_values(self._parts())
+            mine = (session.turns, values, self._snapshot(), *([alone] if alone else []))
         try:
-            turns, originals, snapshot, *outer = broadcast.value(
+            turns, values, snapshot, *outer = broadcast.value(
                 self._client, mine, root, "state", ranks, sparse=True
             )
         except PeerLost:
             return False
         if session.rank != root:
             session.turns = turns
-            self._joining.values.begin_filling(self._parts(), originals)
+            self._joining.begin_receiving(self._parts(), values)
             self._restore(snapshot)
             for steps in self._list_steppers():
                 steps.restore(outer[0][steps.name])
@@ -522,7 +531,9 @@ class State:
 
     def _assign(self, name: str, value: Any) -> None:
         """Set a plain value, in place if its source has kept the original object too."""
-        setattr(self, name, self._joining.values.fill_part(name, getattr(self, name), value))
+        own = getattr(self, name)
+        with self._joining.overwrites.review_part(name, own, value):
+            setattr(self, name, self._joining.values.fill_part(name, own, value))
 
     def _divide(self, ranks: tuple[int, ...]) -> None:
         place = ranks.index(self._client.session.rank)
