@@ -106,7 +106,7 @@ class Autosave:
         if position != self._saved:
             self._save(position)
         if self._drain is not None:
-            self._drain.end_loop()
+            self._drain.end_loop(is_complete=True)
 
     def abandon_loop(self, step: int) -> None:
         """Give SIGTERM back to a script that has left its loop early, and name unsaved steps."""
