@@ -167,6 +167,15 @@ def calling_module(skipped: tuple[str, ...] = _WRAPPERS) -> str:
     return ""
 
 
+def find_calling_line(skipped: tuple[str, ...], function: str) -> tuple[str, int]:
+    """Return the file and line of the innermost call outside of some packages and one function."""
+    for frame in _walk():
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in skipped and frame.f_code.co_name != function:
+            return frame.f_code.co_filename, frame.f_lineno
+    return "", 0
+
+
 def find_fsdp_group() -> Any:
     """Return the FSDP2 parameter group whose gradients the running collective reduces, if any."""
     caller = calling_module(_WRAPPERS_AND_C10D)
