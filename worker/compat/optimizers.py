@@ -24,6 +24,7 @@ LAST_RATES: Final = "_last_lr"  # of a scheduler and its state dict
 INNER_SCHEDULERS: Final = "_schedulers"
 GROWTH_TRACKER: Final = "_growth_tracker"  # in GradScaler's state dict
 
+get_step_pre_hooks: _Hooks = make_getter("_optimizer_step_pre_hooks")
 get_optimizer_save_pre_hooks: _Hooks = make_getter("_optimizer_state_dict_pre_hooks")
 get_optimizer_save_hooks: _Hooks = make_getter("_optimizer_state_dict_post_hooks")
 get_optimizer_load_pre_hooks: _Hooks = make_getter("_optimizer_load_state_dict_pre_hooks")
