@@ -9,7 +9,7 @@ from typing import Any
 from gradsum.deploy.commands.status import format_bytes
 from gradsum.deploy.terminal_text import printable
 from gradsum.deploy.top.render import duration
-from gradsum.system.progress_file import Totals, read_totals
+from gradsum.system.progress_file import Totals, read_earlier_steps, read_totals
 from gradsum.system.verdict_file import Verdict, read_verdict
 
 
@@ -24,7 +24,7 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
         return []
     latest = max(workers, key=lambda worker: worker.last)  # others may predate a restart
     job = None if status is None else _find_job(status)
-    lines = [_describe_steps(latest)]
+    lines = [_describe_all_steps(latest, read_earlier_steps(folder))]
     if verdict := read_verdict(folder):
         lines.append(printable(f"compare: {verdict.text}"))
     lines.append(_describe_traffic(workers) + _explain_traffic(verdict))
@@ -37,6 +37,13 @@ def describe_run(folder: Path, status: Mapping[str, Any] | None) -> list[str]:
 def _find_job(status: Mapping[str, Any]) -> Mapping[str, Any]:
     finished: Sequence[Mapping[str, Any]] = (status.get("service") or {}).get("finished") or ()
     return finished[0] if finished and not status.get("job") else status
+
+
+def _describe_all_steps(worker: Totals, earlier: int) -> str:
+    if not earlier:
+        return _describe_steps(worker)
+    last = _describe_steps(worker) if worker.steps else "steps: 0"
+    return f"{last}, since the last restart; {earlier + worker.steps:,} in all"
 
 
 def _describe_steps(worker: Totals) -> str:
