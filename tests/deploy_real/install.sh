@@ -15,6 +15,10 @@ tests/support/install_debian.sh "${debian[@]}"
 site=$(.venv-deploy/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 "$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))' > "$site/project.pth"
 
+# Apart from the rest and without dependencies, so that it uses the project's torch.
+[ -d .venv-deploy/deepspeed ] || DS_BUILD_OPS=0 "$python" -m pip install -qq --disable-pip-version-check \
+    --no-compile --no-deps --target .venv-deploy/deepspeed deepspeed einops hjson ninja py-cpuinfo
+
 if command -v micromamba >/dev/null && [ ! -x .venv-deploy/compose/bin/docker-compose ]; then
     micromamba create -q -y -p .venv-deploy/compose -c conda-forge docker-compose >/dev/null
 fi
