@@ -7,11 +7,13 @@ Rules:
 - Rank 0's progress bar is redrawn in place on a terminal; otherwise its state is shown as a line
   every BAR_INTERVAL seconds. Of the other ranks' bars only the last state is shown.
 - A line that already has a prefix, such as a log line, gets no second one.
+- If the pipe or the terminal has been closed, the output is discarded and the job continues.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import time
@@ -138,7 +140,13 @@ class Console:
         try:
             self._streams[number].write(data)
             self._streams[number].flush()
-        except (BrokenPipeError, ValueError):  # the reader has closed the pipe: the job continues
+        except (OSError, ValueError) as error:
+            if isinstance(error, OSError) and not _is_reader_gone(error):
+                raise
             broken, self._streams[number] = self._streams[number], open(os.devnull, "wb")
             with contextlib.suppress(OSError, ValueError):  # Python flushes it again at its exit
                 os.dup2(self._streams[number].fileno(), broken.fileno())
+
+
+def _is_reader_gone(error: OSError) -> bool:
+    return isinstance(error, BrokenPipeError) or error.errno == errno.EIO  # EIO: a closed terminal
