@@ -118,7 +118,7 @@ def test_a_length_that_is_not_the_steps_of_an_epoch_is_reported(warnings):
     assert "was 7 when the program read it, but an epoch has 2 steps" in warnings.pop()
 
 
-@pytest.mark.parametrize(("behavior", "length"), [(None, 4), ("0.2", 7), ("0.3", 7)])
+@pytest.mark.parametrize(("behavior", "length"), [(None, 4), ("0.2", 7), ("0.3", 7), ("0.4", 4)])
 def test_earlier_behaviors_keep_the_undivided_length_before_the_loop(
     monkeypatch, caplog, behavior, length
 ):
