@@ -23,8 +23,8 @@ MUCH_FASTER: Final = 2
 """Beyond this ratio of speeds, the faster interface alone beats equal shares on both."""
 
 _FAMILIES: Final = {"AF_INET": (socket.AF_INET,), "AF_INET6": (socket.AF_INET6,)}
-_VIRTUAL: Final = ("docker", "br-", "veth", "virbr", "cni", "cali", "flannel", "lxc", "tun", "tap")
-"""Prefixes of interfaces whose speed is made up."""
+VIRTUAL: Final = ("docker", "br-", "veth", "virbr", "cni", "cali", "flannel", "lxc", "tun", "tap")
+"""Prefixes of interfaces whose speed is made up, and which rarely lead to other machines."""
 
 
 class Interface(NamedTuple):
@@ -105,7 +105,7 @@ def list_interfaces(preferred: str, family: str = "") -> list[Interface]:
         state = states.get(name.partition(":")[0])  # an alias has the state of its device
         if addresses and (state is None or state.isup):
             address = preferred if preferred in addresses else addresses[0]
-            speed = 0 if state is None or name.startswith(_VIRTUAL) else state.speed
+            speed = 0 if state is None or name.startswith(VIRTUAL) else state.speed
             found.append(Interface(name, address, speed))
     return found
 

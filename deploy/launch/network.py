@@ -15,7 +15,7 @@ from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 from gradsum.deploy.launch import addresses, interfaces
-from gradsum.deploy.launch.interfaces import Interface
+from gradsum.deploy.launch.interfaces import VIRTUAL, Interface
 from gradsum.proto.address import Address, is_loopback, parse_addresses
 from gradsum.proto.transport.beacon import Beacon, probe
 from gradsum.settings.table import Settings
@@ -146,7 +146,10 @@ def choose_for_spare(settings: Settings, env: Mapping[str, str], shards: int) ->
         return None
     source = addresses.find_source(coordinator) if coordinator else None
     selection, found, problem = interfaces.select(selections, source or addresses.ANY_REMOTE)
+    # A server that workers cannot reach stalls their job until it is dropped.
+    found = [it for it in found if it.address == source or not it.name.startswith(VIRTUAL)]
     if not found:
+        problem = f"{selection} selects only virtual interfaces" if selection else problem
         return Choice((settings.bind,), "", (f"{problem}; pass --bind ADDRESS",))
     found.sort(key=lambda each: each.address != source)  # the one that is known to work
     found = interfaces.drop_slow(found)

@@ -254,7 +254,9 @@ class _LocalMachine:
             status, now = fetch_status(self._settings, self._coordinator), time.monotonic()
             if status is not None:
                 answered = now
-            if now - answered > LINGER or (status and not _has_any(status, self._other_ranks)):
+            if now - answered > self._settings.start_timeout or (
+                status and not _has_any(status, self._other_ranks)
+            ):
                 return
             if not has_said and now - start > self._settings.stall_warning:
                 _note("the workers here have exited; serving the rest of the job")

@@ -165,12 +165,14 @@ def test_without_keys_nothing_leaves_loopback(flags):
 
 
 def test_a_spare_spreads_its_shards_unless_its_coordinator_is_on_loopback(tmp_path):
-    def choose(coordinator, shards):
+    def choose(coordinator, shards, text="ib"):
         settings = load({"coordinator": coordinator, "keys": str(tmp_path)}, {})
-        return network.choose_for_spare(settings, {NCCL: "ib"}, shards)
+        return network.choose_for_spare(settings, {NCCL: text}, shards)
 
     assert choose("10.0.0.9:1", 4).addresses == ("10.1.0.1", "10.1.1.1")
     assert choose("10.0.0.9:1", 1).addresses == ("10.1.0.1",)
+    assert choose("10.0.0.9:1", 4, "docker,eth0").addresses == (DEFAULT,)
+    assert choose("10.0.0.9:1", 4, "docker").addresses == ("127.0.0.1",)
     assert choose("127.0.0.1:1", 4) is None
 
 

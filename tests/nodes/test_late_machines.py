@@ -1,0 +1,52 @@
+"""``gradsum run`` when one machine's workers outlast torchrun's exit barrier on the other."""
+
+import sys
+
+import pytest
+
+from gradsum.proto.transport.keys import generate
+from gradsum.proto.transport.ports import find_lasting_port
+from tests.support.polling import until
+from tests.support.processes import LIMIT, Processes
+
+IMPATIENT = """
+from torch.distributed.elastic.agent.server import SimpleElasticAgent
+from gradsum.cli.entry_point import main
+from gradsum.deploy.torchrun import run
+SimpleElasticAgent._exit_barrier = lambda self: None
+run.LINGER = 0.0
+raise SystemExit(main())
+"""
+SCRIPT = """
+import os, sys, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+dist.all_reduce(total := torch.tensor(dist.get_rank() + 1.0))
+while dist.get_rank() == int(sys.argv[1]) and not os.path.exists("go"):
+    time.sleep(0.05)
+open(f"sum-{dist.get_rank()}-{total:.0f}", "w").close()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("late", [pytest.param(0, marks=pytest.mark.long), 1])
+def test_the_coordinator_stays_for_the_last_machine(tmp_path, late):
+    generate(tmp_path / "keys")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    words = f"run --nnodes 2 --master-port {find_lasting_port()} --keys keys".split()
+    machines = Processes(tmp_path, GLOO_SOCKET_IFNAME="lo")
+    command = [sys.executable, "-c", IMPATIENT, *words]
+    try:
+        nodes = [
+            machines.spawn([*command, f"--node-rank={node}", "train.py", str(late)])
+            for node in range(2)
+        ]
+        until((tmp_path / f"sum-{1 - late}-3").exists, LIMIT)
+        assert nodes[1 - late].exits_within(LIMIT if late == 0 else 8) == (late == 0)
+        (tmp_path / "go").touch()
+        for node in nodes:
+            code, _, err = node.finish(LIMIT)
+            assert code == 0 and "ERROR" not in err, err
+            print(err)
+    finally:
+        machines.close()
+    assert (tmp_path / f"sum-{late}-3").exists()
