@@ -6,6 +6,7 @@ daemons stay across torchrun's restarts, unless the size of the job changes.
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 import sys
@@ -27,6 +28,7 @@ from gradsum.deploy.launch import (
 )
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.node import NodeDirectory
+from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.service import ServicePlan, count_processes, fetch_status
 from gradsum.deploy.launch.summary import describe_run
 from gradsum.deploy.launch.temp_directory import scratch
@@ -35,6 +37,7 @@ from gradsum.deploy.torchrun import agent, job_name
 from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Machine, Round
 from gradsum.deploy.torchrun.waiting import choose_waiting
+from gradsum.errors import GradsumError
 from gradsum.proto.address import (
     DEFAULT_PORT,
     Address,
@@ -81,8 +84,10 @@ def run(
     return 0
 
 
-def _note(text: str) -> None:
-    print(f"gradsum run: {printable(text)}", file=sys.stderr, flush=True)
+def _note(*lines: str) -> None:
+    console = Console(sys.stderr.buffer, sys.stderr.buffer, command="run")
+    for line in lines:
+        console.note(printable(line))
 
 
 def _has_any(status: Mapping[str, Any], ranks: set[int]) -> bool:
@@ -276,5 +281,9 @@ class _LocalMachine:
         finally:
             self._keeper.close()
         self._keeper.check()
-        for line in describe_run(self._node.path, status):
-            _note(line)
+        summary = describe_run(self._node.path, status)
+        if not isinstance(sys.exception(), GradsumError | None):
+            # Python prints torchrun's report at exit, and it belongs next to the worker's error.
+            atexit.register(_note, *summary)
+        else:
+            _note(*summary)

@@ -17,6 +17,7 @@ SCRIPT = "echo text; echo text >&2; touch done"
     "command",
     [
         "launch --standalone --",
+        "run --standalone --no-python",
     ],
 )
 def test_the_job_finishes_without_its_terminal(tmp_path, command):
