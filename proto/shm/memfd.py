@@ -52,3 +52,23 @@ def seal(descriptor: int) -> None:
 def can_shrink(descriptor: int) -> bool:
     """Return whether a memfd can still be truncated. Raise OSError for any other file."""
     return not fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK
+
+
+def create_path() -> str:
+    """Create a memfd that lasts as long as this process, and return its path for others.
+
+    Raises:
+        OSError: If the system has no memfds, or does not let other processes open this one's.
+    """
+    folder = f"/proc/{os.readlink('/proc/self')}/fd"
+    if os.stat(folder).st_uid != os.geteuid():  # as for a program with file capabilities
+        raise OSError(errno.EACCES, os.strerror(errno.EACCES), folder)
+    return f"{folder}/{create()}"
+
+
+def is_path(path: os.PathLike[str]) -> bool:
+    """Return whether ``path`` is one of ``create_path``."""
+    try:
+        return os.readlink(path).startswith("/memfd:")
+    except OSError:
+        return False

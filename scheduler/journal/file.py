@@ -5,6 +5,7 @@
   state is written to a new file that replaces the old one; this is retried every second.
 - The same compaction keeps the file short.
 - The file holds members' tokens, so only its owner can read it.
+- A launcher's journal is a memfd, so that its job depends on no disk.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.errors import ConfigError
+from gradsum.proto.shm import memfd
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
+from gradsum.scheduler.journal.memory import MemoryLog
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.system.durability import create_beside, sync_directory
 
@@ -44,7 +47,8 @@ class JournalFile:
         self._retry = float("-inf")
         try:
             self._file = _locked(path)
-            data = path.read_bytes()
+            self._memory = MemoryLog(self._file) if memfd.is_path(path) else None
+            data = self._memory.read() if self._memory else path.read_bytes()
             found = read(data)
         except OSError as error:
             raise ConfigError(
@@ -90,8 +94,9 @@ class JournalFile:
         waiting, self._waiting = self._waiting, []
         if not waiting or self.failure:
             return
+        data = frame(waiting)
         try:
-            self._size += _write(self._file, frame(waiting))
+            self._size += self._memory.append(data) if self._memory else _write(self._file, data)
         except OSError as error:
             self._failed(error)
 
@@ -122,10 +127,18 @@ class JournalFile:
         self.failure = cause
 
     def _rewrite(self) -> None:
+        data = HEAD + b"".join(frame([r]) for r in self.durable.records())
+        if self._memory:
+            self._size = self._memory.replace(data)
+        else:
+            self._replace_file(data)
+        self._limit = 2 * self._size + SLACK
+
+    def _replace_file(self, data: bytes) -> None:
         new, file = create_beside(self._path, 0o600, os.O_RDWR | os.O_APPEND)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            size = _write(file, HEAD + b"".join(frame([r]) for r in self.durable.records()))
+            size = _write(file, data)
             new.replace(self._path)
         except OSError:
             os.close(file)
@@ -133,12 +146,13 @@ class JournalFile:
             raise
         os.close(self._file)
         self._file = file
-        self._size, self._limit = size, 2 * size + SLACK
+        self._size = size
         sync_directory(self._path.parent)
 
 
 def _open(path: Path) -> int:
-    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    append = 0 if memfd.is_path(path) else os.O_APPEND
+    return os.open(path, os.O_RDWR | os.O_CREAT | append | os.O_CLOEXEC, 0o600)
 
 
 def _write(file: int, data: bytes) -> int:
