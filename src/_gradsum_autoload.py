@@ -5,7 +5,7 @@ the package ``gradsum``, which a file or directory of that name can shadow, and 
 only when a process group is created.
 
 It also applies the patches of ``--override-backend``, and leaves the markers from which ``gradsum
-launch`` learns whether its workers have used the service.
+launch`` and ``gradsum run`` learn whether their workers have used the service, or wait for it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import functools
 import gc
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
@@ -28,10 +29,13 @@ WORKER_VARIABLE: Final = "_GRADSUM_WORKER_PID"
 
 JOINED: Final = "joined"
 STARTED: Final = "started-torch-distributed"
+WAITING: Final = "waiting-"  # and a PID: that process waits for the other ranks to come
 _TOLD: Final = "told-of-unused-service"
 _UNUSED_STEPS: Final = 3  # optimizer steps after which a worker should have joined
 _IMPORT_COLLECTIONS: Final = 300  # of the middle generation; torch's imports cause about 70
 _C10D: Final = "torch.distributed.distributed_c10d"
+
+_has_joined = False  # also known if the marker has been removed
 
 
 class _Plugins(dict[str, Any]):
@@ -65,9 +69,23 @@ def _patch(name: str, method: str) -> None:
         if not _is_overriding():  # a forked child inherits the patch
             return original(*args, **kwargs)
         around = getattr(import_module("gradsum.torch")._override, method)
-        return around(original, *args, **kwargs)
+        if module.is_initialized():
+            return around(original, *args, **kwargs)
+        with record_wait():
+            result = around(original, *args, **kwargs)
+        return _connect(result) if isinstance(result, Iterator) else result
 
     setattr(module, name, wrapper)
+
+
+def _connect(stores: Iterator[Any]) -> Iterator[Any]:
+    """Yield the results of a rendezvous, which waits for its store only when it is iterated."""
+    while True:
+        with record_wait():
+            found = next(stores, None)
+        if found is None:
+            return
+        yield found
 
 
 def _patch_master_address() -> None:
@@ -122,8 +140,27 @@ def _leave_marker(name: str) -> None:
             pass
 
 
+@contextmanager
+def record_wait() -> Iterator[None]:
+    """Tell the launcher that this process cannot go on until the ranks of all machines come."""
+    folder, name = os.environ.get(NODE_VARIABLE), f"{WAITING}{os.getpid()}"
+    if not folder or _has_marker(name):
+        yield
+        return
+    with suppress(OSError):  # the temporary directory may have been emptied
+        os.makedirs(folder, 0o700, exist_ok=True)
+        os.close(os.open(os.path.join(folder, name), os.O_CREAT | os.O_EXCL, 0o600))
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            os.unlink(os.path.join(folder, name))
+
+
 def record_join() -> None:
     """Tell the launcher and later child processes that this process has joined the job."""
+    global _has_joined
+    _has_joined = True
     _leave_marker(JOINED)
     if _is_overriding():
         os.environ[WORKER_VARIABLE] = str(os.getpid())
@@ -148,7 +185,9 @@ def _watch_for_training(dist: Any) -> None:
         if compiler.is_dynamo_compiling() or steps >= _UNUSED_STEPS or not dist.is_initialized():
             return
         steps += 1
-        if steps < _UNUSED_STEPS or dist.get_world_size() == 1 or _has_marker(JOINED):
+        if steps < _UNUSED_STEPS or dist.get_world_size() == 1:
+            return
+        if _has_joined or _has_marker(JOINED):
             return
         with suppress(OSError, KeyError), open(f"{os.environ[NODE_VARIABLE]}/{_TOLD}", "xb"):
             import_module("logging").getLogger("gradsum").warning(

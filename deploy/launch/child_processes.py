@@ -40,6 +40,7 @@ _SHELLS = frozenset(
 _CODES = {"ConfigError": 2, "Unreachable": 3, "PeerLost": 4, "Evicted": 4}  # as gradsum's commands
 _LOST = re.compile(r"\bPeerLost: ")  # also inside the text of a RuntimeError raised by torch
 _STOPPED = re.compile(r"GradsumError: job .* was stopped by the command gradsum stop")
+_READY = re.compile(rb"coordinator ready on (\S+) ")
 _ERROR = re.compile(r"((?!DEBUG|INFO|WARNING)[A-Za-z_][\w.]*: .*)|\[\w+\] \S+ ERROR \S+: (.*)")
 
 
@@ -79,6 +80,13 @@ class Child:
     """The last lines of the child's stderr."""
     is_leaving: bool = False
     """Whether the worker has said that it leaves an elastic job on request."""
+    address: str | None = None
+    """Where the child listens, if it is a coordinator that has said that it is ready."""
+
+    def record_output(self, line: bytes) -> None:
+        """Take note of a line of a daemon's stdout."""
+        if ready := _READY.match(line):
+            self.address = ready[1].decode()
 
     def record_line(self, line: bytes) -> None:
         """Keep a line of stderr without torch's prefix, which may be a rank within the node."""

@@ -113,6 +113,8 @@ class ChildMonitor:
         line = strip_rank_prefix(line, child.label)
         if number == 2:
             child.record_line(line)
+        elif child.daemon:
+            child.record_output(line)
         if not child.daemon:
             self._console.line(number, child.label, line)
         elif self._verbose or (number == 2 and not self.ending):

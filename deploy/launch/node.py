@@ -1,4 +1,7 @@
-"""The launcher's side of ``init_node_group``: a directory for each start of its workers."""
+"""The launcher's side of ``init_node_group``: a directory for each start of its workers.
+
+Its file system may be full, and it may be removed at any time. Neither fails the job.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,23 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from gradsum.settings.node_files import ELASTIC, EVICTED, INTACT, TERMINATING
+from gradsum.proto.shm import memfd
+from gradsum.settings.node_files import ELASTIC, EVICTED, INTACT, NOTES_VARIABLE, TERMINATING
+from gradsum.system.private_directory import has_room, restore
+from gradsum.system.progress_file import count_all_steps, write_earlier_steps
 
 EVICTION_GRACE: Final = 3.0
 """Seconds for the workers of an evicted node to exit on their own, with their own errors."""
 
 REPORT_GRACE: Final = 0.1
 """Seconds for the other workers to tell the coordinator that their node has failed."""
+
+_WITNESS: Final = "created"  # a file that is only missing if the directory has been emptied
+
+
+def has_all_markers(folder: Path) -> bool:
+    """Return whether a marker that is missing from a node's directory was never left there."""
+    return (folder / _WITNESS).exists() and has_room(folder)
 
 
 class NodeDirectory:
@@ -23,25 +36,50 @@ class NodeDirectory:
     def __init__(self, parent: Path) -> None:
         self._parent = parent
         self._starts = 0
+        self._notes: Path | None = None
         self._pipe: int | None = None
         self._was_elastic = False
         self._evicted_at: float | None = None
 
+    def open_notes(self) -> dict[str, str]:
+        """Return the variable by which the workers' markers arrive without the directory."""
+        try:
+            self._notes = Path(memfd.create_path())
+        except OSError:
+            return {}
+        return {NOTES_VARIABLE: str(self._notes)}
+
     def renew(self) -> str:
         """Create and return the directory for the next start of all workers."""
         self._was_elastic = self.is_elastic
+        steps = count_all_steps(self.path)
         self._starts += 1
         self._evicted_at = None
-        self.path.mkdir(mode=0o700)
-        with suppress(OSError):  # some file systems have no named pipes
+        with suppress(OSError):  # it is full, or has no named pipes
+            self._restore()
+            (self.path / _WITNESS).touch()
             os.mkfifo(self.path / INTACT, 0o600)
             self._pipe = os.open(self.path / INTACT, os.O_RDWR)
+        write_earlier_steps(self.path, steps)
         return str(self.path)
 
     def announce_termination(self, grace: float) -> None:
         """Tell the workers that the launcher's SIGTERM follows, which is no second request."""
-        with suppress(OSError):  # no worker has started
-            (self.path / TERMINATING).write_text(str(grace))
+        with suppress(OSError):
+            self._restore()
+            file = self.path / TERMINATING
+            if not has_room(self.path):
+                file.symlink_to(memfd.create_path())  # a link takes no space
+            file.write_text(str(grace))
+
+    def _has_marker(self, name: str) -> bool:
+        noted = self._notes.read_bytes().split(b"\0") if self._notes else []
+        return bytes(self.path / name) in noted or os.path.exists(self.path / name)
+
+    def _restore(self) -> None:
+        restore(self.path)
+        if self._parent.lstat().st_uid != os.getuid():
+            raise PermissionError(f"another user has taken the name {self._parent}")
 
     def announce_failure(self) -> None:
         """Let the workers report the failure, which spares the job the wait for a reconnect."""
@@ -58,10 +96,10 @@ class NodeDirectory:
     @property
     def is_elastic(self) -> bool:
         """Whether the workers form a node of an elastic job, and so fail and restart together."""
-        return self._was_elastic or (self.path / ELASTIC).exists()
+        return self._was_elastic or self._has_marker(ELASTIC)
 
     def is_stuck(self) -> bool:
         """Return whether the job has evicted the node, and its workers have had time to exit."""
-        if self._evicted_at is None and (self.path / EVICTED).exists():
+        if self._evicted_at is None and self._has_marker(EVICTED):
             self._evicted_at = time.monotonic()
         return self._evicted_at is not None and time.monotonic() > self._evicted_at + EVICTION_GRACE

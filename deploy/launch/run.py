@@ -8,8 +8,7 @@ Rules for failures:
 - The workers of an elastic node (``init_node_group``) are killed as soon as one of them fails, and
   restarted together, which counts as one restart. This does not apply to a worker that fails in
   the node's collective because another one has left on request.
-- A table server that exits is restarted, and never ends the job: the workers decide whether their
-  tables have survived.
+- Table servers, relays and the daemons of --serve follow the rules of ``service`` instead.
 - Some children fail only because another one has. The launcher waits ROOT_CAUSE_TIMEOUT seconds for
   the root cause, and reports that.
 
@@ -39,7 +38,7 @@ from pathlib import Path
 import psutil
 
 from gradsum.deploy.commands.local_jobs import PREFIX
-from gradsum.deploy.launch import spares, unmodified_scripts, worker_environment
+from gradsum.deploy.launch import leftovers, spares, unmodified_scripts, worker_environment
 from gradsum.deploy.launch.child_processes import (
     Child,
     become_reaper,
@@ -53,6 +52,7 @@ from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
+from gradsum.deploy.launch.planning import count_listeners
 from gradsum.deploy.launch.serve import plan_service
 from gradsum.deploy.launch.service import (
     COORDINATOR,
@@ -62,7 +62,6 @@ from gradsum.deploy.launch.service import (
     ServicePlan,
     fetch_status,
 )
-from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.deploy.launch.temp_directory import scratch
 from gradsum.errors import ConfigError
 from gradsum.proto.shard_limits import count_shards, require_ports
@@ -106,7 +105,7 @@ def run(launch: Launch) -> int:
         plan = replace(plan, coordinator="127.0.0.1:0", coordinator_options=options)
     elif launch.serve:
         launch, plan = plan_service(launch, launch.serve, plan, console.note)
-    require_ports(launch.port_range, plan.servers + plan.table_servers + plan.relays)
+    require_ports(launch.port_range, count_listeners(plan))
     become_reaper()
     with scratch(PREFIX) as folder:
         return _Launcher(launch, console, folder, plan).run()
@@ -123,19 +122,16 @@ class _Launcher:
     def __init__(self, launch: Launch, console: Console, folder: Path, plan: ServicePlan) -> None:
         self._launch = launch
         self._console = console
-        self._folder = folder
         self._monitor = ChildMonitor(console, verbose=launch.verbose)
         self._failed: list[Child] = []  # in the order in which the failures were noticed
         self._restarts = 0
         self._service = Service(plan, _daemon_environment(launch), folder, self._monitor)
         self._id = uuid.uuid4().hex
-        self._finished_relays: list[tuple[float, Child]] = []  # with the time of their exit
-        self._may_be_over = plan.is_shared  # the job may have ended while the script goes on
-        self._table_restarts = TableRestarts()
         self._node = NodeDirectory(folder)
         self._workers: list[Child] = []  # of the first start
         self._spares: dict[str, spares.Spare] = {}  # by the worker's label
         self._node_killed_at: float | None = None  # while the workers exit for a restart
+        self._named: set[psutil.Process] = set()  # leftovers that the output has named
         self._done = False  # a worker has finished its work
         self._answered = 0  # signals acknowledged so far; any further one kills the job
 
@@ -192,9 +188,10 @@ class _Launcher:
         common |= launch.job_variables
         common["GRADSUM_LAUNCHER"] = self._id
         common["GRADSUM_NODE"] = self._node.renew()
+        common |= self._node.open_notes()
         common["GRADSUM_NODE_SIZE"] = str(launch.layout.workers)
         common |= unmodified_scripts.prepare_workers(
-            launch.env, self._folder, launch.override_backend, preload=bool(launch.preload)
+            launch.env, override=launch.override_backend, preload=bool(launch.preload)
         )
         if address:
             common["GRADSUM_COORDINATOR"] = address
@@ -247,10 +244,9 @@ class _Launcher:
     def _tick(self) -> None:
         """Poll the child processes, and restart, tolerate or record each one that has failed."""
         for child in self._monitor.tick():
-            if child.label.startswith(TABLE):
-                self._replace_table_server(child)
-            elif child.label.startswith(RELAY) or (child.daemon and self._service.plan.is_shared):
-                self._replace_daemon(child)
+            if self._service.is_replaceable(child):
+                if not self._service.replace(child, self._console.note, bool(self._failed)):
+                    self._failed.append(child)
             elif child.failed_to_preload:
                 self._failed.append(child)
             elif not child.daemon and self._node_killed_at is not None:
@@ -267,9 +263,7 @@ class _Launcher:
                 self._failed.append(child)
             elif not child.daemon and not child.left:
                 self._done = True
-        self._service.pass_on_signals()
-        while self._finished_relays and self._finished_relays[0][0] + 1 < time.monotonic():
-            self._service.start_again(self._finished_relays.pop(0)[1])  # for the script's next job
+        self._service.tick()
         workers = self._monitor.running(daemons=False)
         if self._node_killed_at is not None:
             self._restart_node(workers, time.monotonic() - self._node_killed_at)
@@ -277,17 +271,6 @@ class _Launcher:
             self._fail_node(workers[0], "the job has evicted this node, whose workers do not exit")
         else:
             self._close_unneeded_spares(workers)
-
-    def _replace_daemon(self, child: Child) -> None:
-        """Restart a daemon whose restarts ``max_restarts`` does not count, or fail the job."""
-        if not child.code:
-            if child.label.startswith(RELAY):
-                self._finished_relays.append((time.monotonic(), child))
-                self._may_be_over = True
-        elif self._may_be_over and (child.victim or child.code == 3):  # 3: Unreachable
-            return  # a script may outlive its coordinator; workers that need one fail themselves
-        elif child.victim or not self._service.replace(child, self._console.note):
-            self._failed.append(child)
 
     def _close_unneeded_spares(self, workers: list[Child]) -> None:
         needed = {worker.label for worker in workers if self._restartable}
@@ -310,6 +293,7 @@ class _Launcher:
         self._node.announce_failure()
         kept = {spare.find_pid() for spare in self._spares.values()}
         processes = descendants(excluded=self._monitor.running(daemons=True))
+        self._name_leftovers("killing")
         send((process for process in processes if process.pid not in kept), signal.SIGKILL)
         if self._restartable:
             self._node_killed_at = time.monotonic()
@@ -332,19 +316,6 @@ class _Launcher:
         node = self._node.renew()
         for child in self._workers:
             self._spawn_again(child, GRADSUM_NODE=node)
-
-    def _replace_table_server(self, child: Child) -> None:
-        """Report the exit of a table server, and start another one unless the job is ending."""
-        if self._monitor.signals:
-            return
-        what = child.describe_failure() if child.code else f"{child.name} was stopped"
-        if self._failed:
-            self._console.note(what)
-        elif self._table_restarts.allow(child):
-            self._console.note(f"{what}; starting it again")
-            self._service.start_again(child)
-        else:
-            self._console.note(f"{what}; restarted too often, so the job continues without it")
 
     def _can_continue_without(self, child: Child) -> bool:
         """Return whether the job can continue without a failed child.
@@ -385,7 +356,7 @@ class _Launcher:
         if child.daemon:
             self._service.start_again(child, **variables)
         else:
-            variables |= unmodified_scripts.prepare_site(self._launch.env, self._folder)
+            variables |= unmodified_scripts.prepare_site(self._launch.env)
             env = {**child.env, **variables}
             self._spawn(child.command, env, child.label, child.name, has_stdin=child.has_stdin)
 
@@ -403,6 +374,7 @@ class _Launcher:
             and time.monotonic() < deadline
         ):
             self._tick()
+        self._name_leftovers("terminating")
         if signals:
             name = signal.Signals(signals[0]).name
             self._answered = len(signals)  # set before the note, so that no later signal is missed
@@ -430,6 +402,15 @@ class _Launcher:
         self._console.note(root_cause.describe_failure())
         return root_cause.launcher_code
 
+    def _name_leftovers(self, action: str) -> None:
+        """Name the processes of the script that have outlived their worker, each once."""
+        kept = {spare.find_pid() for spare in self._spares.values()}
+        found = descendants(excluded=[child for child in self._monitor.children if child.running])
+        self._named |= {process for process in found if process.pid in kept}
+        for line in leftovers.describe(action, set(found) - self._named):
+            self._console.note(line)
+        self._named.update(found)
+
     def _terminate_all(self) -> None:
         """Terminate all remaining processes, workers first, and wait for them to exit."""
         start, monitor = time.monotonic(), self._monitor
@@ -453,6 +434,9 @@ class _Launcher:
             elif late > 0 and workers:
                 send(workers, signal.SIGKILL)
             elif turn := set(tree_roots(workers)):
+                if turn - signaled:
+                    self._named |= signaled
+                    self._name_leftovers("terminating")
                 send(turn - signaled, signal.SIGTERM)
                 signaled |= turn
             elif is_needed:

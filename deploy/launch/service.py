@@ -1,6 +1,16 @@
 """The part of a service that runs beside a machine's workers, for ``launch`` and ``run``.
 
 Its daemons outlive the workers. SIGTERM reaches one only if the launcher is not signaled too.
+
+Rules for a daemon that exits, which ``Service.replace`` applies:
+
+- A table server is restarted within the limits of ``table_restarts``, and never ends the job: the
+  workers decide whether their tables have survived.
+- A relay that exits without an error is started again, for the script's next job.
+- Any other failed daemon is restarted MAX_RESTARTS times. It ends the job after that, or at once if
+  it cannot start or has failed with the launcher's only job.
+- A daemon that has merely lost its peers does not end a job that may be over: a script may outlive
+  its coordinator, and workers that need one fail themselves.
 """
 
 from __future__ import annotations
@@ -21,7 +31,9 @@ from gradsum.deploy.commands.local_jobs import ADDRESS
 from gradsum.deploy.launch.addresses import LOOPBACK
 from gradsum.deploy.launch.child_processes import Child, spawn, start_process
 from gradsum.deploy.launch.events import TICK, ChildMonitor
+from gradsum.deploy.launch.table_restarts import TableRestarts
 from gradsum.errors import Unreachable
+from gradsum.proto.shm import memfd
 from gradsum.settings.table import Settings
 from gradsum.system import machine_limits
 from gradsum.system.held_signal import has_signal, release_sigterm
@@ -30,6 +42,7 @@ COORDINATOR: Final = "coordinator"
 RELAY: Final = "relay"  # label of the relay's lines; shards add their number
 TABLE: Final = "table"  # label of a table server's lines, followed by its number
 MAX_RESTARTS: Final = 20  # of one daemon; more failures indicate a persistent cause
+RELAY_PAUSE: Final = 1.0  # seconds before a relay that has finished starts again
 SIGNAL_SPREAD: Final = 1.0  # seconds within which a scheduler signals all processes of a machine
 DAEMON: Final = (sys.executable, "-P", "-m", "gradsum")  # -P: no module of the user's directory
 NO_HTTP: Final = ("--http", "off")  # the coordinator owns the ``http`` port
@@ -79,6 +92,10 @@ class Service:
         self.plan = plan
         self._env, self._folder, self._monitor = env, folder, monitor
         self._restarts: Counter[str] = Counter()
+        self._table_restarts = TableRestarts()
+        self._finished_relays: list[tuple[float, Child]] = []  # with the time of their next start
+        self._may_be_over = plan.is_shared  # the job may have ended while the script goes on
+        self._address: str | None = None  # of this machine's coordinator
         self._signaled: dict[int, float] = {}  # when a held SIGTERM was noticed, by PID
         self._released: set[int] = set()
         self._due = 0.0
@@ -87,17 +104,28 @@ class Service:
         """Return the coordinator's address, or None while this machine's is not ready."""
         if not self.plan.coordinator_options:
             return self.plan.coordinator
-        file = self._folder / ADDRESS
-        return file.read_text().strip() if file.exists() else None
+        if self._address is None:
+            self._address = next((c.address for c in self._monitor.children if c.address), None)
+        if self._address is None:
+            with suppress(OSError):
+                self._address = (self._folder / ADDRESS).read_text().strip()
+        return self._address
 
     def start_coordinator(self, launcher: str) -> None:
         """Start the coordinator, if it runs on this machine."""
         plan = self.plan
         if plan.coordinator_options:
             where = ("--bind", str(plan.coordinator), "--port-file", str(self._folder / ADDRESS))
-            journal = ("--journal", str(self._folder / "journal")) if plan.is_shared else ()
+            journal = ("--journal", self._create_journal()) if plan.is_shared else ()
             words = (COORDINATOR, *where, *plan.coordinator_options, *journal)
             self._start(COORDINATOR, "the coordinator", *words, GRADSUM_LAUNCHER=launcher)
+
+    def _create_journal(self) -> str:
+        try:
+            return memfd.create_path()
+        except OSError:
+            (self._folder / "journal").unlink(missing_ok=True)  # of an earlier service
+            return str(self._folder / "journal")
 
     def start_members(self, address: str, launcher: str) -> None:
         """Start the servers, table servers and relay shards, for the coordinator at ``address``."""
@@ -132,17 +160,54 @@ class Service:
         where = ("--bind", str(self.read_address())) if child.label == COORDINATOR else ()
         self._spawn((*child.command, *where), {**child.env, **variables}, child.label, child.name)
 
-    def replace(self, child: Child, note: Callable[[str], None]) -> bool:
-        """Restart a failed daemon, unless it cannot start or fails again and again."""
-        self._restarts[child.label] += 1
-        if self._restarts[child.label] > MAX_RESTARTS or child.code == 2 or not self.read_address():
+    def is_replaceable(self, child: Child) -> bool:
+        """Return whether ``replace`` applies. Other daemons count toward ``--max-restarts``."""
+        return child.daemon and (self.plan.is_shared or child.label.startswith((RELAY, TABLE)))
+
+    def replace(self, child: Child, note: Callable[[str], None], is_ending: bool = False) -> bool:
+        """Handle the exit of a daemon, and return whether the job can go on."""
+        if child.label.startswith(TABLE):
+            self._replace_table_server(child, note, is_ending)
+            return True
+        if not child.code:
+            if child.label.startswith(RELAY):
+                self._finished_relays.append((time.monotonic() + RELAY_PAUSE, child))
+                self._may_be_over = True
+            return True
+        if child.code == 2 or not self.read_address():  # 2: ConfigError
             return False
+        is_harmless = self._may_be_over and (child.victim or child.code == 3)  # 3: Unreachable
+        if not self.plan.is_shared and (child.victim or is_harmless):
+            return is_harmless
+        self._restarts[child.label] += 1
+        if self._restarts[child.label] > MAX_RESTARTS:
+            return is_harmless
         note(f"{child.describe_failure()}; starting it again")
         self.start_again(child)
         return True
 
-    def pass_on_signals(self) -> None:
-        """Release each SIGTERM that was meant for one daemon alone. Call it after every tick."""
+    def _replace_table_server(
+        self, child: Child, note: Callable[[str], None], is_ending: bool
+    ) -> None:
+        if self._monitor.signals:
+            return
+        what = child.describe_failure() if child.code else f"{child.name} was stopped"
+        if is_ending:
+            note(what)
+        elif self._table_restarts.allow(child):
+            note(f"{what}; starting it again")
+            self.start_again(child)
+        else:
+            note(f"{what}; restarted too often, so the job continues without it")
+
+    def tick(self) -> None:
+        """Start the relays that are due, and pass on signals. Call it after the monitor's tick."""
+        while self._finished_relays and self._finished_relays[0][0] < time.monotonic():
+            self.start_again(self._finished_relays.pop(0)[1])
+        self._pass_on_signals()
+
+    def _pass_on_signals(self) -> None:
+        """Release each SIGTERM that was meant for one daemon alone."""
         now = time.monotonic()
         if now < self._due or self._monitor.signals:
             return

@@ -14,56 +14,27 @@ from pathlib import Path
 from typing import Final
 
 from _gradsum_autoload import JOINED, NODE_VARIABLE, OVERRIDE_VARIABLE, STARTED, WORKER_VARIABLE
-from gradsum.deploy.launch.preload import VARIABLE as PRELOAD_VARIABLE
+from gradsum.deploy.launch.node import has_all_markers
+from gradsum.system.kept_backend import read_kept_backend
 
-_SITECUSTOMIZE: Final = f'''\
-"""Written by gradsum launch. Runs in every Python process below a worker."""
-
-import os
-import sys
-
-try:
-    import _gradsum_autoload
-except ImportError:  # an environment without gradsum
-    pass
-else:
-    _gradsum_autoload.start()
-
-# Run the sitecustomize module that this one hides.
-sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
-this = sys.modules.pop("sitecustomize")
-try:
-    import sitecustomize
-except ModuleNotFoundError as error:
-    if error.name != "sitecustomize":
-        raise
-finally:
-    sys.modules.setdefault("sitecustomize", this)
-    if "{PRELOAD_VARIABLE}" in os.environ:
-        from gradsum.deploy.launch import preload
-
-        preload.start()
-'''
+_SITE: Final = Path(__file__).with_name("startup")
 
 
 def prepare_workers(
-    env: Mapping[str, str], folder: Path, override: bool, *, preload: bool = False
+    env: Mapping[str, str], folder: Path | None = None, *, override: bool, preload: bool = False
 ) -> dict[str, str]:
-    """Return the variables to add to the workers' ``env``. Files for them go into ``folder``."""
+    """Return the variables to add to the workers' ``env``."""
     variables = {OVERRIDE_VARIABLE: "1"} if override else {}
     if WORKER_VARIABLE in env:  # a worker of another job has started this launcher
         variables[WORKER_VARIABLE] = ""
     if override or preload or not _has_autoload(env):
-        variables |= prepare_site(env, folder)
+        variables |= prepare_site(env)
     return variables
 
 
-def prepare_site(env: Mapping[str, str], folder: Path) -> dict[str, str]:
-    """Write the ``sitecustomize`` module once, and return the variable that makes Python run it."""
-    (site := folder / "site").mkdir(exist_ok=True)
-    if not (module := site / "sitecustomize.py").exists():
-        module.write_text(_SITECUSTOMIZE, "utf-8")
-    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(site), env.get("PYTHONPATH"))))}
+def prepare_site(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that makes Python run the ``sitecustomize`` module."""
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(_SITE), env.get("PYTHONPATH"))))}
 
 
 def _has_autoload(env: Mapping[str, str]) -> bool:
@@ -80,8 +51,13 @@ def describe_unused_service(
 ) -> str | None:
     """Return a note if the workers with these environments should have joined, but none has."""
     folders = {Path(env[NODE_VARIABLE]) for env in envs if NODE_VARIABLE in env}
-    if any((folder / JOINED).exists() for folder in folders):
+    if any((folder / JOINED).exists() or not has_all_markers(folder) for folder in folders):
         return None
+    if reason := next(filter(None, map(read_kept_backend, folders)), ""):
+        return (
+            "no worker joined the job, so gradsum was not used; the script's process group kept "
+            f"its own backend: {reason}"
+        )
     if override:
         return (
             f"no worker joined the job, so gradsum was not used; {means} needs a script "

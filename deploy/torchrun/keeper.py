@@ -2,6 +2,8 @@
 
 It has its own session, so it survives any signal to ``gradsum run``. When that process asks it to
 stop or dies, it kills what is left of the workers, and then stops the daemons.
+
+The two exchange lines of JSON over the keeper's standard input, a socket, and need no file.
 """
 
 from __future__ import annotations
@@ -9,44 +11,71 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import psutil
 
 from gradsum.deploy.commands.local_jobs import ADDRESS
+from gradsum.deploy.launch import leftovers
 from gradsum.deploy.launch.child_processes import send
 from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.output import Console
 from gradsum.deploy.launch.service import Service, ServicePlan
+from gradsum.deploy.torchrun.early_end import Will, execute_will
 from gradsum.errors import ConfigError, GradsumError
 from gradsum.proto.address import AddressUnavailable
 
 STOP_TIMEOUT: Final = 5.0  # seconds for the daemons to exit
-_STOP: Final = "stop"  # files in the launcher's directory
-_FAILURE: Final = "failure"
 _ERRORS: Final = {2: ConfigError, 5: AddressUnavailable}  # by a daemon's exit code
 
 
+class _Channel:
+    """One end of the socket. It keeps the latest value that has arrived under each name."""
+
+    def __init__(self, end: socket.socket) -> None:
+        self._end, self._rest = end, b""
+        self._values: dict[str, Any] = {}
+
+    def send(self, name: str, value: object) -> None:
+        with suppress(OSError):  # the other process has exited
+            self._end.sendall(json.dumps({name: value}).encode() + b"\n")
+
+    def read(self, name: str) -> Any:
+        with suppress(OSError):  # nothing more has arrived
+            while data := self._end.recv(1 << 16, socket.MSG_DONTWAIT):
+                *lines, self._rest = (self._rest + data).split(b"\n")
+                for line in lines:
+                    self._values |= json.loads(line)
+        return self._values.get(name)
+
+    def close(self) -> None:
+        self.read("")
+        self._end.close()
+
+
 class Keeper:
-    """The launcher's handle on a keeper process, which runs ``plan`` with files in ``folder``."""
+    """The launcher's handle on a keeper process, which runs ``plan`` beside the workers."""
 
     def __init__(self, plan: ServicePlan, env: Mapping[str, str], folder: Path) -> None:
-        self.plan, self._folder = plan, folder
-        for name in ADDRESS, _STOP, _FAILURE, "journal":
-            (folder / name).unlink(missing_ok=True)
+        self.plan = plan
+        with suppress(OSError):
+            (folder / ADDRESS).unlink()
+        leftovers.mark_descendants(str(folder))
         order = json.dumps([os.getpid(), str(folder), asdict(plan)])
         command = [sys.executable, "-P", "-m", __name__, order]
-        self._process = subprocess.Popen(
-            command, env=env, stdin=subprocess.DEVNULL, start_new_session=True
-        )
+        ours, theirs = socket.socketpair()
+        self._channel = _Channel(ours)
+        with theirs:
+            self._process = subprocess.Popen(command, env=env, stdin=theirs, start_new_session=True)
 
     @property
     def is_running(self) -> bool:
@@ -55,59 +84,77 @@ class Keeper:
 
     def check(self) -> None:
         """Raise the error of a daemon that could not be started or replaced."""
-        if (file := self._folder / _FAILURE).exists():
-            code, message, hint = json.loads(file.read_text())
+        if failure := self._channel.read("failure"):
+            code, message, hint = failure
             raise _ERRORS.get(code, GradsumError)(message, hint=hint)
 
     def wait_for_address(self, timeout: float) -> str:
         """Return the address of this machine's coordinator once it listens."""
-        deadline, file = time.monotonic() + timeout, self._folder / ADDRESS
-        while not file.exists():
+        deadline = time.monotonic() + timeout
+        while not (address := self._channel.read("address")):
             if not self.is_running or time.monotonic() > deadline:
                 self.close()
                 self.check()
                 text = f"the coordinator at {self.plan.coordinator} is not ready"
                 raise GradsumError(text, hint="add --verbose, or raise connect_timeout")
             time.sleep(0.01)
-        return file.read_text().strip()
+        return str(address)
+
+    def leave_will(self, will: Will | None) -> None:
+        """Say what to tell the other machines if this process is killed."""
+        self._channel.send("will", will)
 
     def close(self) -> None:
         """Stop the daemons, and wait until they have exited."""
-        (self._folder / _STOP).touch()
+        self._channel.send("stop", True)
         self._process.send_signal(signal.SIGCHLD)  # only wakes its loop
         try:
             self._process.wait(3 * STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
+        self._channel.close()
 
 
-def _kill_workers(folder: Path) -> None:
-    """Kill the processes that have inherited the workers' variables, and their descendants."""
+def _kill_workers(launcher: int, folder: Path, note: Callable[[str], None]) -> None:
+    """Kill the processes that have inherited the workers' variables, and their descendants.
+
+    Name them, and the script's other processes, which are left running.
+    """
+    doomed, marked, helpers = set(), set(), set()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
+            if leftovers.is_marked(process, str(folder)):
+                marked.add(process)
+            if launcher in (process.pid, process.ppid()):  # torchrun has stopped its workers
+                helpers.add(process)
             if Path(process.environ().get("GRADSUM_NODE", "")).parent == folder:
-                send([process, *process.children(recursive=True)], signal.SIGKILL)
+                doomed.update([process, *process.children(recursive=True)])
+    helpers.update([psutil.Process(), *psutil.Process().children(recursive=True)])
+    lines = leftovers.describe("killing", doomed - helpers)
+    send(doomed, signal.SIGKILL)
+    for line in lines + leftovers.describe("leaving", marked - doomed - helpers):
+        note(line)
 
 
 def _serve(
-    parent: int, folder: Path, service: Service, monitor: ChildMonitor, console: Console
+    parent: int, channel: _Channel, service: Service, monitor: ChildMonitor, console: Console
 ) -> None:
     launcher, has_members = uuid.uuid4().hex, False
     monitor.ending = True  # the launcher reports a coordinator that cannot start
     service.start_coordinator(launcher)
-    while os.getppid() == parent and not (folder / _STOP).exists():
+    while os.getppid() == parent and not channel.read("stop"):
         if not has_members and (address := service.read_address()):
+            channel.send("address", address)
             service.start_members(address, launcher)
             has_members, monitor.ending = True, False
         for child in monitor.tick() if has_members else monitor.tick(0.01):
-            if child.code and not service.replace(child, console.note):
+            if not service.replace(child, console.note):
                 hint = "\n".join(child.tail).partition("hint: ")[2] or "add --verbose"
-                failure = child.code, child.describe_failure(), hint
-                (folder / _FAILURE).write_text(json.dumps(failure))
+                channel.send("failure", (child.code, child.describe_failure(), hint))
                 if has_members:
                     os.kill(parent, signal.SIGTERM)
                 return
-        service.pass_on_signals()
+        service.tick()
 
 
 def main(order: str) -> None:
@@ -117,18 +164,23 @@ def main(order: str) -> None:
     console = Console(sys.stdout.buffer, sys.stderr.buffer, command="run")
     monitor = ChildMonitor(console, verbose=plan.verbose)
     service = Service(plan, os.environ, folder, monitor)
+    channel = _Channel(socket.socket(fileno=os.dup(0)))
     with monitor.handle_signals():
         for number in signal.SIGUSR1, signal.SIGUSR2:  # it has no workers to pass them to
             signal.signal(number, lambda *_: None)
         try:
-            _serve(parent, folder, service, monitor, console)
+            _serve(parent, channel, service, monitor, console)
         finally:
             monitor.ending = True
-            _kill_workers(folder)
+            _kill_workers(parent, folder, console.note)
         deadline = time.monotonic() + (STOP_TIMEOUT if os.getppid() == parent else 0)
         while monitor.running(daemons=True) and time.monotonic() < deadline:
             service.stop()
             monitor.tick(0.05)
+    if os.getppid() != parent and (will := channel.read("will")):
+        for child in monitor.running(daemons=True):
+            os.kill(child.process.pid, signal.SIGKILL)
+        execute_will(Will(*will))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import os
 import socket
 import tempfile
 import threading
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -14,10 +15,12 @@ import psutil
 import torch.distributed as dist
 
 from gradsum.errors import Evicted, MismatchError, UsageError
+from gradsum.proto.shm import memfd
 from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import describe_unlike_node
 from gradsum.settings import node_files
 from gradsum.settings.table import Settings
+from gradsum.system.private_directory import has_room, restore
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
 from gradsum.worker.exchange.default_device import set_default_device
@@ -46,14 +49,14 @@ def init_node_group(client: Client, backend: str | None, options: dict[str, Any]
     store: Store = HashStore()
     folder = None if session.settings.node is None else Path(session.settings.node)
     if folder is not None and session.elastic:
-        (folder / node_files.ELASTIC).touch()
+        _leave_marker(folder, node_files.ELASTIC)
         for watch in (_report_eviction, _report_failure):
             thread = threading.Thread(target=watch, args=(session, folder), name="gradsum-node")
             thread.daemon = True
             thread.start()
     if size > 1:
         name = f"{node_files.STORE}-{client.turn('node group')}-{node.number}"
-        store = FileStore(str((folder or _make_folder(session.settings)) / name), size)
+        store = _open_store((folder or _make_folder(session.settings)) / name, size)
         store.set_timeout(timedelta(seconds=session.settings.start_timeout))
     options.setdefault("timeout", timedelta(seconds=session.settings.stall_timeout))
     chosen = _add_gloo(backend)
@@ -118,10 +121,32 @@ def _make_folder(settings: Settings) -> Path:
     return folder
 
 
+def _open_store(path: Path, size: int) -> Store:
+    """Return a store for ``size`` ranks that needs its directory only until all have opened it."""
+    restore(path.parent)
+    if not has_room(path.parent):
+        with suppress(OSError):  # another rank was first
+            path.symlink_to(memfd.create_path())  # a link takes no space
+    file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    store = FileStore(f"/proc/self/fd/{file}", -1)
+    if store.add("gradsum/opened", 1) == size:
+        path.unlink(missing_ok=True)
+    return store
+
+
+def _leave_marker(folder: Path, name: str) -> None:
+    if memfd.is_path(notes := Path(os.environ.get(node_files.NOTES_VARIABLE, ""))):
+        with suppress(OSError), notes.open("ab") as file:
+            file.write(bytes(folder / name) + b"\0")
+    with suppress(OSError):
+        restore(folder)
+        (folder / name).touch()
+
+
 def _report_eviction(session: Session, folder: Path) -> None:
     """Tell the launcher if the job evicts this rank, which may be blocked on a hung one."""
     if isinstance(session.wait_for_end(), Evicted):
-        (folder / node_files.EVICTED).touch()
+        _leave_marker(folder, node_files.EVICTED)
 
 
 def _report_failure(session: Session, folder: Path) -> None:

@@ -14,7 +14,7 @@ from typing import Any, overload
 
 import torch
 
-from _gradsum_autoload import record_join
+from _gradsum_autoload import record_join, record_wait
 from gradsum import config
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
@@ -74,7 +74,8 @@ def init(settings: Settings | None = None, **overrides: Any) -> None:
         settings = config.load(overrides, os.environ, Path(file) if file else None)
     observe_state_dicts()
     watch_for_stage_files()
-    default.open(settings)
+    with record_wait():
+        default.open(settings)
     record_join()
     start_counting(default.get())
     start_setting_checks(default.get())

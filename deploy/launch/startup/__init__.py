@@ -1,0 +1,1 @@
+"""The directory that a launcher puts on its workers' PYTHONPATH. It must hold no other module."""

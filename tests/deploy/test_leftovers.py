@@ -1,0 +1,62 @@
+"""The launchers name the processes of a script that they end, and those that they leave."""
+
+import subprocess
+import sys
+
+import psutil
+
+from gradsum.deploy.launch import leftovers
+from tests.support.polling import until
+from tests.support.processes import LIMIT, Processes
+
+
+def test_a_command_line_stays_one_line_of_text(monkeypatch):
+    words = ["sh", "-c", "read x", "a b\n\x1b[2J%s", "\udcff" + "y" * 500]
+    with subprocess.Popen(words, stdin=subprocess.PIPE) as child:
+        process = psutil.Process(child.pid)
+        until(lambda: "read x" in process.cmdline(), LIMIT)
+        (line,) = leftovers.describe("killing", [process])
+        monkeypatch.setattr(leftovers, "MAX_NAMED", 0)
+        assert leftovers.describe("killing", [process]) == [
+            "killing 1 more processes of the script"
+        ]
+    start = f"killing process {child.pid} of the script: sh -c 'read x' 'a b??[2J%s' '?yyy"
+    assert line.startswith(start) and line.endswith("y...") and len(line) < 300
+    assert leftovers.describe("killing", [process]) == []
+
+
+SCRIPT = """
+import multiprocessing.resource_tracker, os, subprocess
+multiprocessing.resource_tracker.ensure_running()
+quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+own = {name: value for name, value in os.environ.items() if name != "GRADSUM_NODE"}
+print(subprocess.Popen(["sleep", "601"], **quiet).pid)
+print(subprocess.Popen(["sleep", "602"], env=own, start_new_session=True, **quiet).pid)
+"""
+
+
+def run_script(processes, words):
+    code, out, err = processes.gradsum(*words.split(), sys.executable, "-c", SCRIPT).finish()
+    assert code == 0, err
+    pids = [int(line.split()[-1]) for line in out.splitlines()]
+    return pids, sorted(line for line in err.splitlines() if "of the script" in line)
+
+
+def test_run_kills_what_has_its_variables_and_leaves_the_rest(processes: Processes):
+    (killed, spared), lines = run_script(processes, "run --standalone --no-python")
+    assert lines == [
+        f"gradsum run: killing process {killed} of the script: sleep 601",
+        f"gradsum run: leaving process {spared} of the script: sleep 602",
+    ]
+    until(lambda: processes.find_pids() == [spared], LIMIT)
+    psutil.Process(spared).kill()
+    until(lambda: not processes.find_pids(), LIMIT)
+
+
+def test_launch_terminates_all(processes: Processes):
+    pids, lines = run_script(processes, "launch --")
+    assert lines == sorted(
+        f"gradsum launch: terminating process {pid} of the script: sleep {seconds}"
+        for pid, seconds in zip(pids, (601, 602), strict=True)
+    )
+    assert not processes.find_pids()
