@@ -11,10 +11,16 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final, Protocol
 
+from _gradsum_autoload import NODE_VARIABLE
+from gradsum.deploy.torchrun.early_end import EndWatch
+from gradsum.deploy.torchrun.keeper import Keeper
 from gradsum.deploy.torchrun.machines import Round
+from gradsum.deploy.torchrun.restarts import announce_restarts
 from gradsum.errors import ConfigError, GradsumError
 
 NOTE_AFTER: Final = 10.0  # seconds of a rendezvous after which the user is told what it waits for
@@ -22,6 +28,10 @@ NOTE_AFTER: Final = 10.0  # seconds of a rendezvous after which the user is told
 
 class Listener(Protocol):
     """What torchrun's rendezvous is reported to."""
+
+    @property
+    def keeper(self) -> Keeper | None:
+        """The keeper of this machine's daemons."""
 
     def prepare(self, endpoint: str | None, local_address: str | None, nodes: range) -> None:
         """Take note of the host of the endpoint, of ``--local-addr`` and of ``--nnodes``."""
@@ -77,38 +87,97 @@ def count_workers(words: Sequence[str]) -> int:
 
 
 def run_torchrun(words: Sequence[str], listener: Listener, note: Callable[[str], None]) -> None:
-    """Run torchrun with these arguments. Its errors propagate."""
+    """Run torchrun with these arguments, once in a process.
+
+    Its errors propagate, except those that only follow from the end of another machine.
+    """
     torchrun = _import_torchrun()
-    registry: Any = import_module("torch.distributed.elastic.rendezvous.registry")
-    utils = import_module("torch.distributed.elastic.rendezvous.utils")
-    create, args = registry.get_rendezvous_handler, torchrun.parse_args(words)
-    if ":" in args.nnodes or args.max_restarts:
-        # Else old nodes keep the first round's store, and new ones get another (torch 2.13).
-        os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    from gradsum.worker.compat import patches  # imports torch
 
-    def create_handler(parameters: Any) -> Any:
-        is_file = parameters.get("store_type") == "file"
-        host = None if is_file else utils.parse_rendezvous_endpoint(parameters.endpoint, 0)[0]
-        nodes = range(parameters.min_nodes, parameters.max_nodes + 1)
-        listener.prepare(host, parameters.local_addr, nodes)
-        with _explain_wait(parameters, note):
-            handler = create(parameters)
-        meet = handler.next_rendezvous
-
-        def next_rendezvous() -> Any:
-            with _explain_wait(parameters, note):
-                found = meet()
-                listener.begin_round(Round(found.store, found.rank, found.world_size))
-            return found
-
-        handler.next_rendezvous = next_rendezvous
-        return handler
-
-    registry.get_rendezvous_handler = create_handler
+    import_module("torch.distributed.elastic.rendezvous.registry")
+    rounds = _Rounds(listener, note, torchrun.parse_args(words).max_restarts)
+    patches.TORCHRUN_RENDEZVOUS.install(rounds.create_handler)
     try:
         torchrun.main(list(words))
+    except BaseException as error:
+        if cause := rounds.fail(error):
+            raise cause from None
+        raise
     finally:
-        registry.get_rendezvous_handler = create
+        rounds.close()
+
+
+class _Rounds:
+    """Reports each rendezvous to the listener, and watches the machines that have met in it."""
+
+    def __init__(self, listener: Listener, note: Callable[[str], None], restarts: int) -> None:
+        self._listener, self._note, self._restarts = listener, note, restarts
+        self._nodes = range(1, 2)
+        self._watch: EndWatch | None = None
+        self._is_meeting = False
+
+    def create_handler(self, create: Callable[[Any], Any], parameters: Any) -> Any:
+        utils = import_module("torch.distributed.elastic.rendezvous.utils")
+        is_file = parameters.get("store_type") == "file"
+        host = None if is_file else utils.parse_rendezvous_endpoint(parameters.endpoint, 0)[0]
+        self._nodes = range(parameters.min_nodes, parameters.max_nodes + 1)
+        if may_admit_machines(self._nodes, self._restarts):
+            # Else old nodes keep the first round's store, and new ones get another (torch 2.13).
+            os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+        self._listener.prepare(host, parameters.local_addr, self._nodes)
+        with _explain_wait(parameters, self._note):
+            handler = create(parameters)
+        handler.next_rendezvous = partial(self._meet, handler.next_rendezvous, parameters)
+        handler.num_nodes_waiting = announce_restarts(handler.num_nodes_waiting)
+        return handler
+
+    def _meet(self, next_rendezvous: Callable[[], Any], parameters: Any) -> Any:
+        self.close()
+        self._is_meeting = True
+        with _explain_wait(parameters, self._note):
+            found = next_rendezvous()
+            self._watch = watch = EndWatch(found.store, found.rank)
+            meeting = Round(found.store, found.rank, found.world_size, watch.require_others)
+            self._listener.begin_round(meeting)
+            have_store = meeting.gather("store", watch.has_store())
+        self._is_meeting = False
+        if found.world_size > 1:
+            watch.start(meeting.machines, have_store, Path(os.environ[NODE_VARIABLE]))
+            if self._listener.keeper and not may_admit_machines(self._nodes, self._restarts):
+                self._listener.keeper.leave_will(watch.write_will())
+        return found
+
+    def fail(self, error: BaseException) -> GradsumError | None:
+        """Tell the other machines of ``error``. Return its cause, if that is another's end."""
+        watch = self._watch
+        if watch is None:
+            return None
+        self.close()
+        if watch.error:
+            return watch.error
+        rendezvous = import_module("torch.distributed.elastic.rendezvous")
+        network_error = import_module("torch.distributed").DistNetworkError
+        if isinstance(error, (rendezvous.RendezvousConnectionError, network_error)):
+            return watch.describe_lost_store()
+        errors = import_module("torch.distributed.elastic.multiprocessing.errors")
+        if isinstance(error, errors.ChildFailedError) and (earlier := watch.find_earlier_end()):
+            self._note(str(earlier))
+        if isinstance(error, (errors.ChildFailedError, GradsumError)) and len(self._nodes) == 1:
+            watch.announce("has failed")
+        elif not self._is_meeting and not may_admit_machines(self._nodes, self._restarts):
+            watch.announce("was interrupted")
+        return None
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+        if self._listener.keeper is not None:
+            self._listener.keeper.leave_will(None)
+
+
+def may_admit_machines(nodes: range, restarts: int) -> bool:
+    """Return whether a later rendezvous may include a machine that the first did not."""
+    return len(nodes) > 1 or (restarts > 0 and nodes[0] > 1)
 
 
 @contextmanager

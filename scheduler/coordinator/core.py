@@ -22,6 +22,7 @@ from gradsum.proto.control import (
     Pulse,
     Refusal,
     Register,
+    Restarting,
     StatusQuery,
     StatusReply,
     StopJob,
@@ -225,6 +226,8 @@ class CoordinatorCore:
             self._on_replan(member.token if member else peer, peer, message)
         elif isinstance(message, StopJob):
             self._on_stop_job(peer, message)
+        elif isinstance(message, Restarting):
+            self._phases.expect_restart(peer, message)
         elif member is None or not member.present:
             self._on_non_member(peer, member, message)
         else:

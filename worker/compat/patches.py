@@ -18,6 +18,7 @@ class On(Enum):
     IMPORT = "`import torch`"
     OVERRIDE = "`import torch` with `--override-backend`"
     NCCL = "a group with NCCL under `--override-backend`, or from `init_node_group()`"
+    RUN = "`gradsum run`, in the launcher's process only"
     INIT = "`init()`, or `import gradsum.torch`"
     RESUME = "`state_dict()` of an optimizer or `State`, if the program has imported the package"
     STATE = "state that gradsum keeps in an optimizer's state dict, or a split model"
@@ -65,6 +66,12 @@ GROUP_DEFAULT_DEVICE = Patch(
     On.NCCL,
     "the added Gloo backend would make checkpoints load meta tensors onto the CPU",
     since="2.4",
+)
+
+TORCHRUN_RENDEZVOUS = Patch(
+    "torch.distributed.elastic.rendezvous.registry:get_rendezvous_handler",
+    On.RUN,
+    "torchrun has no hook between a rendezvous and the start of the workers",
 )
 
 # -- optimizers and their checkpoints --------------------------------------------------------------
@@ -228,6 +235,7 @@ BLOCK_FORWARD = Patch(
 
 # These refuse the feature itself.
 Need("LocalSGD, DiLoCo or slack", is_essential=True).add_patches(MODULE_LOAD)
+Need("gradsum run", is_essential=True).add_patches(TORCHRUN_RENDEZVOUS)
 Need("a hosted table", is_essential=True).add_patches(ZERO_GRAD)
 Need("Pipeline", is_essential=True).add_patches(BLOCK_CALL, STAGE_CONVERT, SCHEDULER_INIT)
 Need("Pipeline with GradScaler", is_essential=True).add_patches(STAGE_UNSCALE)
