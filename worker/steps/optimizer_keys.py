@@ -6,7 +6,9 @@ for each group, and some scripts create a new one for each step.
 
 from __future__ import annotations
 
+import gc
 import weakref
+from collections.abc import Iterator
 from contextlib import suppress
 
 import torch
@@ -54,8 +56,16 @@ class OptimizerKeys:
         return key
 
 
-def has_created_optimizer(kind: type[Optimizer] = Optimizer) -> bool:
-    """Return whether this process has created an optimizer, upon which torch hooks its class."""
-    is_own = kind.__module__.startswith("gradsum.")  # a wrapper sets the flag itself
-    is_hooked = hasattr(vars(kind).get("step"), "hooked") and not is_own
-    return is_hooked or any(map(has_created_optimizer, kind.__subclasses__()))
+def has_optimizer(base: type[Optimizer] = Optimizer) -> bool:
+    """Return whether an optimizer exists. If one was ever created, this searches all objects."""
+    kinds = tuple(_list_used_classes(base))
+    if all(kind.__module__.startswith("gradsum.") for kind in kinds):  # marked from the start
+        return False
+    return any(type(each) in kinds for each in gc.get_referrers(*kinds))
+
+
+def _list_used_classes(kind: type[Optimizer]) -> Iterator[type[Optimizer]]:
+    if hasattr(kind.step, "hooked"):  # torch marks it when it creates the first instance
+        yield kind
+    for subclass in kind.__subclasses__():
+        yield from _list_used_classes(subclass)

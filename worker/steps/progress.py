@@ -40,15 +40,15 @@ from gradsum.worker.features.components import Resource, WrappedOptimizer
 from gradsum.worker.interfaces import Session
 from gradsum.worker.steps.bypass import BypassCheck
 from gradsum.worker.steps.events import DCP_MODULE
-from gradsum.worker.steps.optimizer_keys import OptimizerKey, OptimizerKeys, has_created_optimizer
+from gradsum.worker.steps.optimizer_keys import OptimizerKey, OptimizerKeys, has_optimizer
 from gradsum.worker.steps.outcomes import Outcomes
 from gradsum.worker.steps.tally import MARK, StepTally
 from gradsum.worker.steps.traffic import traffic
 
 _TURN: Final = "optimizer steps"
 """The count's name among the session's turns, which a rank receives when it joins a running job."""
-_IDLE_SUMS: Final = 16
-"""Fence points for each tensor after which an optimizer that has never stepped counts as unused."""
+_IDLE_STEPS: Final = 16
+"""Steps by hand after which an optimizer that has never stepped counts as unused."""
 _counters: list[StepCounter] = []  # that of the process-wide session, while it is open
 
 
@@ -68,11 +68,13 @@ class StepCounter(Resource):
         self._keys, self._tally = OptimizerKeys(), StepTally()
         self._missed = 0  # steps that the job has taken before this rank's first
         self._first = self._last = 0.0
+        self._calls = 0  # possible fence points before the first step
         self._first_point: int | None = None
+        self._has_optimizer = has_optimizer()
         self._forwarded = traffic.forwarded  # in earlier jobs
         self._start = self._report()  # the totals after the first step, or with compare the last
         self.has_compiled_step = False
-        self._note_by_hand(not has_created_optimizer())
+        self._note_by_hand(not self._has_optimizer)
         self._session.job.step_gate.on_call = self._before_fence_point
         traffic.on_call = self.count_compiled_step
 
@@ -109,12 +111,16 @@ class StepCounter(Resource):
             self._session.job.notes.pop(BY_HAND, None)
 
     def _is_updating_by_hand(self) -> bool:
-        point, core = self._session.job.step_gate.step, self._session.io_thread.core
+        gate, core = self._session.job.step_gate, self._session.io_thread.core
         if self._first_point is None:
-            self._first_point = point
-        tensors = 0 if core is None else len(core.table)
-        is_long = point - self._first_point > _IDLE_SUMS * max(tensors, 1)
-        return is_long or not has_created_optimizer()
+            self._first_point = gate.step
+        points_per_step = 1 if gate.loops or core is None else max(len(core.table), 1)  # at most
+        if gate.step - self._first_point > _IDLE_STEPS * points_per_step:
+            return True
+        self._calls += 1
+        if not self._has_optimizer and self._calls.bit_count() == 1:  # the search may be slow
+            self._has_optimizer = has_optimizer()
+        return not self._has_optimizer
 
     def _take_turn(self, key: Hashable, ended: float) -> None:
         begins_round = self._tally.begins_round(key)

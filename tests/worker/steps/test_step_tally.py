@@ -7,7 +7,7 @@ import torch
 
 from gradsum.scheduler.monitoring.frame_cost import BREAK_EVEN, DEFAULT_SECONDS, FrameCostMeter
 from gradsum.system.progress_file import Totals
-from gradsum.worker.steps.optimizer_keys import OptimizerKeys
+from gradsum.worker.steps.optimizer_keys import OptimizerKeys, has_optimizer
 from gradsum.worker.steps.tally import MARK, StepTally
 
 
@@ -55,6 +55,21 @@ def test_a_key_lasts_as_long_as_its_model():
     assert key.is_gone
     found = {keys.find_key(torch.optim.SGD([torch.ones(1, requires_grad=True)])) for _ in range(20)}
     assert len(found - {key}) == 20
+
+
+def test_an_optimizer_is_noticed_before_its_first_step():
+    class Base(torch.optim.Optimizer):
+        pass
+
+    class Derived(Base):
+        pass
+
+    assert not has_optimizer(Base)
+    optimizer = Derived([torch.ones(1)], {})
+    assert has_optimizer(Base)
+    del optimizer
+    gc.collect()
+    assert not has_optimizer(Base)
 
 
 def test_totals_continue_over_a_job_without_steps():
