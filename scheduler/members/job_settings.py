@@ -55,11 +55,8 @@ class Config:
     share: float = 1.0  # weight of the job on links that its servers share with those of other jobs
     one_job: bool = False  # the core serves only one job, as part of a multi-job service
     min_workers_wait: float = 0.0  # seconds that a job below its minimum waits for workers
-<<<<<<< ours
     is_lease_given: bool = False  # by the user, so workers cannot extend it
-=======
     needs_all_to_start: bool = False  # even an elastic job, as up to release 0.3
->>>>>>> theirs
 
     @property
     def elastic(self) -> bool:
