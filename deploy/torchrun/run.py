@@ -72,7 +72,7 @@ def run(
     os.environ.update(choose_waiting(words, settings))
     with scratch(PREFIX) as folder:
         machine = _LocalMachine(settings, workers, folder, verbose)
-        os.environ.update(unmodified_scripts.prepare_workers(os.environ, folder, override=True))
+        os.environ.update(unmodified_scripts.prepare_workers(os.environ, override=True))
         os.environ["GRADSUM_DROP_IN"] = "1"
         try:
             agent.run_torchrun(words, machine, _note)
