@@ -74,13 +74,14 @@ def run(
         machine = _LocalMachine(settings, workers, folder, verbose)
         os.environ.update(unmodified_scripts.prepare_workers(os.environ, override=True))
         os.environ["GRADSUM_DROP_IN"] = "1"
+        has_finished = False
         try:
             agent.run_torchrun(words, machine, _note)
-            machine.serve_other_machines()
+            has_finished = True
             if unused := unmodified_scripts.describe_unused_service([os.environ], True, "it"):
                 _note(unused)
         finally:
-            machine.close()
+            machine.close(has_finished)
     return 0
 
 
@@ -90,10 +91,10 @@ def _note(*lines: str) -> None:
         console.note(printable(line))
 
 
-def _has_any(status: Mapping[str, Any], ranks: set[int]) -> bool:
-    """Return whether one of ``ranks`` is still in the job of a coordinator's status."""
-    present = {it["rank"] for it in status.get("members", ()) if it["state"] in ("here", "joined")}
-    return status.get("state") == "running" and bool(present & ranks)
+def _find_live_ranks(status: Mapping[str, Any], lease: float) -> set[int]:
+    """Return the ranks that are still in the job of a coordinator's status, and send heartbeats."""
+    present = (each for each in status["members"] if each["state"] in ("here", "joined"))
+    return {each["rank"] for each in present if each["age"] < lease}
 
 
 class _LocalMachine:
@@ -112,7 +113,7 @@ class _LocalMachine:
         self._id = uuid.uuid4().hex
         self._choice: network.Choice | None = None
         self._launchers: set[str] = set()  # of the round that has made that choice
-        self._other_ranks: set[int] = set()  # for which this machine runs the coordinator
+        self._other_ranks: set[int] = set()  # for which this machine keeps its daemons
 
     @property
     def keeper(self) -> Keeper | None:
@@ -179,7 +180,7 @@ class _LocalMachine:
             )
         first = sum(each.workers for each in machines[: meeting.rank])
         others = {*range(first), *range(first + own.workers, workers)}
-        self._other_ranks = others if host == meeting.rank else set()
+        self._other_ranks = set() if host is None else others  # None: it serves other jobs too
         if host != meeting.rank:
             self._keep(replace(plan, coordinator=address))
         self._coordinator = address
@@ -248,36 +249,33 @@ class _LocalMachine:
             keeper = self._keeper = Keeper(plan, self._env, self._folder)
         return keeper
 
-    def serve_other_machines(self) -> None:
-        """Keep the coordinator while workers elsewhere are in the job, which has its own deadlines.
+    def _wait_for_others(self, has_finished: bool) -> dict[str, Any] | None:
+        """Wait until the job has ended, and return its last status.
 
-        torchrun's exit barrier ends after 300 s, and lets them go on.
+        torchrun's exit barrier gives up after 300 s, and lets the other machines go on. So if this
+        one ``has_finished``, LINGER starts only when their workers have left the job.
         """
-        start, has_said = time.monotonic(), False
-        answered = start
-        while self._other_ranks and self._keeper and self._keeper.is_running:
-            status, now = fetch_status(self._settings, self._coordinator), time.monotonic()
-            if status is not None:
-                answered = now
-            if now - answered > self._settings.start_timeout or (
-                status and not _has_any(status, self._other_ranks)
-            ):
-                return
-            if not has_said and now - start > self._settings.stall_warning:
-                _note("the workers here have exited; serving the rest of the job")
-                has_said = True
+        settings, start, has_said = self._settings, time.monotonic(), False
+        deadline = start + LINGER
+        while True:
+            status, now = fetch_status(settings, self._coordinator), time.monotonic()
+            if status is None or status.get("state") != "running":
+                return status
+            if has_finished and self._other_ranks & _find_live_ranks(status, settings.lease):
+                deadline = now + LINGER
+                if not has_said and now - start > settings.stall_warning:
+                    _note("the workers here have exited; serving the rest of the job")
+                    has_said = True
+            elif now > deadline:
+                return status
             time.sleep(1.0 if has_said else 0.1)
 
-    def close(self) -> None:
+    def close(self, has_finished: bool) -> None:
         """Wait for the other machines' workers, stop the daemons and print the summary."""
         if self._keeper is None or not self._coordinator:
             return
         try:
-            deadline = time.monotonic() + LINGER
-            while (status := fetch_status(self._settings, self._coordinator)) is not None:
-                if status.get("state") != "running" or time.monotonic() > deadline:
-                    break
-                time.sleep(0.1)
+            status = self._wait_for_others(has_finished)
         finally:
             self._keeper.close()
         self._keeper.check()

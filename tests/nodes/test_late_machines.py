@@ -28,8 +28,8 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("late", [pytest.param(0, marks=pytest.mark.long), 1])
-def test_the_coordinator_stays_for_the_last_machine(tmp_path, late):
+@pytest.mark.parametrize("late", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_the_daemons_stay_for_the_last_machine(tmp_path, late):
     generate(tmp_path / "keys")
     (tmp_path / "train.py").write_text(SCRIPT)
     words = f"run --nnodes 2 --master-port {find_lasting_port()} --keys keys".split()
@@ -40,13 +40,13 @@ def test_the_coordinator_stays_for_the_last_machine(tmp_path, late):
             machines.spawn([*command, f"--node-rank={node}", "train.py", str(late)])
             for node in range(2)
         ]
-        until((tmp_path / f"sum-{1 - late}-3").exists, LIMIT)
-        assert nodes[1 - late].exits_within(LIMIT if late == 0 else 8) == (late == 0)
+        done = tmp_path / f"sum-{1 - late}-3"
+        until(lambda: done.exists() or not nodes[0].running, LIMIT)
+        assert not nodes[1 - late].exits_within(10)
         (tmp_path / "go").touch()
         for node in nodes:
             code, _, err = node.finish(LIMIT)
             assert code == 0 and "ERROR" not in err, err
-            print(err)
     finally:
         machines.close()
     assert (tmp_path / f"sum-{late}-3").exists()
