@@ -3,8 +3,8 @@
 A sum alone does not show a fault: it may be a metric, or a gradient that GradScaler or the script
 will discard. So the guard raises when an optimizer is about to apply the gradient.
 
-An optimizer with a ``step()`` of its own may discard it too. Its step is tried, and is undone if it
-leaves values that are not finite.
+An optimizer with its own ``step()`` or a pre-hook may discard it too. Its step is tried, and is
+undone if it leaves values that are not finite.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard
 from gradsum.worker.compat.modules import plain_name
+from gradsum.worker.compat.optimizers import get_step_pre_hooks
 from gradsum.worker.compat.stack import STEPPING_OPTIMIZER, read_variables
 from gradsum.worker.features.components import Resource, WrappedOptimizer
 from gradsum.worker.steps.events import is_loss_scaled
@@ -153,7 +154,7 @@ def _may_discard(optimizer: Optimizer) -> bool:
     """Return whether an optimizer may discard a bad gradient, in a step that can be undone."""
     is_custom = not type(optimizer).step.__module__.startswith("torch.")
     is_local = not find_inner_optimizers(optimizer) and not find_tables(parameters_of(optimizer))
-    return is_local and is_custom
+    return is_local and (is_custom or bool(get_step_pre_hooks(optimizer)))
 
 
 def _is_nested(optimizer: Optimizer) -> bool:
