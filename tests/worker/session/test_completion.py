@@ -1,0 +1,41 @@
+"""Whether a worker that has received SIGTERM reports its training as done."""
+
+import logging
+from unittest.mock import Mock
+
+import pytest
+
+from gradsum.scheduler.members.preemption import DONE
+from gradsum.settings.table import Settings
+from gradsum.worker.session.drain import Drain
+
+
+@pytest.mark.parametrize(
+    ("events", "behavior", "is_done", "warns"),
+    [
+        ("begin signal end", None, True, False),
+        ("begin end signal", None, True, False),
+        ("begin signal end begin end", None, True, False),
+        ("begin signal", None, False, False),
+        ("begin signal disable", None, False, False),
+        ("begin signal end begin", None, False, False),
+        ("begin end begin signal end", None, False, True),
+        ("begin end begin signal end", "0.4", False, False),
+        ("begin end begin signal end", "0.3", True, False),
+        ("begin signal", "0.3", True, False),
+    ],
+)
+def test_only_complete_loops_are_done(monkeypatch, events, behavior, is_done, warns):
+    monkeypatch.setattr(logging.getLogger("gradsum.worker"), "warning", warning := Mock())
+    job = Mock(notes={}, elastic=False, is_signaled=False)
+    drain = Drain(job, Mock(), Settings(behavior=behavior))
+    calls = {
+        "begin": drain.watch_signals,
+        "signal": lambda: drain.defer_handler(Mock()),
+        "end": lambda: drain.end_loop(is_complete=True),
+        "disable": drain.end_loop,
+    }
+    for event in events.split():
+        calls[event]()
+    drain.close()
+    assert (DONE in job.notes, warning.called) == (is_done, warns)
