@@ -19,7 +19,8 @@ FOREIGN = re.compile(
 )
 MET_UNDER_RUN = """scheduler/changes/lost_relays.py worker/data_parallel/backend/stalls.py
     worker/data_parallel/node_group.py worker/embeddings/creation.py worker/features/conflicts.py
-    worker/steps/bypass.py src/gradsum/huggingface/trainer.py""".split()
+    scheduler/coordinator/resync.py worker/steps/bypass.py
+    src/gradsum/huggingface/trainer.py""".split()
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ PHRASES: Final = {
     "start the coordinator with a larger --workers": "only the ranks of gradsum run can join it",
     "run both jobs on a coordinator with --jobs": "let each gradsum run start its own coordinator",
     "start the coordinator and the job again": "start the job again",
+    "to resume a running job, restart the coordinator with its --journal": "start the job again",
     "start the missing processes": "see the output of the missing ranks",
     "; if relays are started by hand, start another one within connect_timeout: "
     "gradsum server --relay": "",
