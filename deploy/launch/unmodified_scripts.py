@@ -21,7 +21,7 @@ _SITE: Final = Path(__file__).with_name("startup")
 
 
 def prepare_workers(
-    env: Mapping[str, str], folder: Path | None = None, *, override: bool, preload: bool = False
+    env: Mapping[str, str], *, override: bool, preload: bool = False
 ) -> dict[str, str]:
     """Return the variables to add to the workers' ``env``."""
     variables = {OVERRIDE_VARIABLE: "1"} if override else {}

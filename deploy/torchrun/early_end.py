@@ -81,11 +81,13 @@ class EndWatch:
         self._folder: Path | None = None
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="gradsum-watch", daemon=True)
-        name = store.compare_set("gradsum/round", "", uuid.uuid4().hex).decode()
-        self._key = f"gradsum/ended/{name}"
-        while hasattr(store, "underlying_store"):  # a keeper does not know the prefixes
-            store = store.underlying_store
-        self._store = store
+        self._store, self._key = store, "gradsum/ended"
+        root = store
+        while hasattr(root, "underlying_store"):
+            root = root.underlying_store
+        if hasattr(root, "port"):  # a keeper can reach it too, but does not know the prefixes
+            name = store.compare_set("gradsum/round", "", uuid.uuid4().hex).decode()
+            self._store, self._key = root, f"{self._key}/{name}"
         if (notice := self._read_notice()) and notice.rank == rank:  # it has been started again
             with suppress(RuntimeError):  # not every store can delete
                 store.delete_key(self._key)
@@ -94,7 +96,11 @@ class EndWatch:
         """Return whether this process serves the store."""
         port = getattr(self._store, "port", None)
         own = psutil.Process()
-        sockets = (getattr(own, "net_connections", None) or own.connections)("tcp")  # psutil 5
+        list_sockets = getattr(own, "net_connections", None) or own.connections  # of psutil 5
+        try:
+            sockets = list_sockets("tcp")
+        except (OSError, psutil.Error):  # a sandbox may hide them
+            return False
         return any(it.status == psutil.CONN_LISTEN and it.laddr.port == port for it in sockets)
 
     def start(self, machines: Sequence[Machine], have_store: Sequence[bool], folder: Path) -> None:
@@ -115,7 +121,8 @@ class EndWatch:
 
         def leave_notice() -> None:
             with suppress(RuntimeError):
-                self._store.compare_set(self._key, "", self._write_notice(how))
+                if not self._store.check([self._key]):  # etcd's store has no compare_set
+                    self._store.set(self._key, self._write_notice(how))
 
         _call_briefly(leave_notice)
 

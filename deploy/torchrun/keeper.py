@@ -75,7 +75,9 @@ class Keeper:
         ours, theirs = socket.socketpair()
         self._channel = _Channel(ours)
         with theirs:
-            self._process = subprocess.Popen(command, env=env, stdin=theirs, start_new_session=True)
+            self._process = subprocess.Popen(
+                command, env=env, stdin=theirs.fileno(), start_new_session=True
+            )
 
     @property
     def is_running(self) -> bool:
@@ -120,19 +122,18 @@ def _kill_workers(launcher: int, folder: Path, note: Callable[[str], None]) -> N
 
     Name them, and the script's other processes, which are left running.
     """
-    doomed, marked, helpers = set(), set(), set()
+    doomed: list[psutil.Process] = []  # parents first, or a shell would run its next command
+    marked = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if leftovers.is_marked(process, str(folder)):
+            if process.pid != launcher and leftovers.is_marked(process, str(folder)):
                 marked.add(process)
-            if launcher in (process.pid, process.ppid()):  # torchrun has stopped its workers
-                helpers.add(process)
             if Path(process.environ().get("GRADSUM_NODE", "")).parent == folder:
-                doomed.update([process, *process.children(recursive=True)])
-    helpers.update([psutil.Process(), *psutil.Process().children(recursive=True)])
-    lines = leftovers.describe("killing", doomed - helpers)
+                doomed += [process, *process.children(recursive=True)]
+    own = {psutil.Process(), *psutil.Process().children(recursive=True)}
+    lines = leftovers.describe("killing", doomed)
     send(doomed, signal.SIGKILL)
-    for line in lines + leftovers.describe("leaving", marked - doomed - helpers):
+    for line in lines + leftovers.describe("leaving", marked - set(doomed) - own):
         note(line)
 
 
