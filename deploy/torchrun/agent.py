@@ -193,7 +193,8 @@ def _explain_wait(parameters: Any, note: Callable[[str], None]) -> Iterator[None
     if parameters.backend == "c10d":
         hint += "; if that machine's own name has another address, add --rdzv-conf is_host=1 there"
     timer = threading.Timer(NOTE_AFTER, note, [f"waiting for {what}; {hint}"])
-    timer.start()
+    if not parameters.endpoint.endswith(":0"):  # a standalone job waits for no other machine
+        timer.start()
     try:
         yield
     except (
