@@ -1,5 +1,6 @@
 """Timeouts, store keys and notices of the backend."""
 
+import threading
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -50,6 +51,26 @@ def test_a_future_warns_once_after_the_timeout_and_fails_after_its_limit(monkeyp
     with pytest.raises(StallTimeout) as caught:
         work.wait(timedelta(milliseconds=1))
     assert isinstance(caught.value, RuntimeError)
+
+
+def test_stopping_a_monitor_waits_for_its_call_of_the_store():
+    """A call that returned while the interpreter exits would abort the process."""
+    pending, handle = PendingSums(), Handle(Mock(since=0.0, missing=[1]), 1800.0)
+    work = pending.create_work([Sum(torch.ones(1), Mock(), handle)], timedelta(seconds=60), 60.0)
+    work.since -= stalls.COMPARE_AFTER
+    is_called, may_return, returns = threading.Event(), threading.Event(), []
+
+    def check(keys):
+        is_called.set()
+        returns.append(may_return.wait(60))
+        raise RuntimeError("the store has gone")
+
+    monitor = stalls.StallMonitor(Mock(rank=0), Mock(check=check), pending, False)
+    monitor.start()
+    assert is_called.wait(60)
+    threading.Timer(2 * stalls.INTERVAL, may_return.set).start()
+    monitor.stop()
+    assert returns == [True]
 
 
 def test_a_restart_under_torchrun_shares_no_keys_with_the_last_start(monkeypatch):

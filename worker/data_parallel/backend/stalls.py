@@ -9,13 +9,14 @@ therefore a warning, unless the group is strict or both ranks are blocked in the
 
 from __future__ import annotations
 
+import atexit
 import logging
 import threading
 import time
 from contextlib import suppress
 from typing import Final
 
-from gradsum.errors import MismatchError
+from gradsum.errors import GradsumError, MismatchError
 from gradsum.worker.compat.c10d import Store
 from gradsum.worker.data_parallel.backend.work import PendingSums, SumWork
 from gradsum.worker.interfaces import Session
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 INTERVAL: Final = 0.5
 COMPARE_AFTER: Final = 2.0
+STORE_WAIT: Final = 130.0  # after an outage, TCP may retransmit a call of the store this late
 _VERDICT: Final = "stalls/mismatch"
 _HINT: Final = "all ranks of a group must make the same calls, with equal sizes and dtypes"
 
@@ -43,6 +45,7 @@ class StallMonitor:
         self._error: MismatchError | None = None
         self._running = threading.Lock()
         self._stopped = threading.Event()
+        self._store_caller: threading.Thread | None = None  # the last thread that has used it
         self._has_warned = False
         self._overdue = 0  # the number of the last call that was reported as overdue
 
@@ -58,8 +61,21 @@ class StallMonitor:
                 threading.Thread(target=self._run, name="gradsum-stalls", daemon=True).start()
 
     def stop(self) -> None:
-        """End the thread."""
+        """End the thread, and wait for its call of the store.
+
+        One that returns while the interpreter exits would abort the process.
+        """
         self._stopped.set()
+        caller = self._store_caller
+        if caller is None or caller is threading.current_thread():
+            return
+        atexit.unregister(self.stop)
+        try:
+            self._session.check()
+        except (GradsumError, SystemExit):  # the store may never answer
+            caller.join(INTERVAL)
+        else:
+            caller.join(STORE_WAIT)
 
     def _run(self) -> None:
         while not self._stopped.wait(INTERVAL) and self._pending.list_open():
@@ -77,6 +93,9 @@ class StallMonitor:
         self._warn_if_overdue(number, started.handle, work, now)
         if now - work.since < COMPARE_AFTER:
             return
+        if self._store_caller is None:
+            atexit.register(self.stop)
+        self._store_caller = threading.current_thread()
         if self._store.check([_VERDICT]):
             self._error = MismatchError(self._store.get(_VERDICT).decode(), hint=_HINT)
             for _, each, _ in calls:
