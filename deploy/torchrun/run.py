@@ -45,6 +45,7 @@ from gradsum.proto.address import (
     is_loopback,
     parse_addresses,
 )
+from gradsum.proto.limits import PROTOCOL
 from gradsum.proto.shard_limits import require_ports
 from gradsum.proto.transport.keys import keys_of
 from gradsum.settings.runs import FALLBACK_VARIABLE, RUN_VARIABLE, make_id
@@ -141,7 +142,7 @@ class _LocalMachine:
         keys = keys_of(settings, "worker")
         public = keys and (keys.pinned("coordinator"), keys.pinned("server"))
         terms = {
-            "release": f"gradsum {__version__}",
+            "release": f"gradsum {__version__} (protocol {PROTOCOL})",
             "keys": f"keys with the fingerprint {make_id(public)[:8]}" if keys else "no keys",
             "nodes": f"--nnodes {nodes[0]}" + (f":{nodes[-1]}" if len(nodes) > 1 else ""),
             "compare": "--compare" if settings.compare else "no --compare",

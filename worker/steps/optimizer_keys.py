@@ -30,7 +30,7 @@ class OptimizerKey:
         self._owners = [weakref.ref(optimizer)]
         if isinstance(parameter, torch.Tensor):
             # A weak reference to the parameter itself would break torch.utils.swap_tensors().
-            with suppress(RuntimeError):  # it has no storage
+            with suppress(RuntimeError, ValueError):  # it has no storage, or is still lazy
                 self._owners.append(weakref.ref(parameter.untyped_storage()))
 
     @property

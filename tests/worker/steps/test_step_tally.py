@@ -81,3 +81,8 @@ def test_work_is_the_cpu_time_of_a_frame_without_its_bytes():
     meter = FrameCostMeter("pushed")
     assert meter.describe({}, 1.0) == meter.describe({}, 5.0) == {"work": DEFAULT_SECONDS}
     assert meter.describe({"pushes": 100, "pushed": 100 * BREAK_EVEN}, 6.0) == {"work": 1 / 400}
+
+
+def test_an_optimizer_whose_first_parameter_is_still_lazy_has_a_key():
+    keys, optimizer = OptimizerKeys(), torch.optim.SGD(torch.nn.LazyLinear(2).parameters(), 0.1)
+    assert keys.find_key(optimizer) is keys.find_key(optimizer)
