@@ -64,11 +64,3 @@ def create_path() -> str:
     if os.stat(folder).st_uid != os.geteuid():  # as for a program with file capabilities
         raise OSError(errno.EACCES, os.strerror(errno.EACCES), folder)
     return f"{folder}/{create()}"
-
-
-def is_path(path: os.PathLike[str]) -> bool:
-    """Return whether ``path`` is one of ``create_path``."""
-    try:
-        return os.readlink(path).startswith("/memfd:")
-    except OSError:
-        return False

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradsum.errors import ConfigError
-from gradsum.proto.shm import memfd
 from gradsum.scheduler.journal.encoding import HEAD, frame, read
 from gradsum.scheduler.journal.memory import MemoryLog
 from gradsum.scheduler.members.durable_state import DurableState, Named
 from gradsum.system.durability import create_beside, sync_directory
+from gradsum.system.paths import is_memfd
 
 _LOG = logging.getLogger("gradsum.coordinator")
 
@@ -47,7 +47,7 @@ class JournalFile:
         self._retry = float("-inf")
         try:
             self._file = _locked(path)
-            self._memory = MemoryLog(self._file) if memfd.is_path(path) else None
+            self._memory = MemoryLog(self._file) if is_memfd(path) else None
             data = self._memory.read() if self._memory else path.read_bytes()
             found = read(data)
         except OSError as error:
@@ -151,7 +151,7 @@ class JournalFile:
 
 
 def _open(path: Path) -> int:
-    append = 0 if memfd.is_path(path) else os.O_APPEND
+    append = 0 if is_memfd(path) else os.O_APPEND
     return os.open(path, os.O_RDWR | os.O_CREAT | append | os.O_CLOEXEC, 0o600)
 
 

@@ -20,6 +20,7 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.nodes import describe_unlike_node
 from gradsum.settings import node_files
 from gradsum.settings.table import Settings
+from gradsum.system.paths import is_memfd
 from gradsum.system.private_directory import has_room, restore
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.c10d import BEFORE_TORCH_2_6, FileStore, HashStore, Store
@@ -135,7 +136,7 @@ def _open_store(path: Path, size: int) -> Store:
 
 
 def _leave_marker(folder: Path, name: str) -> None:
-    if memfd.is_path(notes := Path(os.environ.get(node_files.NOTES_VARIABLE, ""))):
+    if is_memfd(notes := Path(os.environ.get(node_files.NOTES_VARIABLE, ""))):
         with suppress(OSError), notes.open("ab") as file:
             file.write(bytes(folder / name) + b"\0")
     with suppress(OSError):

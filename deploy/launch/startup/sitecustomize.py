@@ -16,7 +16,7 @@ def _start() -> None:
     sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
     this = sys.modules.pop("sitecustomize")
     try:
-        __import__("sitecustomize")
+        import sitecustomize  # type: ignore[import-not-found, unused-ignore]  # noqa: F401
     except ModuleNotFoundError as error:
         if error.name != "sitecustomize":
             raise

@@ -35,3 +35,11 @@ def absolute(text: str | os.PathLike[str], typed_in: Path | None = START) -> Pat
     path, current = typed(text), _current()
     places = [folder / path for folder in (current, typed_in) if folder is not None]
     return next((place for place in places if os.path.lexists(place)), (places or [path])[0])
+
+
+def is_memfd(path: Path) -> bool:
+    """Return whether ``path`` leads to a process's file in memory."""
+    try:
+        return os.readlink(path).startswith("/memfd:")
+    except OSError:
+        return False
