@@ -120,7 +120,7 @@ def select(selections: Sequence[Selection], default: str) -> tuple[str, list[Int
     Returns:
         That selection in words, its interfaces, and what is wrong with the selections before it.
     """
-    problems = []
+    problems: list[str] = []
     for selection in selections:
         interfaces = list_interfaces(default, selection.family)
         found = [each for each in interfaces if selection.matches(each.name)]

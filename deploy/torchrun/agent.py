@@ -121,7 +121,7 @@ class _Rounds:
         is_file = parameters.get("store_type") == "file"
         host = None if is_file else utils.parse_rendezvous_endpoint(parameters.endpoint, 0)[0]
         self._nodes = range(parameters.min_nodes, parameters.max_nodes + 1)
-        if may_admit_machines(self._nodes, self._restarts):
+        if len(self._nodes) > 1 or self._restarts:
             # Else old nodes keep the first round's store, and new ones get another (torch 2.13).
             os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
         self._listener.prepare(host, parameters.local_addr, self._nodes)

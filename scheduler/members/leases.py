@@ -57,8 +57,11 @@ class Leases:
         """Return the seconds of silence after which a member is evicted."""
         members = self._members
         is_replaceable = member.hello.role == SERVER and not members.left
-        if not members.patience or (is_replaceable and not self.has_recent_outage(now)):
-            return self._usual
+        if not members.patience:
+            return self._config.lease
+        if is_replaceable and not self.has_recent_outage(now):
+            is_beside_workers = any(w.machine == member.machine for w in members.workers.values())
+            return self._config.lease if is_beside_workers else self._usual
         return members.patience
 
     def find_reconnect_time(self, member: Member, closed: float) -> float:

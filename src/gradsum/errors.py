@@ -40,7 +40,7 @@ class GradsumError(Exception):
 
     def __str__(self) -> str:
         text = f"{self.message}\n  hint: {self.hint}" if self.hint else self.message
-        return adapt_advice(text) if isinstance(text, str) else text
+        return adapt_advice(str(text))  # the message may be an exception that a script has wrapped
 
     def renew(self) -> GradsumError:
         """Return a copy to raise in another thread, so that tracebacks do not accumulate."""

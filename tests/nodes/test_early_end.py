@@ -124,7 +124,7 @@ dist.destroy_process_group()
     "options",
     [
         "--nnodes 1:1",
-        pytest.param("--standalone --max-restarts 1", marks=long),
+        pytest.param("--standalone", marks=long),
         pytest.param("--nnodes 2:2 " + C10D, marks=long),
     ],
 )

@@ -165,6 +165,15 @@ def guard_and_local_optimizers():
     return [*map(fit_scale, kinds), fit_scale(CountingAdam, (math.nan, 1.0))]
 
 
+def guard_and_an_optimizer_that_clips():
+    def create(parameters, lr):
+        optimizer = torch.optim.SGD(parameters, lr)
+        optimizer.register_step_pre_hook(lambda *_: nn.utils.clip_grad_value_(parameters, 1.0))
+        return optimizer
+
+    return fit_scale(create, (1.0, math.inf, 1.0))
+
+
 def guard_of_0_3():
     model, optimizer = wrap("model")
     with contextlib.suppress(NonFinite):
@@ -173,4 +182,5 @@ def guard_of_0_3():
 
 
 guard_and_local_optimizers.variables = {"GRADSUM_NAN_GUARD": "1"}
+guard_and_an_optimizer_that_clips.variables = {"GRADSUM_NAN_GUARD": "1"}
 guard_of_0_3.variables = {"GRADSUM_NAN_GUARD": "1", "GRADSUM_BEHAVIOR": "0.3"}

@@ -21,6 +21,7 @@ EXPECTED = {
         [[1], "0.750", 2],
         [[0], "0.875", 1],
     ],
+    "guard_and_an_optimizer_that_clips": [[1], "0.750", None],
     "guard_of_0_3": [[[], "nan", None], True],
 }
 

@@ -91,6 +91,13 @@ def test_a_lost_spare_is_dropped_as_soon_as_usual(way):
     assert text.startswith("server 2") and "lease 10 s" in text
 
 
+@pytest.mark.parametrize(("way", "lost"), [({}, ["server 1"]), (RAISED, [])])
+def test_a_stopped_server_beside_workers_has_the_lease_of_the_settings(way, lost):
+    job = Job(**way)
+    job.wait(15, beat=(*FIRST, *SPARE, b"w1"))
+    assert [text[:8] for text in job.lost] == lost
+
+
 @ways
 def test_a_plan_that_a_silent_machine_cannot_acknowledge_evicts_nobody(way):
     job = Job(**way)

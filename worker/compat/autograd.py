@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import torch
 
@@ -10,6 +11,9 @@ from gradsum.worker.compat.missing import (
     report_missing_names,
     resolve_private,
 )
+
+DTENSOR_NODES: Final = ("_FromTorchTensor", "_ToTorchTensor")
+"""The prefixes of the nodes that convert between a DTensor and its local shard."""
 
 # -1 outside of a pass
 get_backward_id = resolve_private(lambda: torch._C._current_graph_task_id)  # noqa: TID251

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 import torch
 
-from gradsum.worker.compat.autograd import get_running_node
+from gradsum.worker.compat.autograd import DTENSOR_NODES, get_running_node
 
 _COPIES: Final = (
     "Alias", "Cat", "Clone", "ConstantPadNd", "Permute", "ReshapeAlias", "Select", "Slice", "Split",
     "Squeeze", "TBackward", "ToCopy", "Transpose", "UnsafeView", "Unsqueeze", "View",
-    "_FromTorchTensor", "_ToTorchTensor",
+    *DTENSOR_NODES,
 )  # fmt: skip
 """The prefixes of autograd's nodes that only move or cast elements."""
 

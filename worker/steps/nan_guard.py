@@ -4,7 +4,7 @@ A sum alone does not show a fault: it may be a metric, or a gradient that GradSc
 will discard. So the guard raises when an optimizer is about to apply the gradient.
 
 An optimizer with its own ``step()`` or a pre-hook may discard it too. Its step is tried, and is
-undone if it leaves values that are not finite.
+undone if it changes a parameter, or leaves state that is not finite.
 """
 
 from __future__ import annotations
@@ -123,15 +123,16 @@ class NanGuard(Resource):
             return
         attempt = self._attempts[optimizer]
         spoiled = _find_nonfinite(list_tensors([optimizer.param_groups, optimizer.state]))
-        if spoiled is None and _is_nested(optimizer):
+        is_applied = spoiled is not None or attempt.backup.has_changed(parameters_of(optimizer))
+        if not is_applied and _is_nested(optimizer):
             return
         del self._attempts[optimizer]
-        if spoiled is not None:
+        if is_applied:
             attempt.backup.restore()
             self._report(attempt.name)
         self._client.warn_once(
-            "nan_guard: on rank %d, the gradient of %r is not finite, but %s has kept its "
-            "parameters and state finite, so training continues",
+            "nan_guard: on rank %d, the gradient of %r is not finite, but %s has skipped "
+            "the step, so training continues",
             self._client.session.rank,
             attempt.name,
             type(optimizer).__name__,

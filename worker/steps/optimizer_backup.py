@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -22,6 +22,14 @@ class OptimizerBackup:
                 self._containers.append((value, value.copy()))
             elif not value.is_meta:
                 self._tensors.append((value, get_local_shard(value).detach().to("cpu", copy=True)))
+
+    def has_changed(self, tensors: Iterable[torch.Tensor]) -> bool:
+        """Return whether any of these tensors differs from its copy."""
+        asked = set(map(id, tensors))
+        return any(
+            id(tensor) in asked and not torch.equal(get_local_shard(tensor).detach().cpu(), saved)
+            for tensor, saved in self._tensors
+        )
 
     def restore(self) -> None:
         """Put all saved values back in place."""
