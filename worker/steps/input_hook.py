@@ -1,55 +1,44 @@
-"""A forward pre-hook that stays out of a model's copies, pickles and scripted forms."""
+"""A forward pre-hook that stays out of a model's copies, pickles and scripted forms.
+
+Only the dicts of the model's hooks are changed. An attribute of the model itself would also reach a
+copy that is made from its ``__dict__``, and tie that to the original.
+"""
 
 from __future__ import annotations
 
-import copy
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from torch.nn import Module
 
-from gradsum.worker.compat.modules import HOOK_DICTS
-
-_COPYING: Final = ("__reduce_ex__", "__deepcopy__")  # pickle and copy look them up on the instance
-_BEFORE_SCRIPTING: Final = "__prepare_scriptable__"
+_METHODS: Final = ("__reduce_ex__", "values")
+"""Both pickle and copy look up the first on the instance, and ``torch.jit.script`` the second.
+A forward pass calls ``items``."""
 
 
 class InputHook:
     """Passes a model's arguments to ``function`` until ``remove()``. It holds the model weakly."""
 
     def __init__(self, model: Module, function: Callable[[Module, Any, Any], None]) -> None:
-        self._model = weakref.ref(model)
-        self._handle = model.register_forward_pre_hook(function, with_kwargs=True)
-        methods: dict[str, Callable[..., Any]] = {
-            name: partial(self._copy_model, name) for name in _COPYING if hasattr(type(model), name)
-        }
-        if not hasattr(model, _BEFORE_SCRIPTING):  # torch.jit.script would compile the hook
-            methods[_BEFORE_SCRIPTING] = self.remove
-        self._names = methods.keys() - vars(model).keys()
-        vars(model).update({name: methods[name] for name in self._names})
+        self._handle = handle = model.register_forward_pre_hook(function, with_kwargs=True)
+        self._dicts = [handle.hooks_dict_ref, *handle.extra_dict_ref]
+        for hooks in self._dicts:
+            for name in _METHODS:
+                vars(hooks())[name] = partial(_call_without, hooks, handle.id, name)
 
-    def remove(self) -> Module | None:
-        """Leave the model as it was, and return it."""
+    def remove(self) -> None:
+        """Leave the model as it was."""
         self._handle.remove()
-        if (model := self._model()) is not None:
-            for name in self._names:
-                vars(model).pop(name, None)
-        self._names = set()
-        return model
+        while self._dicts:
+            if (hooks := self._dicts.pop()()) is not None:
+                for name in _METHODS:
+                    vars(hooks).pop(name, None)
 
-    def _copy_model(self, method: str, argument: Any) -> Any:
-        """Call a method of the model's class while the model has no trace of the hook."""
-        model = self._model()
-        attributes = vars(model)
-        plain = {name: value for name, value in attributes.items() if name not in self._names}
-        for name, value in plain.items():
-            if HOOK_DICTS in name and isinstance(value, dict) and self._handle.id in value:
-                plain[name] = copy.copy(value)
-                del plain[name][self._handle.id]
-        object.__setattr__(model, "__dict__", plain)
-        try:
-            return getattr(model, method)(argument)
-        finally:
-            object.__setattr__(model, "__dict__", attributes)
+
+def _call_without(hooks: weakref.ref[Any], hidden: int, method: str, *args: Any) -> Any:
+    """Call a method of a copy of a dict that lacks the key ``hidden``."""
+    others = OrderedDict(item for item in (hooks() or {}).items() if item[0] != hidden)
+    return getattr(others, method)(*args)

@@ -55,3 +55,16 @@ def test_copies_keep_the_hooks_of_the_script_and_the_model_can_be_freed():
     del model
     gc.collect()
     assert reference() is None and hook.remove() is None
+
+
+@pytest.mark.parametrize("copy_attributes", [copy.copy, copy.deepcopy])
+def test_a_clone_of_the_attributes_is_saved_and_scripted_as_itself(copy_attributes):
+    model, clone = nn.Linear(2, 2), nn.Linear.__new__(nn.Linear)
+    hook = InputHook(model, lambda *_: None)
+    assert b"gradsum" not in pickle.dumps(vars(model))
+    vars(clone).update(copy_attributes(vars(model)))
+    clone.tag = "clone"
+    assert pickle.loads(pickle.dumps(clone)).tag == torch.jit.script(clone).tag == "clone"
+    assert torch.jit.script(model)(torch.ones(2)).equal(model(torch.ones(2)))
+    hook.remove()
+    assert not vars(model._forward_pre_hooks)
