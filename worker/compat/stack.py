@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import functools
 import sys
 from collections.abc import Iterator
@@ -174,6 +175,15 @@ def find_calling_line(skipped: tuple[str, ...], function: str) -> tuple[str, int
         if package not in skipped and frame.f_code.co_name != function:
             return frame.f_code.co_filename, frame.f_lineno
     return "", 0
+
+
+def is_called_in_nested_loop(skipped: tuple[str, ...]) -> bool:
+    """Return whether two loops of its function enclose the innermost call outside some packages."""
+    for frame in _walk():
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in skipped:
+            jumps = (it for it in dis.get_instructions(frame.f_code) if "BACKWARD" in it.opname)
+            return len({it.argval for it in jumps if it.argval <= frame.f_lasti < it.offset}) > 1
+    return False
 
 
 def find_fsdp_group() -> Any:

@@ -27,6 +27,7 @@ from gradsum.scheduler.members.preemption import CLOSING, DONE
 from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
 from gradsum.settings.table import Settings
+from gradsum.worker.compat.stack import is_called_in_nested_loop
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.drain import find_last_leavers
 
@@ -72,6 +73,7 @@ class Drain:
         self._handled_since: int | None = None  # the fence point at which a handler was first seen
         self._has_announced = False
         self._is_complete = False  # the last loop has run all its steps
+        self._may_repeat = False  # the first one is within a loop of the script
         self._loop_ends: deque[float] = deque(maxlen=2)
         if settings.behavior in ("0.2", "0.3"):  # up to 0.3, no job counted as interrupted
             job.notes[DONE] = True
@@ -87,6 +89,8 @@ class Drain:
 
     def end_loop(self, *, is_complete: bool = False) -> None:
         self._is_finished, self._is_complete = True, is_complete
+        if self._job.is_signaled and not self._loop_ends:
+            self._may_repeat = is_called_in_nested_loop(("gradsum", "tqdm"))
         self._loop_ends.append(time.monotonic())
         self.stop_saving()
 
@@ -240,7 +244,8 @@ class Drain:
     def _report_completion(self) -> None:
         """Have the job count as done, unless the script's handler may have skipped later loops."""
         *earlier, _ = self._loop_ends
-        if not (self._job.is_signaled and earlier and earlier[0] < self._signaled_at):
+        may_have_skipped = earlier[0] < self._signaled_at if earlier else self._may_repeat
+        if not (self._job.is_signaled and may_have_skipped):
             self._job.notes[DONE] = True
         elif self._settings.behavior is None:
             _LOG.warning(

@@ -39,3 +39,16 @@ def test_only_complete_loops_are_done(monkeypatch, events, behavior, is_done, wa
         calls[event]()
     drain.close()
     assert (DONE in job.notes, warning.called) == (is_done, warns)
+
+
+def test_a_first_loop_within_another_may_be_followed_by_more(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("gradsum.worker"), "warning", warning := Mock())
+    job = Mock(notes={}, elastic=False, is_signaled=False)
+    drain = Drain(job, Mock(), Settings())
+    drain.watch_signals()
+    while not job.is_signaled:
+        drain.defer_handler(Mock())
+        for _ in range(1):
+            drain.end_loop(is_complete=True)
+    drain.close()
+    assert DONE not in job.notes and warning.called
