@@ -263,6 +263,7 @@ class MemberReport(NamedTuple):
         """Return the fields that are set, as the status shows them beside the counters."""
         defaults = self._field_defaults
         shown = {name: value for name, value in self._asdict().items() if value != defaults[name]}
+        shown.pop("unreached", None)  # ``silent`` has these servers
         if self.waits is not None:
             shown |= {"waits": tuple(self.waits), "stalled": self.stalled}
         if self.silent:

@@ -59,7 +59,7 @@ def plan_and_peek(loader):
 
 
 def plan_without_source(loader):
-    return eval("len(loader)")
+    return eval(compile("len(loader)", "<stdin>", "eval"))
 
 
 def count_a_pass(loader):
