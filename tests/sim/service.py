@@ -241,7 +241,9 @@ class IOPort(Port):
 def simulate_sessions(coordinator, **common):
     """Make each new Session use the virtual clock and the simulated network."""
     replacements = {
-        "time": SimpleNamespace(monotonic=lambda: common["clock"].now, sleep=threads.sleep),
+        "time": SimpleNamespace(
+            monotonic=lambda: common["clock"].now, sleep=threads.sleep, thread_time=float
+        ),
         "threading": SimpleNamespace(**vars(threading) | {"Event": threads.Event}),
         "machine_limits": SimpleNamespace(load=float, resident=int),
         "log": Idle(),
