@@ -29,7 +29,7 @@ FSDP, FULLY_SHARD = "distributed.fsdp._fully_shard", "_fully_shard"
 if torch.__version__ < "2.6":
     FSDP, FULLY_SHARD = "distributed._composable.fsdp", "fully_shard"
 SOURCES = {  # the modules of torch that define a file's names, besides its native classes
-    "autograd": "",
+    "autograd": "distributed.tensor._api",
     "c10d": "distributed.distributed_c10d cuda",
     "dcp": "distributed.checkpoint.filesystem serialization",
     "ddp": "nn.parallel.distributed",
