@@ -14,7 +14,7 @@ from gradsum.proto.transport.name_lookup import NameLookup
 from gradsum.proto.transport.sockets import Context, Socket, connect, new_dealer, to_milliseconds
 
 CONNECT_MS: Final = 2500
-"""The time after which connecting starts anew. TCP alone would pause for up to a minute."""
+"""The timeout of one connection attempt. TCP's own backoff would grow to a minute."""
 MIN_UNACKNOWLEDGED: Final = 10.0
 """Seconds after which a connection is replaced if its data does not arrive, for the same reason."""
 

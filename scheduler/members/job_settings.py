@@ -16,7 +16,7 @@ from gradsum.scheduler.transfer.queue_presets import SCHEDULES
 from gradsum.scheduler.transfer.slice_size import START
 from gradsum.scheduler.tuning.tune_record import TuneRecord
 from gradsum.scheduler.tuning.tuner import Setting
-from gradsum.settings.table import Settings
+from gradsum.settings.table import BEFORE_0_4, Settings
 
 HEARTBEATS_PER_SECOND: Final = (
     600  # target for total heartbeats per second, which costs under 10% of a core
@@ -146,7 +146,7 @@ def config_of(
         min_workers=least,
         max_workers=most,
         min_workers_wait=wait,
-        needs_all_to_start=settings.behavior in ("0.2", "0.3"),
+        needs_all_to_start=settings.behavior in BEFORE_0_4,
         slice_bytes=settings.slice_bytes or fixed or START,
         auto_slices=settings.slice_bytes is None and fixed is None,
         pack_bytes=settings.pack_bytes,

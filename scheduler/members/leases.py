@@ -55,14 +55,16 @@ class Leases:
 
     def find_lease(self, member: Member, now: float) -> float:
         """Return the seconds of silence after which a member is evicted."""
-        members = self._members
-        is_replaceable = member.hello.role == SERVER and not members.left
+        members, lease = self._members, self._config.lease
         if not members.patience:
-            return self._config.lease
-        if is_replaceable and not self.has_recent_outage(now):
-            is_beside_workers = any(w.machine == member.machine for w in members.workers.values())
-            return self._config.lease if is_beside_workers else self._usual
-        return members.patience
+            return lease
+        is_replaceable = member.hello.role == SERVER and not members.left
+        if not is_replaceable or self.has_recent_outage(now):
+            return members.patience
+        workers = members.workers.values()
+        if lease > self._usual and any(worker.machine == member.machine for worker in workers):
+            return lease
+        return self._usual
 
     def find_reconnect_time(self, member: Member, closed: float) -> float:
         """Return the seconds that a member has to return after its connection has closed.

@@ -26,7 +26,7 @@ from gradsum.ranges import format_ranges
 from gradsum.scheduler.members.preemption import CLOSING, DONE
 from gradsum.scheduler.members.reachability import EXPIRY_HINT
 from gradsum.settings.node_files import TERMINATING
-from gradsum.settings.table import Settings
+from gradsum.settings.table import BEFORE_0_4, Settings
 from gradsum.worker.compat.stack import is_called_in_nested_loop
 from gradsum.worker.network.job_state import JobState
 from gradsum.worker.protocol.drain import find_last_leavers
@@ -39,7 +39,6 @@ _FORWARDING: Final = 2.0  # seconds in which another launcher passes on the mach
 _EXITING: Final = 5.0  # seconds that a drained rank is left to exit
 _DRAINING: Final = 3  # steps to the fence of a drain
 _SAVE_IN_TIME: Final = "save sooner, raise the launcher's --grace, or use state.autosave()"
-_UNDRAINED: Final = ("0.2", "0.3")  # these releases left a script's handler the whole grace period
 
 
 class Handler:
@@ -75,7 +74,7 @@ class Drain:
         self._is_complete = False  # the last loop has run all its steps
         self._may_repeat = False  # the first one is within a loop of the script
         self._loop_ends: deque[float] = deque(maxlen=2)
-        if settings.behavior in ("0.2", "0.3"):  # up to 0.3, no job counted as interrupted
+        if settings.behavior in BEFORE_0_4:  # up to 0.3, no job counted as interrupted
             job.notes[DONE] = True
 
     @property
@@ -178,7 +177,7 @@ class Drain:
 
     def _is_grace_ending(self, waited: float, step: float) -> bool:
         """Return whether a drain must begin now to end before the launcher kills this rank."""
-        if self._settings.behavior in _UNDRAINED:
+        if self._settings.behavior in BEFORE_0_4:  # a handler had the whole grace period
             return False
         grace = self._read_grace()
         return waited > max(grace / 2, grace - _EXITING - _DRAINING * step)

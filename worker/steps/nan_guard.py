@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from gradsum.errors import NonFinite
+from gradsum.settings.table import BEFORE_0_4
 from gradsum.worker.calls.client import Client
 from gradsum.worker.compat.dynamo import untraced
 from gradsum.worker.compat.fsdp import get_local_shard
@@ -51,7 +52,7 @@ class NanGuard(Resource):
         self._post_hooks: weakref.WeakKeyDictionary[Optimizer, RemovableHandle]
         self._post_hooks = weakref.WeakKeyDictionary()
         # Up to 0.3, only the front ends that send gradients themselves raised.
-        self._only_warns = client.session.settings.behavior in ("0.2", "0.3")
+        self._only_warns = client.session.settings.behavior in BEFORE_0_4
         observe_models()
 
     def close(self) -> None:

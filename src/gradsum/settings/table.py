@@ -33,6 +33,9 @@ from gradsum.settings.values import (
 MIB = 1 << 20
 MAX_TABLE_SERVERS = 256  # of one coordinator; their list must fit a control message
 
+BEFORE_0_4 = ("0.2", "0.3")
+"""The values of ``behavior`` that undo the changes of release 0.4."""
+
 
 class Option(NamedTuple):
     """A row of the settings table: name, type, description, and where the value may come from."""

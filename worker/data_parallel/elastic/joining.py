@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from gradsum.settings.table import BEFORE_0_4
 from gradsum.worker.calls.client import Client
 from gradsum.worker.data_parallel.elastic.arrival import Arrival
 from gradsum.worker.data_parallel.elastic.frozen import FrozenTensors
@@ -25,7 +26,7 @@ class Joining:
 
     def __init__(self, client: Client, parts: Parts, overwrites: OverwriteCheck | None) -> None:
         self._client = client
-        self.values = PlainValues(fills=client.session.settings.behavior not in ("0.2", "0.3"))
+        self.values = PlainValues(fills=client.session.settings.behavior not in BEFORE_0_4)
         self.overwrites = overwrites or OverwriteCheck(client, parts)
         self.arrival = Arrival(client.session)
         self.values.record_originals(parts, is_final=False)

@@ -24,6 +24,7 @@ from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from gradsum.errors import UsageError
 from gradsum.integers import require_int
+from gradsum.settings.table import BEFORE_0_4
 from gradsum.worker.data_parallel.elastic.length_use import LengthUse, find_length_use
 from gradsum.worker.features.nodes import Node
 from gradsum.worker.session.global_session import default
@@ -277,7 +278,7 @@ def _count_initial_ranks() -> int:
         return 0
     if not client.session.elastic and client.features.find(Node) is None:
         return 0
-    if client.session.settings.behavior in ("0.2", "0.3"):  # they divided it only in the loop
+    if client.session.settings.behavior in BEFORE_0_4:  # they divided it only in the loop
         return 0
     welcome = getattr(getattr(client.session, "protocol", None), "welcome", None)
     if welcome is not None and welcome.late:
