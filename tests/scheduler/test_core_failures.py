@@ -21,6 +21,7 @@ from gradsum.proto.control import (
     Joined,
     Leave,
     Left,
+    MemberReport,
     Refusal,
     Register,
     Registered,
@@ -35,6 +36,7 @@ from gradsum.proto.limits import MAX_CONTROL
 from gradsum.proto.plans import AtFence, FenceAck, FetchPlan, PlanAck, PlanMessage, Replan
 from gradsum.scheduler.coordinator.job_phases import JobPhase
 from gradsum.scheduler.members.events import Disconnected, Received, Send, Stop, Tick
+from tests.proto.strategies import record
 
 from .driver import CoreDriver, digest, hello, spec
 
@@ -372,7 +374,9 @@ MESSAGES = st.one_of(
     st.builds(Gather, NUMBERS, TEXTS, NUMBERS, st.binary(max_size=2)),
     st.builds(WindowReport, TEXTS, COUNTS, st.lists(NUMBERS, max_size=3).map(tuple)),
     st.builds(
-        Heartbeat, TOKENS, NUMBERS, NUMBERS, NUMBERS, st.just(b""), st.just(0.5), st.just({})
+        Heartbeat,
+        *(TOKENS, NUMBERS, NUMBERS, NUMBERS, st.just(b""), st.just(0.5), st.just({})),
+        record(MemberReport),  # an inferred strategy has integers that msgpack cannot carry
     ),
     st.builds(FenceAck, NUMBERS, st.booleans(), NUMBERS),
     st.builds(AtFence, NUMBERS, COUNTS),
