@@ -5,6 +5,7 @@ A policy is data in the plan. Unsupported values are rejected here.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -16,6 +17,8 @@ BROADCAST: Final = "broadcast"
 
 ROUND: Final = "round"
 STATE: Final = "state"
+
+_SHARD_ROUTE: Final = re.compile(r"shard ([0-9]{1,4})/([0-9]{1,4})")
 
 
 class Policy(NamedTuple):
@@ -29,7 +32,7 @@ class Policy(NamedTuple):
         slack: Only 0 is supported.
         op: With ``"round"``, a push returns the sum of all ranks' pushes of the same version. With
             ``"state"``, it is added to a running value on the server and returns that value (R1).
-        route: Only ``"service"`` is supported.
+        route: ``"service"``, or the result of ``make_shard_route``.
         pack: Small tensors with the same group name may share a buffer. ``""`` disables packing.
         ranks: The participating ranks (the domain) in ascending order. ``()`` means all ranks.
     """
@@ -60,6 +63,23 @@ class Policy(NamedTuple):
         return self.concerns(rank) and (self.kind == SUM or rank != self.root)
 
 
+def make_shard_route(index: int, count: int) -> str:
+    """Return the route of a sum that has one rank on each machine, which a relay would only copy.
+
+    Each machine takes part in ``count`` such sums at a time, of which this is number ``index``.
+    """
+    return f"shard {index}/{count}"
+
+
+def parse_shard_route(route: str) -> tuple[int, int] | None:
+    """Return the arguments of ``make_shard_route``, or None for any other route."""
+    if match := _SHARD_ROUTE.fullmatch(route):
+        index, count = int(match[1]), int(match[2])
+        if index < count:
+            return index, count
+    return None
+
+
 def normalize_policy(policy: Policy, tensor: str) -> Policy:
     """Return the policy with ``root`` and ``ranks`` converted to ``int``, or raise UsageError."""
     root = require_int(policy.root, f"policy root of tensor {tensor!r}")
@@ -87,7 +107,8 @@ def validate_policy(policy: Policy, tensor: str) -> None:
     """
     for field, supported in _SUPPORTED.items():
         value = getattr(policy, field)
-        if value not in supported:
+        is_shard = field == "route" and isinstance(value, str) and parse_shard_route(value)
+        if value not in supported and not is_shard:
             hint = f"use {field}={' or '.join(repr(b) for b in supported)}"
             if field in ("window", "slack"):
                 hint += f"; to let ranks run ahead, use DistributedOptimizer({field}={value!r})"
