@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from gradsum import config
 from gradsum.deploy.launch import worker_environment
+from gradsum.deploy.launch.planning import make_relay_variables
 from gradsum.errors import ConfigError, Unreachable
 from gradsum.proto.address import Address
 from gradsum.proto.shm import segment
@@ -118,7 +119,7 @@ class Service:
             relay = _ask(self._roster.arrive.remote(machine, node, worker, local == "relay"))
             if relay is not None:
                 _ask(relay.address.remote(), f"the relay of {_own_address()} has not started")
-            with _variables({} if relay is None else {"GRADSUM_LOCAL": "relay"}):
+            with _variables({} if relay is None else make_relay_variables(local)):
                 yield
         finally:
             self._roster.leave.remote(machine, worker)

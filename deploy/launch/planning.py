@@ -15,6 +15,12 @@ def wants_relay(local: str, workers: int, *, has_other_machines: bool) -> bool:
     return local == "relay" or (local == "auto" and workers > 1 and has_other_machines)
 
 
+def make_relay_variables(local: str) -> dict[str, str]:
+    """Return the variables with which workers wait for the relay that ``local`` has asked for."""
+    chosen = {"GRADSUM_AUTO_RELAY": "1"} if local == "auto" else {}
+    return {"GRADSUM_LOCAL": "relay", **chosen}
+
+
 def plan_machine(plan: ServicePlan, workers: int, addresses: Sequence[str]) -> ServicePlan:
     """Return ``plan`` with the servers of a machine that shares them with others.
 

@@ -52,7 +52,7 @@ from gradsum.deploy.launch.events import ChildMonitor
 from gradsum.deploy.launch.node import NodeDirectory
 from gradsum.deploy.launch.options import Launch
 from gradsum.deploy.launch.output import Console
-from gradsum.deploy.launch.planning import count_listeners
+from gradsum.deploy.launch.planning import count_listeners, make_relay_variables
 from gradsum.deploy.launch.serve import plan_service
 from gradsum.deploy.launch.service import (
     COORDINATOR,
@@ -161,7 +161,7 @@ class _Launcher:
         if address is not None:
             service.start_members(address, self._id)
             if service.plan.relays:
-                base["GRADSUM_LOCAL"] = "relay"  # the job waits for it
+                base |= make_relay_variables(self._launch.local)
         for local in range(self._launch.layout.workers):
             rank = self._launch.layout.rank(local)
             env = base | worker_environment.worker_variables(self._launch.layout, local)

@@ -191,7 +191,7 @@ class _LocalMachine:
             GRADSUM_NODE=self._node.renew(),
         )
         if relays:
-            os.environ["GRADSUM_LOCAL"] = "relay"
+            os.environ.update(planning.make_relay_variables(settings.local))
         elif settings.local == "auto":
             os.environ.pop("GRADSUM_LOCAL", None)
 

@@ -306,6 +306,17 @@ class Settings:
         "set by gradsum run: the job waits for a silent member that it needs as long as the "
         "script's timeout, and not only for lease",
     )
+    auto_relay: bool = _option(
+        False,
+        FLAG,
+        "set by launchers: local is relay only because auto has chosen that, so GPUs may sum first",
+    )
+    staging_bytes: int = _option(
+        1 << 30,
+        size(1 << 20),
+        "most pinned and shared memory through which a worker sends the gradients of DDP and FSDP2 "
+        "from a device; the same on all workers",
+    )
 
     @property
     def ranks_per_node(self) -> int:
