@@ -4,6 +4,9 @@ A unit is one stream of versions: a tensor, or a buffer of packed small tensors.
 slices of at most ``slice_bytes`` whole elements. Each slice goes to the server that is furthest
 behind its share, so that at every moment the servers carry bytes in proportion to their weights.
 
+That takes time for each slice, so it is done for only ``MAX_LISTED`` slices. The whole slices of
+further units follow a cycle of the servers with the same property, and are computed on demand.
+
 When a server is lost, its slices are reassigned in the same way, and no other slices move.
 
 The layout is a pure function of plan and table, so every process computes it and no slice table is
@@ -12,18 +15,25 @@ sent. It is append-stable: new tensors never move old slices.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import Final, NamedTuple, overload
 
 from gradsum.errors import ConfigError
 from gradsum.proto.dtypes import numbers_of, size_of
 from gradsum.proto.limits import MAX_PACKED, MAX_SLICE
 from gradsum.scheduler.plan.policy import Policy
+from gradsum.scheduler.plan.pools import Losses, Pool
+from gradsum.scheduler.plan.shares import Shares
 from gradsum.scheduler.plan.table import Table, TensorSpec
 
 DENSE: Final = 8
 """A compressed slice may expand to at most this many times the slice size in float32, since its sum
 can be much larger than a push. For the same reason, such slices are balanced within each unit."""
+
+MAX_LISTED: Final = 1024
+"""The slices of a layout that are assigned one by one, apart from the short last one of a unit."""
 
 
 class Slice(NamedTuple):
@@ -39,6 +49,89 @@ class Slice(NamedTuple):
     length: int
     server: int
     moved: bool = False
+
+
+class Run:
+    """The first ``count`` slices of a unit, which have ``step`` bytes each and follow a cycle.
+
+    They have the positions from ``start`` on, which go to the ``pools`` in turn.
+    """
+
+    def __init__(self, key: int, step: int, count: int, start: int, pools: Sequence[Pool]) -> None:
+        self.key = key
+        self.step = step
+        self.count = count
+        self.start = start
+        self._pools = pools
+
+    def locate(self, number: int) -> tuple[int, bool]:
+        """Return the ``server`` and ``moved`` of a slice."""
+        position, turn = divmod(self.start + number, len(self._pools))
+        return self._pools[turn].locate(self.key, position)
+
+    @cached_property
+    def moved(self) -> list[int]:
+        """The numbers of the slices that have moved, in ascending order."""
+        width, numbers = len(self._pools), []
+        for turn, pool in enumerate(self._pools):
+            first = self.start - turn
+            start, stop = -(-first // width), -(-(first + self.count) // width)
+            numbers += [position * width - first for position in pool.find_inherited(start, stop)]
+        return [number for number in sorted(numbers) if self.locate(number)[1]]
+
+
+class Slices(Sequence[Slice]):
+    """The slices of ``run`` that have these ``numbers``, computed on demand, and then ``listed``.
+
+    They are numbered from 0. Iteration computes all of them, and keeps them.
+    """
+
+    __slots__ = ("_all", "_listed", "_numbers", "_run")
+
+    def __init__(self, run: Run, numbers: range, listed: tuple[Slice, ...]) -> None:
+        self._run = run
+        self._numbers = numbers
+        self._listed = listed
+        self._all: tuple[Slice, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self._numbers) + len(self._listed)
+
+    @overload
+    def __getitem__(self, index: int) -> Slice: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Slice]: ...
+
+    def __getitem__(self, index: int | slice) -> Slice | Sequence[Slice]:
+        if self._all:
+            return self._all[index]
+        if isinstance(index, slice) or index < 0:
+            return tuple(self)[index]
+        if index >= len(self._numbers):
+            return self._listed[index - len(self._numbers)]
+        return self._compute(index)
+
+    def __iter__(self) -> Iterator[Slice]:
+        if not self._all:
+            self._all = (*map(self._compute, range(len(self._numbers))), *self._listed)
+        return iter(self._all)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Slices | tuple) and tuple(self) == tuple(other)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+    def find_moved(self) -> list[int]:
+        """Return the numbers of the slices that have moved, without computing the others."""
+        numbers = self._numbers
+        found = [numbers.index(number) for number in self._run.moved if number in numbers]
+        return found + [slice_.number for slice_ in self._listed if slice_.moved]
+
+    def _compute(self, index: int) -> Slice:
+        run, number = self._run, self._numbers[index]
+        return Slice(index, number * run.step, run.step, *run.locate(number))
 
 
 class UnitMember(NamedTuple):
@@ -60,7 +153,7 @@ class Unit(NamedTuple):
     nbytes: int
     wire: str
     policy: Policy
-    slices: tuple[Slice, ...]
+    slices: Sequence[Slice]
 
     @property
     def packed(self) -> bool:
@@ -69,6 +162,12 @@ class Unit(NamedTuple):
         A bitmask in each push marks those present.
         """
         return len(self.members) > 1
+
+    def find_moved(self) -> list[int]:
+        """Return the numbers of the slices that a lost server may have summed."""
+        if isinstance(self.slices, Slices):
+            return self.slices.find_moved()
+        return [slice_.number for slice_ in self.slices if slice_.moved]
 
 
 class Layout:
@@ -84,7 +183,8 @@ class Layout:
         packing: tuple[int, ...] = (),
         packed: int = 0,
         clocks: Mapping[int, int] | None = None,
-        lost: tuple[tuple[int, int, int], ...] = (),
+        lost: Losses = (),
+        stripes: int = 1,
     ) -> None:
         """Lay out the tensors that are in ``table``.
 
@@ -98,6 +198,7 @@ class Layout:
             clocks: Starting version by key. Only tensors at the same version share a buffer.
             lost: Index, table length and server count for each server failure, in order. A server
                 added later inherits none of the slices reassigned before.
+            stripes: Number of equal parts into which relays divide the slices (L5).
         """
         if slice_bytes < 1 or not weights or min(weights) < 0 or sum(weights) <= 0:
             raise ConfigError(
@@ -106,12 +207,13 @@ class Layout:
             )
         self._table = table
         self._slice_bytes = min(slice_bytes, MAX_SLICE)
-        self._shares = Shares(weights)
-        self._lost = lost
-        self._successors = [
-            Shares(_without(weights[:width], {gone for gone, _, _ in lost[: turn + 1]}))
-            for turn, (_, _, width) in enumerate(lost)
-        ]
+        self._all_servers = (Pool(weights, lost),)
+        self._stripe_count = stripes
+        self._stripes = Shares((1.0,) * stripes)
+        self._listed = 0  # slices that count toward MAX_LISTED
+        self._positions: dict[tuple[tuple[Pool, ...], int], int] = {}  # in cycles, by slice size
+        self._moved: list[tuple[Unit, list[int]]] = []
+        self._searched = 0  # units that ``find_moved`` has looked at
         self._pack_bytes = pack_bytes
         self._packing = packing
         self._clocks = clocks or {}
@@ -127,6 +229,14 @@ class Layout:
             if key not in self.unit_of:
                 self._add((key,))
         self.known = len(self._table)
+
+    def find_moved(self) -> Sequence[tuple[Unit, list[int]]]:
+        """Return the units that a lost server may have summed, with the numbers of its slices."""
+        for unit in islice(self.units.values(), self._searched, None):
+            if numbers := unit.find_moved():
+                self._moved.append((unit, numbers))
+        self._searched = len(self.units)
+        return self._moved
 
     def _pack(self, packed: int) -> None:
         """Lay out the tensors in the order in which they become ready, packing the small ones."""
@@ -161,93 +271,64 @@ class Layout:
         offset = 0
         for key in keys:
             members.append(UnitMember(key, offset, self._table[key].nbytes))
-            offset += self._table[key].nbytes
+            offset += members[-1].length
         first = self._table[keys[0]]
-        unit = Unit(
-            keys[0],
-            tuple(members),
-            offset,
-            first.wire,
-            first.policy,
-            self._cut(keys[0], offset, first.wire),
-        )
-        self._store(unit)
+        pools, step = self._choose_pools(), self._choose_step(first.wire)
+        run = self._start_run(keys[0], offset, step, pools)
+        listed = self._list_slices(run, offset, first.wire, pools)
+        slices: Sequence[Slice] = tuple(slice_ for slice_, _ in listed)
+        if run.count:
+            slices = Slices(run, range(run.count), tuple(slices))
+        unit = Unit(keys[0], tuple(members), offset, first.wire, first.policy, slices)
+        self._store(unit, run, listed)
 
-    def _store(self, unit: Unit) -> None:
+    def _store(self, unit: Unit, run: Run, listed: list[tuple[Slice, int]]) -> None:
+        """Add a unit, which consists of ``run`` and further slices, each with its stripe."""
         self.units[unit.key] = unit
         for member in unit.members:
             self.unit_of[member.key] = unit
 
-    def _cut(self, key: int, nbytes: int, wire: str) -> tuple[Slice, ...]:
-        """Split a tensor or packed buffer into slices of whole elements, and assign their servers.
+    def _choose_pools(self) -> tuple[Pool, ...]:
+        """Return the servers of a unit: one pool, or one for each stripe."""
+        return self._all_servers
 
-        An empty tensor gets one empty slice.
-        """
+    def _choose_step(self, wire: str) -> int:
+        """Return the bytes of a whole slice, which holds whole elements."""
         element = size_of(wire)
-        most, unit = self._slice_bytes // element, None
+        most = self._slice_bytes // element
         if numbers_of(wire) > 1:
             dense = min(DENSE * self._slice_bytes, MAX_SLICE - 4)  # the sum is no larger
             most = min(most, dense // (4 * numbers_of(wire)))
-            unit = self._shares.empty_copy()
-        step = max(most, 1) * element
-        slices: list[Slice] = []
-        for number, offset in enumerate(range(0, max(nbytes, 1), step)):
-            length = min(step, nbytes - offset)
-            slices.append(Slice(number, offset, length, *self._assign(key, length, unit)))
-        return tuple(slices)
+        return max(most, 1) * element
 
-    def _assign(self, key: int, length: int, unit: Shares | None) -> tuple[int, bool]:
-        """Return a slice's server, and whether a server lost since the last fence owned it."""
-        server, moved = self._shares.assign(length, unit), False
-        for (gone, known, _), successors in zip(self._lost, self._successors, strict=True):
-            if server == gone:
-                server, moved = successors.assign(length), moved or key < known
-        return server, moved
+    def _start_run(self, key: int, nbytes: int, step: int, pools: tuple[Pool, ...]) -> Run:
+        """Return the whole slices of a unit, or an empty run if the unit may still be listed."""
+        count = -(-nbytes // step)
+        if self._listed + count <= MAX_LISTED:
+            self._listed += count
+            return Run(key, step, 0, 0, pools)
+        run = Run(key, step, nbytes // step, self._positions.get((pools, step), 0), pools)
+        self._positions[pools, step] = run.start + run.count
+        return run
 
+    def _list_slices(
+        self, run: Run, nbytes: int, wire: str, pools: tuple[Pool, ...]
+    ) -> list[tuple[Slice, int]]:
+        """Assign the slices that follow a unit's run one by one, and return each with its stripe.
 
-class Shares:
-    """Assigns slices to servers so that their bytes stay proportional to their weights."""
-
-    def __init__(self, weights: tuple[float, ...]) -> None:
-        self._weights = tuple(weight / sum(weights) for weight in weights)
-        self._assigned = [0] * len(weights)
-        self._total = 0
-
-    def empty_copy(self) -> Shares:
-        """Return a copy with the same weights and no bytes assigned."""
-        return Shares(self._weights)
-
-    def assign(self, length: int, unit: Shares | None = None) -> int:
-        """Assign ``length`` bytes to the server furthest below its share, and return its index.
-
-        If ``unit`` is given, the balance within it, rounded to bytes, takes precedence. Ties go to
-        the lower index.
+        An empty tensor gets one empty slice.
         """
-        self._total += length
-        if unit is not None:
-            unit._total += length
-        server = max(
-            (index for index, weight in enumerate(self._weights) if weight > 0),
-            key=lambda index: (
-                0 if unit is None else round(unit._deficit(index)),
-                self._deficit(index),
-            ),
-        )
-        self._assigned[server] += length
-        if unit is not None:
-            unit._assigned[server] += length
-        return server
-
-    def _deficit(self, index: int) -> float:
-        return self._weights[index] * self._total - self._assigned[index]
-
-
-def _without(weights: tuple[float, ...], gone: Set[int]) -> tuple[float, ...]:
-    """Return the weights with lost servers set to 0.
-
-    If none is left positive, use equal weights.
-    """
-    left = tuple(0.0 if index in gone else weight for index, weight in enumerate(weights))
-    if sum(left) > 0:
-        return left
-    return tuple(float(index not in gone) for index in range(len(weights)))
+        offsets = range(run.count * run.step, max(nbytes, 1), run.step)
+        stripes_in_unit, servers_in_unit = None, {}
+        if numbers_of(wire) > 1 and offsets and not run.count:
+            stripes_in_unit = self._stripes.empty_copy()
+        listed = []
+        for number, offset in enumerate(offsets, run.count):
+            length = min(run.step, nbytes - offset)
+            stripe = self._stripes.assign(length, stripes_in_unit) if self._stripe_count > 1 else 0
+            pool = pools[stripe % len(pools)]
+            if stripes_in_unit is not None and pool not in servers_in_unit:
+                servers_in_unit[pool] = pool.start_unit()
+            owner = pool.assign(run.key, length, servers_in_unit.get(pool))
+            listed.append((Slice(number, offset, length, *owner), stripe))
+        return listed

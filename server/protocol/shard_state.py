@@ -37,6 +37,7 @@ class ShardState:
         self._rosters: dict[Policy, Roster] = {}
         self._writers: dict[Policy, tuple[int, ...]] = {}
         self._readers: dict[Policy, tuple[int, ...]] = {}
+        self._reporters: dict[Policy, set[int]] = {}
 
     def adopt(self, plan: Plan, index: int) -> set[int]:
         """Switch to a new plan after all ranks have paused, dropping all per-slice state (E1).
@@ -92,6 +93,7 @@ class ShardState:
         self._rosters.clear()
         self._writers.clear()
         self._readers.clear()
+        self._reporters.clear()
         for slot in self.slots.values():
             slot.roster = self._roster(slot.unit.policy)
 
@@ -179,8 +181,10 @@ class ShardState:
 
     def reporters(self, policy: Policy) -> set[int]:
         """Return the peers whose reports are needed to recover a lost server's slice (E4)."""
-        peers = () if self.plan is None else self.plan.peers
-        return {peer for peer in peers if self.domain(policy, peer)} - self.left
+        if policy not in self._reporters:
+            peers = () if self.plan is None else self.plan.peers
+            self._reporters[policy] = {peer for peer in peers if self.domain(policy, peer)}
+        return self._reporters[policy] - self.left
 
     def count_incomplete(self) -> Counter[tuple[int, int, tuple[int, ...]]]:
         """Count the incomplete slices, grouped by tensor key, version and missing peers."""

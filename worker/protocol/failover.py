@@ -37,24 +37,30 @@ class Failover:
 
     def redirect(self) -> None:
         """Reassign the pending and retained sums of a lost server to its replacements."""
-        layout = self._operations.layout
-        if layout is None:
+        plan, layout = self._operations.plan, self._operations.layout
+        if plan is None or layout is None:
             return
+        dead = plan.dead
         for key, stream in self._operations.streams.items():
             stream.unit = layout.units[key]
             for round_ in filter(None, (stream.last, stream.spare, stream.round)):
-                for flight, slice_ in zip(round_.flights, stream.unit.slices, strict=True):
-                    flight.slice = slice_
+                for flight in round_.flights:
+                    if flight.slice.server in dead:
+                        flight.slice = stream.unit.slices[flight.slice.number]
+        for place in [place for place in self.unanswered if self._owners[place] in dead]:
+            del self.unanswered[place]
 
     def report_all(self) -> None:
         """Tell the replacements of a lost server, once, this rank's latest sum of each slice."""
         plan, layout = self._operations.plan, self._operations.layout
         if plan is None or layout is None or not plan.message.lost:
             return
-        for unit in layout.units.values():
-            for slice_ in unit.slices:
-                if slice_.moved:
-                    self.report(unit, slice_.number)
+        rank = self._operations.rank
+        for unit, numbers in layout.find_moved():
+            is_mine = rank not in plan.relays or plan.carries(rank, unit.policy)
+            if is_mine and self._operations.concerns(unit.policy):
+                for number in numbers:
+                    self.report(unit, number)
 
     def report(self, unit: Unit, index: int) -> None:
         """Tell the replacement of a lost server which sum of a slice this rank last received.
@@ -64,7 +70,6 @@ class Failover:
         operations, slice_, place = self._operations, unit.slices[index], (unit.key, index)
         if not slice_.moved or self._owners.get(place) == slice_.server:
             return
-        self.unanswered.pop(place, None)  # to a server that has been lost, too
         if place in operations.unsure or not operations.concerns(unit.policy):
             return
         stream = operations.streams.get(unit.key)
