@@ -12,10 +12,12 @@ from typing import Final
 COPIES_SECONDS: Final = 0.010  # that all senders' copies of a slice may take on a link
 COPIES_BYTES: Final = 300_000  # that they may have on a slower link
 SLICE_SECONDS: Final = 0.0002  # of CPU time for a slice; it should take no less on a link
+THREAD_SECONDS: Final = 0.005  # that a busy thread spends on a slice, so that mostly bytes cost it
 
 BUSY: Final = 0.95  # load from which processors, and not links, limit a machine
 BUSY_FACTOR: Final = 4  # by which a slice may then take longer
 BURST_FACTOR: Final = 2  # the same if the rate is that of short bursts, which understates a link
+HYSTERESIS: Final = 1.6  # factor from which another size is worth a fence
 
 SMALLEST: Final = 16 << 10
 LARGEST: Final = 4 << 20
@@ -29,7 +31,9 @@ def compute_slice_size(
     nbytes: float,
     *,
     servers: int = 1,
+    link: float = 0.0,
     busy: bool = False,
+    busy_thread: bool = False,
     bursts: bool = False,
     ratio: float = 1.0,
 ) -> float:
@@ -40,19 +44,29 @@ def compute_slice_size(
         senders: The number of workers and relays that push to the servers.
         nbytes: The bytes that each of them pushes in a step.
         servers: The number of servers, each of which has slices in the window.
+        link: The bytes/s of all senders of a machine together, if it has several.
         busy: Whether the processors limit that rate.
+        busy_thread: Whether one thread limits it, on a machine with idle cores.
         bursts: Whether it was measured in short bursts.
         ratio: The fraction of those bytes that condensing leaves on the link, where ``rate`` holds.
     """
     factor = BURST_FACTOR if bursts else BUSY_FACTOR if busy else 1
-    copies = max(senders, servers)
-    seconds = factor * max(COPIES_SECONDS / copies, SLICE_SECONDS)
-    size = max(rate * seconds, COPIES_BYTES / senders)
+    copies, link = max(senders, servers), max(link, rate)
+    # Each sender has a window of its own, so the copies count at its own rate.
+    size = factor * max(rate * COPIES_SECONDS / copies, link * SLICE_SECONDS)
+    size = max(size, COPIES_BYTES / senders)
+    if busy_thread:
+        size, factor = max(size, rate * THREAD_SECONDS), BUSY_FACTOR
     # At this size, the time for one slice's copies equals the CPU time for all slices of a step.
-    balanced = factor * math.sqrt(SLICE_SECONDS * nbytes * ratio * rate / copies)
+    balanced = factor * math.sqrt(SLICE_SECONDS * nbytes * ratio * link / copies)
     return max(min(min(size, balanced) / ratio, LARGEST), SMALLEST)
 
 
 def round_slice_size(nbytes: float) -> int:
     """Return the nearest power of two."""
     return 1 << round(math.log2(nbytes))
+
+
+def is_similar(one: float, other: float) -> bool:
+    """Return whether two sizes or rates differ by too little to be worth a change of slices."""
+    return other / HYSTERESIS < one < other * HYSTERESIS
