@@ -184,6 +184,13 @@ class ServerConnections:
         """Return those of the silent servers to which no connection has ever been open."""
         return tuple(place for place in self.find_silent(now) if self.by_server[place].is_new)
 
+    def list_used(self) -> tuple[int, ...] | None:
+        """Return the servers to which this process connects, or None for all of the plan."""
+        plan = self._core.plan
+        if plan is None or len(self.by_server) == len(plan.alive):
+            return None
+        return tuple(sorted(self.by_server))
+
     def close(self) -> None:
         """Close all sockets."""
         while self.by_server:
