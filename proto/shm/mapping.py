@@ -2,7 +2,7 @@
 
 A segment is mapped only if it is the file that the reference identifies, is sealed against
 shrinking (which would kill the reader), and belongs to the same user. Reads are bounds-checked.
-Mappings are dropped when a peer exits, since they keep its memory allocated.
+Mappings keep memory allocated, so they are dropped when a peer exits or has closed the segment.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from gradsum.proto.memory_reference import (
 from gradsum.proto.shm import memfd
 
 MAX_SEGMENTS: Final = 4096  # segments of one peer; a peer that names more is refused
+CHECK_READS: Final = 1024  # reads between two searches for closed segments
+_MOST_UNMAPPED: Final = 2  # segments in one search, since freeing their pages stalls the caller
 
 _Key = tuple[int, int, int, int]
 
@@ -34,6 +36,7 @@ class Mappings:
         self._maps: dict[_Key, memoryview] = {}
         self._prefixes: dict[bytes, tuple[int, memoryview]] = {}  # owner and memory of a segment
         self._most = most
+        self._reads = 0
 
     def read(self, data: bytes | memoryview, length: int, pid: int | None) -> memoryview:
         """Return the bytes at an encoded shared-memory reference, which must belong to ``pid`` if
@@ -41,6 +44,9 @@ class Mappings:
 
         References into segments that are already mapped skip decoding.
         """
+        self._reads += 1
+        if self._reads % CHECK_READS == 0 and len(self._maps) > 1:
+            self._drop_closed()
         raw = bytes(data[:MAX_REFERENCE])
         known = self._prefixes.get(raw[:-OFFSET_BYTES])
         if known is not None:
@@ -78,6 +84,25 @@ class Mappings:
                 peer=f"process {place.pid}",
             )
         return found[place.offset : place.offset + length]
+
+    def _drop_closed(self) -> None:
+        """Drop segments that their owner has closed while it keeps others open.
+
+        If all are closed, it has exited, and its last messages may still refer to them.
+        """
+        places = [MemoryRef(*key, 0) for key in self._maps]
+        closed = [place for place in places if not _is_open(place)]
+        if len(closed) < len(places):
+            for place in closed[:_MOST_UNMAPPED]:
+                del self._maps[place[:4]], self._prefixes[encode_prefix(place)]
+
+
+def _is_open(place: MemoryRef) -> bool:
+    try:
+        known = os.stat(f"/proc/{place.pid}/fd/{place.fd}")
+    except OSError:
+        return False
+    return (known.st_dev, known.st_ino) == (place.device, place.inode)
 
 
 def _map(place: MemoryRef) -> memoryview:

@@ -6,7 +6,9 @@ A segment is an anonymous memfd, so no name is left after a crash.
   mappings, so that only its owner writes.
 - A block is free when the last reference to its memory is gone, including views and queued frames.
 - The block freed last is reused first, since its pages are most likely in the cache.
-- Freed blocks keep their pages: new pages cost more than the sum.
+- Freed blocks keep their pages: new pages cost more than the sum. Similar sizes share blocks, so
+  that these follow the bytes in flight and not the number of tensors.
+- The seals forbid freeing single pages, so memory is released by closing unused segments.
 """
 
 from __future__ import annotations
@@ -15,8 +17,9 @@ import logging
 import mmap
 import os
 import threading
+import time
 import weakref
-from collections import deque
+from collections import Counter, deque
 from typing import Any, Final
 
 import numpy as np
@@ -26,6 +29,8 @@ from gradsum.proto.memory_reference import OFFSET_BYTES, MemoryRef, decode_refer
 from gradsum.proto.shm import memfd
 
 PAGE: Final = 4096  # bytes; blocks begin at a page
+SWEEP_INTERVAL: Final = 60.0  # seconds for which a segment is unused before it is closed
+_MOST_CLOSED: Final = 8  # segments in one sweep, since unmapping them stalls the caller
 
 log = logging.getLogger("gradsum.memory")
 
@@ -58,15 +63,22 @@ def home() -> str:
     return found and f"{found}:{processes}"
 
 
+def _round_size(nbytes: int) -> int:
+    """Round a size up to whole pages, and to one of four steps between two powers of two."""
+    step = max(PAGE, (1 << nbytes.bit_length()) // 8)
+    return -(-nbytes // step) * step
+
+
 class _Segment:
     """One memfd, mapped by its owner. ``top`` is the number of bytes allocated as blocks."""
 
-    __slots__ = ("base", "fd", "map", "prefix", "size", "top")
+    __slots__ = ("base", "fd", "is_idle", "map", "prefix", "size", "top")
 
     def __init__(self, size: int) -> None:
         """Create and map a sealed memfd. Raise OSError or ValueError if out of memory."""
         self.size = size
         self.top = 0
+        self.is_idle = False  # all blocks have been free since the last sweep
         self.fd = memfd.create()
         try:
             os.ftruncate(self.fd, size)
@@ -78,6 +90,12 @@ class _Segment:
             raise
         self.prefix = encode_prefix(MemoryRef(os.getpid(), self.fd, known.st_dev, known.st_ino, 0))
         self.base = int(np.frombuffer(self.map, np.uint8).ctypes.data)
+
+    def close(self) -> None:
+        """Close the file, once. Its memory lasts as long as any process maps it."""
+        descriptor, self.fd = self.fd, -1
+        if descriptor >= 0:
+            os.close(descriptor)
 
 
 class _Lease(weakref.ref[Bytes]):
@@ -105,6 +123,7 @@ class Arena:
         self._leases: dict[tuple[_Segment, int], _Lease] = {}  # only a live reference calls back
         self._closed = False
         self._refused = False
+        self._swept = time.monotonic()
         self._process = os.getpid()
         self._lock = threading.Lock()
 
@@ -125,7 +144,7 @@ class Arena:
         """
         if nbytes <= 0 or self._closed or os.getpid() != self._process:
             return None
-        size = -(-nbytes // PAGE) * PAGE
+        size = _round_size(nbytes)
         with self._lock:
             free = self._free.get(size)
             found = free.pop().position if free else self._cut(size)
@@ -135,7 +154,30 @@ class Arena:
             block = np.frombuffer(segment.map, np.uint8, nbytes, offset)
             lease = self._leases[found] = _Lease(block, self._free[size].append)
             lease.position = found
+            segment.is_idle = False
+            if len(self._segments) > 1 and time.monotonic() - self._swept >= SWEEP_INTERVAL:
+                self._sweep()
         return block
+
+    def _sweep(self) -> None:
+        """Close the segments that have been unused since the last sweep."""
+        self._swept = time.monotonic()
+        unused = [segment for segment in self._segments if segment.is_idle][:_MOST_CLOSED]
+        self._segments = [segment for segment in self._segments if segment not in unused]
+        free_bytes: Counter[_Segment] = Counter()
+        for size, free in self._free.items():
+            leases = [free.popleft() for _ in range(len(free))]  # other threads may append
+            for lease in reversed(leases):
+                segment = lease.position[0]
+                if segment in unused:
+                    del self._leases[lease.position]
+                else:
+                    free.appendleft(lease)
+                    free_bytes[segment] += size
+        for segment in self._segments:
+            segment.is_idle = free_bytes[segment] == segment.top
+        for segment in unused:
+            segment.close()
 
     def _cut(self, size: int) -> tuple[_Segment, int] | None:
         """Allocate a new block and return its segment and offset, or None if there is no room."""
@@ -197,4 +239,4 @@ class Arena:
             return
         self._closed = True
         for segment in self._segments:
-            os.close(segment.fd)
+            segment.close()

@@ -23,7 +23,8 @@ from hypothesis import strategies as st
 from gradsum.errors import ProtocolError
 from gradsum.proto.limits import MAX_INT
 from gradsum.proto.memory_reference import MemoryRef, decode_reference, encode_reference
-from gradsum.proto.shm.mapping import Mappings
+from gradsum.proto.shm import segment
+from gradsum.proto.shm.mapping import CHECK_READS, Mappings
 from gradsum.proto.shm.segment import PAGE, Arena, home
 from tests.proto.strategies import junk
 from tests.support.open_files import list_open_files
@@ -180,6 +181,47 @@ def test_another_size_begins_anew_when_nothing_is_in_use(arena: Arena) -> None:
         blocks = [block(arena, size * PAGE) for _ in range(16 // size)]
         assert arena.capacity <= SEGMENT
         del blocks
+
+
+def test_many_sizes_take_little_more_than_the_bytes_in_flight() -> None:
+    arena, largest = Arena(1 << 40), 4 << 20
+    held = block(arena, largest)  # so that the arena never starts over
+    for nbytes in range(largest, 0, -3 * PAGE):
+        assert len(block(arena, nbytes)) == nbytes
+    assert arena.capacity - len(held) < 7 * largest
+    arena.close()
+
+
+def count_mappings(place: MemoryRef) -> int:
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    return sum("memfd:" in line and line.split()[4] == str(place.inode) for line in lines)
+
+
+def test_a_segment_that_is_no_longer_used_is_released_by_owner_and_reader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    arena, reader = Arena(10 * SEGMENT, SEGMENT), Mappings()
+    held, unused, reused = (block(arena, SEGMENT) for _ in range(3))
+    held[:] = 7
+    places = [place_of(arena, each) for each in (held, unused, reused)]
+    for place in places:
+        reader.view(place, 1)
+    del unused
+    del reused
+    for _ in range(5):
+        block(arena, SEGMENT)
+    assert arena.capacity == 3 * SEGMENT  # not before its time
+    monkeypatch.setattr(segment, "SWEEP_INTERVAL", 0.0)
+    for _ in range(5):
+        assert place_of(arena, block(arena, SEGMENT)) == places[2]
+    assert (arena.capacity, arena.used) == (2 * SEGMENT, SEGMENT)
+    assert list(map(count_mappings, places)) == [2, 1, 2]
+    for _ in range(CHECK_READS):
+        assert reader.read(encode_reference(places[0]), 1, None) == b"\x07"
+    assert list(map(count_mappings, places)) == [2, 0, 2]
+    arena.close()
+    for _ in range(2 * CHECK_READS):  # the last messages of an owner that has left
+        assert reader.read(encode_reference(places[0]), 1, None) == b"\x07"
 
 
 def test_place_knows_only_what_lies_wholly_inside(arena: Arena) -> None:
