@@ -109,6 +109,22 @@ def create_gloo_options(host: str, timeout: timedelta) -> Any:
     return options
 
 
+def create_lazy_gloo_options(interfaces: list[str], timeout: timedelta) -> Any:
+    """Return options with which Gloo connects two ranks at their first message.
+
+    Return None before torch 2.8. Without ``interfaces``, Gloo uses the address of the host name.
+    """
+    kind: Any = dist.ProcessGroupGloo
+    try:
+        options = kind._Options()
+        devices = [kind.create_device(interface=name, lazy_init=True) for name in interfaces]
+        devices = devices or [kind.create_default_device(lazy_init=True)]
+        options._devices, options._timeout, options._threads = devices, timeout, 2 * len(devices)
+    except (TypeError, AttributeError):
+        return None
+    return options
+
+
 def create_nccl_options(timeout: timedelta, given: Any = None) -> Any:
     """Return options of NCCL with this timeout: ``given`` if it is such options, or new ones."""
     kind: Any = dist.ProcessGroupNCCL.Options

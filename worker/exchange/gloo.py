@@ -1,18 +1,29 @@
-"""Creates Gloo backends."""
+"""Creates Gloo backends. Each connection between two ranks takes an open file on both."""
 
 from __future__ import annotations
 
+import logging
+import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, Final
 
 import torch.distributed as dist
 
-from gradsum.worker.compat.c10d import Store
+from gradsum.system import open_files
+from gradsum.worker.compat.c10d import HashStore, Store, create_lazy_gloo_options
 from gradsum.worker.exchange.peers import CHECK_INTERVAL
 
+MOST_EAGER: Final = 16
+"""The most ranks that are connected at once although NCCL serves their GPUs."""
+
 _LOOPBACK: Final = ("remote=[127.", "remote=[::1]")
+_OWN_FILES: Final = 4  # of a backend, besides its connections
+_FALSE: Final = ("0", "n", "no", "f", "false")  # as torch reads its variables
+_LOG: Final = logging.getLogger("gradsum.worker")
 
 
 def connect(store: Store, rank: int, size: int, options: Any) -> Any:
@@ -21,14 +32,68 @@ def connect(store: Store, rank: int, size: int, options: Any) -> Any:
     Gloo returns earlier. A rank that then freed the backend, or the store that it hosts, would make
     the connection of a slower rank fail.
     """
-    try:
+    needed = open_files.make_room(size - 1 + _OWN_FILES)
+    if needed > open_files.allowed():  # Gloo may abort the process
+        text = "connecting a group of %d ranks needs %d open files, and %d are allowed; %s"
+        _LOG.warning(text, size, needed, open_files.allowed(), open_files.REMEDY)
+    with _add_hints():
         backend: Any = dist.ProcessGroupGloo(store, rank, size, options)
-    except RuntimeError as error:
-        if any(address in str(error) for address in _LOOPBACK):
-            error.add_note("  hint: on several machines, set GLOO_SOCKET_IFNAME to their interface")
-        raise
     backend.barrier().wait()
     return backend
+
+
+def connect_lazily(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
+    """Return a Gloo backend that connects two ranks at their first message. All ranks call it.
+
+    Return None on all ranks if the group is small, or if any rank's torch cannot do this or has
+    ``TORCH_GLOO_LAZY_INIT=0``.
+
+    Gloo would look up a peer's address at that message, when the store's host may have left. So it
+    gets a private store with all addresses. The barrier at the end connects at most 2 log2(size)
+    peers, and reveals a wrong interface at the start.
+    """
+    if size <= MOST_EAGER:
+        return None
+    open_files.make_room(size - 1 + _OWN_FILES)
+    interfaces = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
+    contexts = range(len(interfaces) or 1)
+    private = HashStore()
+    backend: Any = None
+    with _add_hints():
+        if os.environ.get("TORCH_GLOO_LAZY_INIT", "").lower() not in _FALSE:
+            if (options := create_lazy_gloo_options(interfaces, timeout)) is not None:
+                backend = dist.ProcessGroupGloo(private, rank, size, options)
+        own = [f"{context}/{rank}" for context in contexts]  # the keys that Gloo has set
+        is_lazy = backend is not None and private.check(own)
+        line = " ".join(private.get(key).hex() for key in own) if is_lazy else "-"
+        lines = _gather(store, rank, size, line, timeout)
+        if backend is None or "-" in lines:
+            return None
+        for peer, addresses in enumerate(lines):
+            for context, address in enumerate(addresses.split()):
+                private.set(f"{context}/{peer}", bytes.fromhex(address))  # type: ignore[arg-type]
+        backend.barrier().wait()
+    return backend
+
+
+def _gather(store: Store, rank: int, size: int, line: str, timeout: timedelta) -> list[str]:
+    """Return the line of each rank."""
+    keys = [f"gloo addresses/{peer}" for peer in range(size)]
+    store.set(keys[rank], line)
+    store.wait(keys, timeout)
+    return [value.decode() for value in store.multi_get(keys)]
+
+
+@contextmanager
+def _add_hints() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        if "Too many open files" in str(error):
+            error.add_note(f"  hint: {open_files.allowed()} are allowed; {open_files.REMEDY}")
+        elif any(address in str(error) for address in _LOOPBACK):
+            error.add_note("  hint: on several machines, set GLOO_SOCKET_IFNAME to their interface")
+        raise
 
 
 def connect_in_background(create: Callable[[], Any], check: Callable[[], None]) -> Any:

@@ -6,11 +6,13 @@ their limit as far as they may, and warn if a job needs more.
 
 from __future__ import annotations
 
+import os
 import resource
 from contextlib import suppress
 from typing import Final
 
 OTHERS: Final = 50  # files of a daemon besides its workers' connections
+REMEDY: Final = "raise the hard limit (ulimit -Hn, LimitNOFILE= of systemd)"
 
 
 def wanted(workers: int) -> int:
@@ -41,6 +43,21 @@ def reserve(connections: int) -> None:
         raise_soft_limit()
 
 
+def make_room(files: int) -> int:
+    """Raise the soft limit if ``files`` more descriptors would fill over half of it.
+
+    Return how many this process would then have open.
+    """
+    soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    try:
+        needed = len(os.listdir("/proc/self/fd")) + files
+    except OSError:  # not even one is left, or /proc is missing
+        needed = soft
+    if 2 * needed > soft:
+        raise_soft_limit()
+    return needed
+
+
 def raise_soft_limit() -> None:
     """Raise this process's soft limit on open files to the hard limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -54,5 +71,5 @@ def limit_warning(workers: int) -> str:
         return ""
     return (
         f"{workers} workers need {wanted(workers)} open files, and {allowed()} are allowed: some "
-        "cannot connect; raise the hard limit (ulimit -Hn, LimitNOFILE= of systemd)"
+        f"cannot connect; {REMEDY}"
     )
